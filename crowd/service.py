@@ -72,19 +72,19 @@ from crowd.node.peer_files import PeerFiles
 from crowd.node.reload import Reload
 from crowd.node.systemd import Systemd
 from crowd.node.waits import EngineWaits
+from crowd.peers.dialer import client_endpoint
+from crowd.peers.transport import PeerLinks
 from crowd.producers.checks import make_spawner
 from crowd.producers.ingress import IngressBackend, LocalIngress, keyrings, utc_now, wall_us
-from crowd.raft import guard
-from crowd.raft.dialer import client_endpoint
-from crowd.raft.engine import Engine
-from crowd.raft.journal import DiskFileSystem, ThreadWriter
-from crowd.raft.letters import LetterStore, SqliteLetterBackend
-from crowd.raft.links import PeerLinks
-from crowd.raft.seams import EngineDependencies, EngineLimits, Identity, Space
-from crowd.raft.storage import open_storage
+from crowd.raft import consensus
+from crowd.replica.dependencies import EngineDependencies, EngineLimits, Identity, Space
+from crowd.replica.engine import Engine
 from crowd.sockets.descriptors import raise_limit
 from crowd.sockets.lookups import install_threaded_resolver
 from crowd.sockets.words import describe_failure
+from crowd.storage.data_directory import open_storage
+from crowd.storage.journal import DiskFileSystem, ThreadWriter
+from crowd.storage.letters import LetterStore, SqliteLetterBackend
 from crowd.workers.crew import WorkerSupervisor
 from crowd.workers.process import Spawner
 from crowd.workers.state import state_of
@@ -95,8 +95,8 @@ if TYPE_CHECKING:
 
     from crowd.config.file import Configuration
     from crowd.ledger.unclaimed import ConfigWarning
+    from crowd.peers.wire import Hello
     from crowd.producers.ingress import Ingress
-    from crowd.raft.wire import Hello
 
 LISTEN_QUEUE: Final = 4096
 """The listen backlog, set to Linux's default maximum (net.core.somaxconn). When it is full, a
@@ -289,7 +289,7 @@ class Node(Service):
         set_log_level(options.LOG_LEVEL.of(node))
         raise_limit()
         try:
-            guard.install(time.monotonic, self._rng)
+            consensus.install(time.monotonic, self._rng)
             self.engine.startService()
             token = open_token(node.directory)
         except FatalError as error:

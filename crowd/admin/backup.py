@@ -25,7 +25,7 @@ from crowd.http.server.problems import BAD_QUERY, CHANGE_REFUSED, NOT_HERE
 from crowd.model.errors import CrowdError, DamagedEntryError
 from crowd.model.quantity import format_utc_time
 from crowd.model.value import INTEGER_MAX, Counted
-from crowd.raft.frames import encode_frame
+from crowd.sockets.frames import encode_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from crowd.admin.access_check import AdminAuth
     from crowd.http.server.reply import Reply
     from crowd.model.clock import Clock, Timer
-    from crowd.raft.checkpoints import Checkpoint
-    from crowd.raft.engine import Engine
     from crowd.raft.read_index import ReadRound
+    from crowd.replica.engine import Engine
+    from crowd.storage.checkpoints import Checkpoint
 
 FORMAT: Final = 1
 PIECE_BYTES: Final = 256 << 10

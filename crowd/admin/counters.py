@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.model.timings import LatencyHistogram
     from crowd.node.waits import EngineWaits
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 
 _TOTALS: Final = {

@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from crowd.delivery.dispatcher import DeliveryProgress
 from crowd.model.message import Position
 from crowd.model.value import INTEGER_MAX
-from crowd.raft.wire import STATUS_REPLY_BYTES_MAX, StatusQuery, StatusReply
+from crowd.peers.wire import STATUS_REPLY_BYTES_MAX, StatusQuery, StatusReply
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.model.clock import Clock, Timer
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 EVERY_S: Final = 1.0
 """Minimum interval between progress queries. It matches the dashboard's polling interval."""

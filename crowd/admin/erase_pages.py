@@ -1,6 +1,6 @@
 """Handlers for ``/api/erase``: propose erasing messages, and report this node's progress.
 
-``crowd.raft.erasing`` removes the content from the node's files once the entry is applied.
+``crowd.storage.erasure`` removes the content from the node's files once the entry is applied.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from crowd.admin.operator_commands import OperatorCommands
     from crowd.http.server.reply import Reply
     from crowd.model.message import Position
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 _EXAMPLE: Final = '{"messages": ["5f0c21aa-00000000000004d2"]}'
 _CONSUMERS_LISTED_MAX: Final = 20

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 SCANNED_MAX: Final = 1_000
 """Maximum letters examined per page, at about 10 microseconds each."""

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from crowd.ledger import Ledger
     from crowd.ledger.members import MemberState
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 _NOT_BOOTSTRAPPED: Final = "the cluster is not born yet; expected a leader, and its log"
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from crowd.admin.deliveries import LeaderQueries
     from crowd.model.clock import Clock
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 
 class NodeReport(msgspec.Struct, frozen=True):

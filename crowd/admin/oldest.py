@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 from crowd.model.command import Index, split_entry
 from crowd.model.errors import DamagedEntryError
 from crowd.model.message import Position
-from crowd.raft.ports import REGULAR
+from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 READS_MAX: Final = 16
 """Maximum log entries read per call; each can cost 1 MB and 1 ms. Timestamps are cached and the

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Consumer, Ledger
     from crowd.model.command import Control, Define, Erase, Purge, RemoveConsumer, Replay, Skip
     from crowd.model.message import ConsumerId
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 PATIENCE_S: Final = 60.0
 """How long a command is retried. An election takes a few seconds. After a minute the operator has

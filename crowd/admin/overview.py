@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from crowd.ledger.unclaimed import ConfigWarning
     from crowd.model.clock import Clock
     from crowd.node.history import History
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 
 class Overview:

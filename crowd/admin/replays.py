@@ -23,7 +23,7 @@ from crowd.model.command import NO_FILE, Control, Define, RemoveConsumer, split_
 from crowd.model.errors import ChangeRefusedError, DamagedEntryError, UnknownConsumerError
 from crowd.model.message import Position
 from crowd.model.quantity import canonical_rate, rate_per_s, time_us
-from crowd.raft.ports import REGULAR
+from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
     import random
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from crowd.delivery.dispatcher import DeliveryProgress
     from crowd.ledger import Consumer
     from crowd.model.definition import ConsumerDefinition
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 RATE: Final = "100/s"
 """Default rate, unless the consumer's own limit is lower. Most services have this much to spare."""

@@ -24,7 +24,7 @@ from crowd.admin.searcher import SearchRequest, SearchResult
 from crowd.model.errors import DamagedEntryError, StorageFailedError
 from crowd.model.message import MessageIds, Position
 from crowd.producers.checks import HelperConnection
-from crowd.raft.frames import encode_frame
+from crowd.sockets.frames import encode_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable

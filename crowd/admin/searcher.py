@@ -20,9 +20,9 @@ from crowd.admin.sought import MessageMatcher, MessageSummary, SearchCriteria
 from crowd.model.command import Accept, read_command, split_entry
 from crowd.model.errors import MalformedError
 from crowd.producers.beside import failure, run
-from crowd.raft.journal.reader import EntryExtent  # noqa: TC001 - msgspec resolves it
-from crowd.raft.journal.shape import RECORD_HEADER_BYTES, decode_entry
-from crowd.raft.ports import REGULAR
+from crowd.raft.interfaces import REGULAR
+from crowd.storage.journal.format import RECORD_HEADER_BYTES, decode_entry
+from crowd.storage.journal.reader import EntryExtent  # noqa: TC001 - msgspec resolves it
 
 HITS_MAX: Final = 200
 """Maximum hits per result: about 100 KB, which the reactor processes in a few milliseconds."""

@@ -10,7 +10,7 @@ from crowd.admin.consumers import describe_consumer
 from crowd.admin.counters import of_consumers, of_node, wait_metrics
 from crowd.admin.oldest import BacklogAges
 from crowd.raft.membership import MembershipState
-from crowd.raft.status import describe
+from crowd.replica.status import describe
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.model.timings import LatencyHistogram
     from crowd.node.waits import EngineWaits
     from crowd.producers.ingress import Ingress
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 RENEW_WITHIN: Final = timedelta(days=14)
 """Warn this long before a certificate expires. Renewal is normally 30 days ahead, so by then it has

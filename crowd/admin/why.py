@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 CONSUMERS_MAX: Final = 100
 """Maximum consumers per response, which limits it to 2 MiB. Those that already have the message are

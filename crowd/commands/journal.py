@@ -21,7 +21,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     import msgspec
 
-    from crowd.raft.journal import describe
+    from crowd.storage.journal import describe
     from crowd.tools.terminal import say
 
     for line in describe(options.directory):

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator
 
-    from crowd.raft.losses import Losses
+    from crowd.storage.repair.salvage_plan import Losses
     from crowd.tools.repair import Repair
 
 

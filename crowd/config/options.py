@@ -6,7 +6,7 @@ and are declared where that field is filled.
 
 An option with its default value is omitted. A cluster that uses no options therefore writes the
 same log entries and file hashes as versions without options. A replicated option can be used only
-once every member supports it, which ``crowd.raft.formats`` enforces.
+once every member supports it, which ``crowd.replica.format_version`` enforces.
 
 To add one, see "Add an option" in docs/internals/architecture.md.
 """

@@ -78,7 +78,7 @@ REPAIR_WAIT_S: Final = 0.1
 LEASE_S: Final = 1.5
 """How long a new leader waits before it starts ordered delivery. The previous leader starts no
 attempt later than half a second after its last contact with a majority
-(`crowd.raft.engine.FENCE_S`); the remainder covers requests that it had just started. A replacement
+(`crowd.replica.engine.FENCE_S`); the remainder covers requests that it had just started. A replacement
 pipeline waits equally long.
 """
 

@@ -1,6 +1,6 @@
 """Tracking of erased messages, and of the log entries that this node must still overwrite.
 
-``crowd.raft.erasing`` rewrites the log files. An erased message keeps its position, so counts are
+``crowd.storage.erasure`` rewrites the log files. An erased message keeps its position, so counts are
 unaffected. Only erased positions that a new consumer could still start before are recorded.
 
 A restarted or lagging node may apply entries whose messages were already replaced by tombstones.

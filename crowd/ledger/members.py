@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 ROSTER_BYTES_MAX: Final = 6 << 10
-"""Maximum size of the membership, which ``crowd.raft.journal.memory`` stores with the vote."""
+"""Maximum size of the membership, which ``crowd.storage.journal.metadata_file`` stores with the vote."""
 
 MEMBER_BYTES: Final = 40
 """Bytes per member besides name and address: journal id, index and CBOR overhead."""

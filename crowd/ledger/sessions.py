@@ -1,6 +1,6 @@
 """Proposal sessions, which ensure that a retried batch is accepted only once (I2).
 
-``crowd.raft.proposer`` retries a proposal with an unknown outcome under the same number. The ledger
+``crowd.replica.proposer`` retries a proposal with an unknown outcome under the same number. The ledger
 therefore keeps the exact set of accepted numbers above a low-water mark that the proposer sends.
 Keeping only the highest number would mistake a late proposal for a duplicate and lose it.
 

@@ -1,7 +1,7 @@
 """Tombstones for erased messages in log entries.
 
 The ledger determines which messages are erased (`crowd.model.command.Erase`), and
-``crowd.raft.erasing`` rewrites the log files.
+``crowd.storage.erasure`` rewrites the log files.
 
 A tombstone is a run of zero bytes as long as the message it replaces, so entry offsets and message
 sizes do not change. It is unambiguous because a stored message is a CBOR array and never starts

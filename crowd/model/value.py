@@ -1,7 +1,7 @@
 """Base struct, field limits and tagged-union codec for values in the log and on the wire.
 
 The values themselves are defined in ``crowd.model.definition``, ``crowd.model.command``,
-``crowd.raft.wire`` and ``crowd.workers.wire``.
+``crowd.peers.wire`` and ``crowd.workers.wire``.
 """
 
 from __future__ import annotations

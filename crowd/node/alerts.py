@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.dispatcher import DeliveryProgress
     from crowd.ledger.unclaimed import ConfigWarning
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 OLD_BACKLOG_S: Final = 900.0
 """Backlog age that raises an alert, unless the consumer is paused or its breaker is open."""

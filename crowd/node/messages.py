@@ -12,7 +12,7 @@ from crowd.producers.messages import Absence
 
 if TYPE_CHECKING:
     from crowd.model.message import MessageIds, Position
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 
 class EngineMessageLog:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from crowd.delivery.planning.outcome import Answer
     from crowd.delivery.ports import MessageSender
     from crowd.model.clock import Timer
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 LOOK_S: Final = 1.0
 

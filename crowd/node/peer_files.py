@@ -1,6 +1,6 @@
 """Loading of the peer TLS certificate, key and CA, at startup and on reload.
 
-``crowd.raft.tls`` validates the contents. A reload with invalid files changes nothing.
+``crowd.peers.tls`` validates the contents. A reload with invalid files changes nothing.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.logger import Logger
 
 from crowd.model.errors import ConfigurationError
-from crowd.raft.tls import MutualTLS
+from crowd.peers.tls import MutualTLS
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.delivery.awaited import WaitResult
-from crowd.raft.wire import ResponsePart
+from crowd.peers.wire import ResponsePart
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.model.clock import Clock, Timer
-    from crowd.raft.wire import AwaitPart
+    from crowd.peers.wire import AwaitPart
 
 PARTS_SINCE: Final = 3
 """Peers that support this log format understand `ResponsePart`."""

@@ -1,7 +1,7 @@
 """Waiting for a consumer's response on behalf of a producer, on any node.
 
 Only the leader delivers messages, so a node registers each wait with the leader, either locally or
-over the peer connection (`crowd.raft.wire.Await`). The leader's side is ``crowd.delivery.awaited``,
+over the peer connection (`crowd.peers.wire.Await`). The leader's side is ``crowd.delivery.awaited``,
 and ``crowd.producers.waiting`` builds the HTTP response. A wait does not affect its message, which
 is already accepted.
 
@@ -22,7 +22,7 @@ from crowd.delivery.awaited import UNKNOWN, WaitResult
 from crowd.delivery.client_response import LOST, NO_MEMORY, gets_original_request, unavailable
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import PARTS_SINCE, ResponseReceiver, ResponseSender
-from crowd.raft.wire import (
+from crowd.peers.wire import (
     ANSWER_BYTES_MAX,
     LEGACY_BODY_BYTES_MAX,
     Await,

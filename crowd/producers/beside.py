@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.raft.frames import FrameDecoder, encode_frame
+from crowd.sockets.frames import FrameDecoder, encode_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -30,7 +30,7 @@ from crowd.model.errors import MalformedFrameError, RefusedError
 from crowd.producers.checker import CACHED_MAX, BodyToCheck, CheckResult
 from crowd.producers.door.check import CheckedBody, body_headers
 from crowd.producers.door.elements import Elements
-from crowd.raft.frames import FrameDecoder, encode_frame
+from crowd.sockets.frames import FrameDecoder, encode_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -1,6 +1,6 @@
 """Bulk requests: encoding of the messages, their idempotency keys, and the response. No I/O.
 
-``crowd.producers.door.elements`` splits the body. ``crowd.raft.proposer`` stores the messages as an
+``crowd.producers.door.elements`` splits the body. ``crowd.replica.proposer`` stores the messages as an
 atomic group.
 """
 
@@ -20,8 +20,8 @@ from crowd.model.idempotency import NO_KEY, keyed
 from crowd.model.message import EVENT_MARK, MessageIds, MessageTemplate, Position
 from crowd.producers.door.elements import ELEMENTS_MAX
 from crowd.producers.idempotency import digests_of_event
-from crowd.raft.proposal import MESSAGE_OVERHEAD_BYTES
-from crowd.raft.proposer import BATCH_BYTES_MAX, BATCH_MESSAGES_MAX
+from crowd.replica.proposal import MESSAGE_OVERHEAD_BYTES
+from crowd.replica.proposer import BATCH_BYTES_MAX, BATCH_MESSAGES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -36,7 +36,7 @@ from crowd.model.errors import DamagedError, MalformedError, PeerRejectedError
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from crowd.raft.wire import Hello
+    from crowd.peers.wire import Hello
 
 _FORMAT: Final = 1
 

@@ -15,12 +15,12 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from crowd.raft.wire import PreVote
+from crowd.peers.wire import PreVote
 
 if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
-    from crowd.raft.wire import PreVoteResponse
+    from crowd.peers.wire import PreVoteResponse
 
 PROBE: Final = PreVote(term=1, last_index=0, last_term=0, roster=0)
 """Never granted: every log is longer than this candidate's."""

@@ -2,8 +2,8 @@
 
 For each follower, the leader probes, streams entries or requests a snapshot. The rules are those
 for leaders in figure 2 of the Raft paper. The probing and replicating states are those of
-``tracker/progress.go`` in etcd's raft. ``crowd.raft.guard`` computes the commit index, and
-``crowd.raft.snapshots`` sends snapshots.
+``tracker/progress.go`` in etcd's raft. ``crowd.raft.consensus`` computes the commit index, and
+``crowd.storage.snapshots`` sends snapshots.
 
 Reactor thread only.
 """
@@ -14,13 +14,13 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.errors import DamagedEntryError, PeerRejectedError
-from crowd.raft.wire import AppendEntries
+from crowd.peers.wire import AppendEntries
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from crowd.raft.ports import Host, Log, Outbox
-    from crowd.raft.wire import NextIndex
+    from crowd.peers.wire import NextIndex
+    from crowd.raft.interfaces import Host, Log, Outbox
 
 BATCH_BYTES_MAX: Final = 1 << 20
 """Maximum bytes of entries in one message after its first entry, to keep messages near 1 MiB."""

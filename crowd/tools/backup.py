@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 
 from crowd.model.errors import CrowdError
-from crowd.raft.frames import FrameDecoder, encode_frame
-from crowd.raft.journal import DiskFileSystem
+from crowd.sockets.frames import FrameDecoder, encode_frame
+from crowd.storage.journal import DiskFileSystem
 from crowd.tools.admin_port import AdminResponseError, download, send, status_of, token_of
 from crowd.tools.backup_file import ancestors_of, decode_frame, decode_header, is_intact, open_file
 from crowd.tools.backup_folder import Folder, timestamp

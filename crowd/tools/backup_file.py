@@ -11,9 +11,9 @@ import msgspec
 from crowd.ledger.head import read_head
 from crowd.model.command import BootstrapCluster, ForkCluster, read_command, split_entry
 from crowd.model.errors import DamagedError, MalformedError
-from crowd.raft.checkpoints.shape import CheckpointVerifier
-from crowd.raft.frames import FrameDecoder, encode_frame
-from crowd.raft.ports import REGULAR
+from crowd.raft.interfaces import REGULAR
+from crowd.sockets.frames import FrameDecoder, encode_frame
+from crowd.storage.checkpoints.format import CheckpointVerifier
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -22,7 +22,7 @@ from crowd.config.file import EVERYTHING, from_text, load_file
 from crowd.config.kinds import split_address
 from crowd.config.saved import text_of
 from crowd.model.errors import DirectoryError
-from crowd.raft.certificates import make_authority, make_node
+from crowd.peers.certificates import make_authority, make_node
 from crowd.tools.toml_text import merged, toml_text
 
 if TYPE_CHECKING:

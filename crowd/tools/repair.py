@@ -9,7 +9,7 @@ Nothing is deleted. The metadata file ``memory`` is moved first: without it, sta
 rest of the log, so an interrupted repair is detected and the next one completes it.
 
 A single-node cluster has no other copy. It keeps its data and drops only the corrupt parts, once
-the operator accepts the loss, which ``crowd.raft.losses`` computes.
+the operator accepts the loss, which ``crowd.storage.repair.salvage_plan`` computes.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ import msgspec
 from crowd.admin.token import FILE_NAME as TOKEN
 from crowd.config.file import load_file
 from crowd.model.errors import CrowdError, DamagedError, DirectoryError, MalformedError
-from crowd.raft.checkpoints.files import NAME, RECEIVED
-from crowd.raft.checkpoints.shape import Checkpoint, CheckpointVerifier
-from crowd.raft.journal import DiskFileSystem, redo
-from crowd.raft.journal.memory import FILE_NAME as MEMORY
-from crowd.raft.journal.memory import JournalMetadata, read_slots
-from crowd.raft.journal.opening import LOCK_NAME
-from crowd.raft.journal.recovery import recover
-from crowd.raft.journal.sectors import RepairableFileSystem
-from crowd.raft.letters.sqlite import FILE_NAME as LETTERS
-from crowd.raft.letters.sqlite import flaws
-from crowd.raft.losses import Losses, Salvage, Snapshot
 from crowd.raft.membership import decode_raft_config
+from crowd.storage.checkpoints.files import NAME, RECEIVED
+from crowd.storage.checkpoints.format import Checkpoint, CheckpointVerifier
+from crowd.storage.journal import DiskFileSystem, redo
+from crowd.storage.journal.metadata_file import FILE_NAME as MEMORY
+from crowd.storage.journal.metadata_file import JournalMetadata, read_slots
+from crowd.storage.journal.opening import LOCK_NAME
+from crowd.storage.journal.recovery import recover
+from crowd.storage.journal.sectors import RepairableFileSystem
+from crowd.storage.letters.sqlite import FILE_NAME as LETTERS
+from crowd.storage.letters.sqlite import flaws
+from crowd.storage.repair.salvage_plan import Losses, Salvage, Snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from crowd.raft.journal.recovery import RecoveredJournal
+    from crowd.storage.journal.recovery import RecoveredJournal
 
 FOLDER: Final = re.compile(r"damaged-\d{8}T\d{6}Z")
 PIECE_BYTES: Final = 1 << 20
@@ -298,7 +298,7 @@ class Repair:
             self.damage.mendable.append(str(error))
 
     def _check_consistent(self, found: RecoveredJournal, newest: Checkpoint | None) -> None:
-        """Raise DamagedError if the log and checkpoint conflict, like ``crowd.raft.storage``."""
+        """Raise DamagedError if the log and checkpoint conflict, like ``crowd.storage.data_directory``."""
         first = found.places.first_index if found.places.segments else 1
         last = found.places.last_index if found.places.segments else 0
         if newest is None:

@@ -1,6 +1,6 @@
 """`crowd restore` and `crowd recover`: create a new cluster from a backup, or from a surviving node.
 
-This module selects the data and the members, and reports the result; ``crowd/raft/offline`` writes the log.
+This module selects the data and the members, and reports the result; ``crowd/storage/repair/offline_node`` writes the log.
 The new cluster has a new tag, so its message ids cannot collide with any that the old cluster assigned.
 """
 
@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any, Final
 from crowd.config.file import load_file
 from crowd.model.errors import CrowdError, DirectoryError, UsageError
 from crowd.model.quantity import counted
-from crowd.raft.checkpoints.files import RECEIVED
-from crowd.raft.journal import DiskFileSystem
-from crowd.raft.journal.memory import FILE_NAME as MEMORY
-from crowd.raft.journal.opening import LOCK_NAME
-from crowd.raft.offline import FORK_AT_FORMAT, OfflineNode
+from crowd.storage.checkpoints.files import RECEIVED
+from crowd.storage.journal import DiskFileSystem
+from crowd.storage.journal.metadata_file import FILE_NAME as MEMORY
+from crowd.storage.journal.opening import LOCK_NAME
+from crowd.storage.repair.offline_node import FORK_AT_FORMAT, OfflineNode
 from crowd.tools.backup_file import frames
 from crowd.tools.backup_folder import Folder, timestamp
 from crowd.tools.repair import NODE_FILE, restore_owner
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from crowd.config.file import Configuration
-    from crowd.raft.journal.ports import FileSystem, Lock
-    from crowd.raft.offline import LogState
+    from crowd.storage.journal.interfaces import FileSystem, Lock
+    from crowd.storage.repair.offline_node import LogState
     from crowd.tools.backup_file import BackupFile
 
 PART: Final = "restore.part"

@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from crowd.model.errors import MalformedFrameError
-from crowd.raft.frames import FrameDecoder, encode_frame
+from crowd.sockets.frames import FrameDecoder, encode_frame
 from crowd.sockets.words import describe_failure
 from crowd.workers.wire import encode
 

@@ -26,9 +26,8 @@ from crowd.model.errors import (
 )
 from crowd.model.idempotency import NO_KEY, DuplicateResult, GroupResult
 from crowd.model.message import MessageIds, Position
-from crowd.raft.drain import with_jitter
-from crowd.raft.proposal import MESSAGE_OVERHEAD_BYTES, group_bytes
-from crowd.raft.proposer import (
+from crowd.replica.proposal import MESSAGE_OVERHEAD_BYTES, group_bytes
+from crowd.replica.proposer import (
     BATCH_BYTES_MAX,
     BATCH_MESSAGES_MAX,
     CHECK_S,
@@ -36,6 +35,7 @@ from crowd.raft.proposer import (
     LATE_S,
     TOO_MANY,
 )
+from crowd.replica.retry_after import with_jitter
 from crowd.workers.wire import OFFER_MESSAGES_MAX, Accepted, OfferMessages, error_of
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
-    from crowd.raft.proposal import Outcome
+    from crowd.replica.proposal import Outcome
     from crowd.workers.wire import GroupAccepted, KeyKnown, MessagesRefused, PassingError, State
 
 OFFER_BYTES_MAX: Final = BATCH_BYTES_MAX

@@ -10,7 +10,7 @@ from crowd.workers.wire import State, refusal_of
 if TYPE_CHECKING:
     from crowd.config.file import Configuration
     from crowd.node.waits import EngineWaits
-    from crowd.raft.engine import Engine
+    from crowd.replica.engine import Engine
 
 
 def state_of(engine: Engine, waits: EngineWaits, configuration: Configuration) -> State:

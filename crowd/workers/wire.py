@@ -1,6 +1,6 @@
 """Frame types of the IPC protocol between a worker and the engine process.
 
-A frame is one CBOR array ``[kind, field, ...]``, delimited by ``crowd.raft.frames``. Each side
+A frame is one CBOR array ``[kind, field, ...]``, delimited by ``crowd.sockets.frames``. Each side
 accepts only the other side's kinds, and rejects any other frame entirely (I6). The protocol has no
 version, because one process starts the other from the same build.
 Messages are sent in their stored form, and keys as digests. Neither side decodes them.
@@ -37,7 +37,7 @@ from crowd.model.value import (
     decode_value,
     encode_value,
 )
-from crowd.raft.frames import FRAME_BYTES_MAX
+from crowd.sockets.frames import FRAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

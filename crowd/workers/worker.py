@@ -15,8 +15,8 @@ from crowd.model.errors import MalformedFrameError
 from crowd.model.idempotency import NO_KEY, DuplicateResult, GroupResult
 from crowd.model.metrics import MetricType, parse_sample
 from crowd.producers.messages import Absence
-from crowd.raft.frames import FRAME_BYTES_MAX
-from crowd.raft.proposal import group_bytes
+from crowd.replica.proposal import group_bytes
+from crowd.sockets.frames import FRAME_BYTES_MAX
 from crowd.workers.message_log import OFFER_BYTES_MAX, WINDOW_BYTES
 from crowd.workers.wire import (
     Accepted,
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, Position
     from crowd.producers.messages import MessageStatusSource, MessageStatusView
     from crowd.producers.waiting import ConsumerResponseSource
-    from crowd.raft.proposal import Outcome, Submission
+    from crowd.replica.proposal import Outcome, Submission
     from crowd.workers.link import WorkerLink
     from crowd.workers.wire import MetricSamples, State, ToWorker
 
@@ -81,7 +81,7 @@ class _PendingOffer:
 
 
 class _Message:
-    """The `crowd.raft.proposal.Waiter` for one slot of an offer: a message or a group."""
+    """The `crowd.replica.proposal.Waiter` for one slot of an offer: a message or a group."""
 
     __slots__ = ("offering", "place")
 

@@ -34,7 +34,7 @@ from crowd.node.waits import EngineWaits
 from crowd.producers.ingress import IngressBackend, RouterBuilder, web_limits
 from crowd.producers.pass_through_slots import PassThroughSlots
 from tests.bench.gathering import Stage
-from tests.unit.raft.cluster import Cluster
+from tests.unit.replica.cluster import Cluster
 
 RECORD = Path(__file__).with_name("cost.json")
 METRICS = ("calls", "bytecodes", "entries", "fsyncs")

@@ -14,8 +14,8 @@ import argparse
 import random
 import sys
 
-from crowd.raft.wire import ForwardedProposal
-from tests.unit.raft.cluster import Cluster
+from crowd.peers.wire import ForwardedProposal
+from tests.unit.replica.cluster import Cluster
 
 STEP_S = 0.00025
 WRITE_S = 0.0015

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from crowd.raft.certificates import make_node
+from crowd.peers.certificates import make_node
 from crowd.tools.init import node_content, node_plans
 from crowd.tools.toml_text import toml_text
 from tests.checker import Outage

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import pytest
 from cryptography import x509
 
-from crowd.raft.certificates import make_authority, make_node
+from crowd.peers.certificates import make_authority, make_node
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 READ = "peers' certificate read again"

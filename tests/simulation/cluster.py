@@ -15,7 +15,7 @@ import msgspec
 from twisted.logger import LogLevel, globalLogBeginner, globalLogPublisher
 
 from crowd.model.errors import DirectoryError
-from crowd.raft import guard
+from crowd.raft import consensus
 from tests.simulation import manners, plans, postings, sizes
 from tests.simulation.checks import LOOK_EVERY_S, Checks
 from tests.simulation.consumers import Consumer
@@ -91,7 +91,7 @@ class Cluster:
         self.plan = plan
         self.raise_errors = raise_errors
         world = self.world = World(plan.seed, keep_trace=keep_trace)
-        guard.install(world.seconds, world.guard_chance)
+        consensus.install(world.seconds, world.guard_chance)
         sizes.use(plan)
         chance = random.Random(f"{plan.seed} load")
         self.names = list(plans.names_of(plan.size))

@@ -5,10 +5,7 @@ from __future__ import annotations
 from tests.simulation.front_mutations import FRONT
 from tests.simulation.mutation import Mutation
 
-DELIVER = "crowd/delivery/"
-LEDGER = "crowd/ledger/"
-LETTERS = "crowd/raft/letters/"
-BATCH_PLAN = DELIVER + "planning/batch_plan.py"
+BATCH_PLAN = "crowd/delivery/planning/batch_plan.py"
 OF_DISPATCHER = "tests/unit/delivery/test_dispatcher.py::"
 OF_BATCHES = "tests/unit/delivery/test_batches.py::"
 OF_PLAN = "tests/unit/delivery/planning/test_plan.py::"
@@ -32,32 +29,32 @@ DELIVERY = (
     ),
     Mutation(
         "what was not sent ages", "a message ages from its first attempt on",
-        DELIVER + "planning/plan.py", "if not retry.attempts and retry.first_s != now_s:", "if False:",
+        "crowd/delivery/planning/plan.py", "if not retry.attempts and retry.first_s != now_s:", "if False:",
         test=OF_PLAN + "test_unsent_message_does_not_age",
     ),
     # --- Fairness between consumers ---------------------------------------------------------------
     Mutation(
-        "no first turn", "each consumer has one attempt before any has two", DELIVER + "dispatcher.py",
+        "no first turn", "each consumer has one attempt before any has two", "crowd/delivery/dispatcher.py",
         "            if may_start and (pipeline.is_replay or pipeline.start_one(now_s)):\n                still.append(pipeline)\n",
         "            still.append(pipeline)\n",
         test=OF_DISPATCHER + "test_every_consumer_gets_a_turn_then_smallest_backlog_has_priority",
     ),
     Mutation(
         "who is behind comes first", "who keeps up is not held up by who is behind",
-        DELIVER + "dispatcher.py", "known[each.consumer].backlog)", "-known[each.consumer].backlog)",
+        "crowd/delivery/dispatcher.py", "known[each.consumer].backlog)", "-known[each.consumer].backlog)",
         alone="costs time: all have their turn first",
     ),
     Mutation(
         "who is passed over stays so", "a short slice passes none over for long",
-        DELIVER + "dispatcher.py", "                self._skipped = True\n", "",
+        "crowd/delivery/dispatcher.py", "                self._skipped = True\n", "",
         test=OF_DISPATCHER + "test_short_slices_starve_no_consumer",
     ),
     Mutation(
         "an answer asks for no turn", "what was delivered is settled, and what comes next is attempted",
-        DELIVER + "lane.py", "        self.needs_turn = True\n        rests = ", "        rests = ",
+        "crowd/delivery/lane.py", "        self.needs_turn = True\n        rests = ", "        rests = ",
     ),
     Mutation(
-        "news ask for no turn", "what was accepted is attempted", DELIVER + "dispatcher.py",
+        "news ask for no turn", "what was accepted is attempted", "crowd/delivery/dispatcher.py",
         "            pipeline.needs_turn = True\n", "",
     ),
     Mutation(
@@ -78,400 +75,400 @@ DELIVERY = (
         "crowd/ledger/consumers.py", "                self.watermark = rows.last\n", "                pass\n",
     ),
     Mutation(
-        "the dead in line", "a letter that dies again waits for no room", DELIVER + "planning/endings.py",
+        "the dead in line", "a letter that dies again waits for no room", "crowd/delivery/planning/endings.py",
         "            self.dead.insert(0, dead)\n", "            self.dead.append(dead)\n",
         profile="operators", alone="what finds no room is set aside, and a letter behind it goes at once; "
         "it is held up only by a message whose bytes are damaged",
     ),
     # --- Ordering ---------------------------------------------------------------------------------
     Mutation(
-        "no lines", "one of a key at a time", DELIVER + "planning/order.py",
+        "no lines", "one of a key at a time", "crowd/delivery/planning/order.py",
         "        if key not in self._lines:\n", "        if True:\n", profile="orders",
     ),
     Mutation(
-        "let the next go on a failure", "a retry blocks its key", DELIVER + "planning/backlog.py",
+        "let the next go on a failure", "a retry blocks its key", "crowd/delivery/planning/backlog.py",
         "        if retry.position > 0 and retry.position not in self.passed:\n            heappush(self.waiting, retry)\n",
         "        if retry.position > 0 and retry.position not in self.passed:\n            heappush(self.waiting, retry)\n"
         "            self.leave((retry.position,))\n", profile="orders",
     ),
     Mutation(
         "no lease of ordered consumers", "what the leader before sent has arrived",
-        DELIVER + "lane.py", "LEASE_S: Final = 1.5", "LEASE_S: Final = 0.0", profile="orders",
+        "crowd/delivery/lane.py", "LEASE_S: Final = 1.5", "LEASE_S: Final = 0.0", profile="orders",
         seeds=300,
     ),
     Mutation(
-        "another order at once", "a new order begins as a new leader does", DELIVER + "lane.py",
+        "another order at once", "a new order begins as a new leader does", "crowd/delivery/lane.py",
         "        if before is not None or settings.order.any:\n", "        if settings.order.any and before is None:\n",
         profile="orders", seeds=300,
     ),
     Mutation(
         "the dead let their key go at once", "dead is once the log has the letter",
-        DELIVER + "planning/plan.py",
+        "crowd/delivery/planning/plan.py",
         "                self.endings.add_dead(dead)\n            else:\n",
         "                self.endings.add_dead(dead)\n"
         "                self.backlog.leave((retry.position,))\n"
         "            else:\n", profile="orders",
     ),
     Mutation(
-        "letters beside their key", "of a key one thing at a time is under way", DELIVER + "planning/plan.py",
+        "letters beside their key", "of a key one thing at a time is under way", "crowd/delivery/planning/plan.py",
         "            if not self._defer_if_key_busy(retry):\n                return self._start(",
         "            if True:\n                return self._start(", profile="letters",
     ),
     Mutation(
-        "letters all at once", "letters of a key go one by one", DELIVER + "planning/letter_lines.py",
+        "letters all at once", "letters of a key go one by one", "crowd/delivery/planning/letter_lines.py",
         "if self._lines.enter(retry.position, key):", "if self._lines.enter(retry.position, None):",
         profile="letters",
     ),
     Mutation(
-        "hold nothing", "a dead letter holds its key", DELIVER + "planning/plan.py",
+        "hold nothing", "a dead letter holds its key", "crowd/delivery/planning/plan.py",
         "if self.rules.holds_dead and backlog.lines is not None:", "if False:", profile="orders",
     ),
     Mutation(
-        "hold nothing from before", "a new leader learns which keys are held", DELIVER + "lane.py",
+        "hold nothing from before", "a new leader learns which keys are held", "crowd/delivery/lane.py",
         "self._keys_unknown = settings.order.any and settings.holds_dead", "self._keys_unknown = False",
         profile="orders",
     ),
     Mutation(
         "begin to hold at once", "letters from before hold once a definition says so",
-        DELIVER + "lane.py", " and not (begins_to_hold and self.plan.rules.order.any)\n", "\n", profile="orders", seeds=300,
+        "crowd/delivery/lane.py", " and not (begins_to_hold and self.plan.rules.order.any)\n", "\n", profile="orders", seeds=300,
     ),
     Mutation(
         "what holds is asked too early", "letters are read for their keys now and then, not in each turn",
-        DELIVER + "lane.py",
+        "crowd/delivery/lane.py",
         "        if now_s < self._read_from_s:\n            return\n        ledger = self._deps.ledger\n",
         "        ledger = self._deps.ledger\n",
         test=OF_DISPATCHER + "test_missing_letter_payloads_are_requested_at_a_limited_rate",
     ),
     Mutation(
         "what holds is asked before all is applied", "what a lane before buried holds its key",
-        DELIVER + "lane.py", " or ledger.applied_index < self._told", "",
+        "crowd/delivery/lane.py", " or ledger.applied_index < self._told", "",
         test=OF_DISPATCHER + "test_dead_letter_just_before_an_order_change_blocks_its_key",
     ),
     Mutation(
         "the first of several letters holds", "each letter of a key holds it",
-        DELIVER + "planning/backlog.py",
+        "crowd/delivery/planning/backlog.py",
         "if head is not None and head not in self.holding:", "if head is not None:",
         profile="orders", seeds=300,
     ),
     # --- Retry limits, backoff and rates ----------------------------------------------------------
     Mutation(
-        "no bound of attempts", "a message dies by its attempts", DELIVER + "planning/backoff.py",
+        "no bound of attempts", "a message dies by its attempts", "crowd/delivery/planning/backoff.py",
         "if self.attempts_max and attempts >= self.attempts_max:", "if False:", profile="trials",
     ),
     Mutation(
-        "no bound of age", "a message dies by its age", DELIVER + "planning/backoff.py",
+        "no bound of age", "a message dies by its age", "crowd/delivery/planning/backoff.py",
         'return "age" if age_s >= self.for_s else None', "return None", profile="trials",
     ),
     Mutation(
-        "attempts of an outage count", "an outage costs no message its life", DELIVER + "planning/death.py",
+        "attempts of an outage count", "an outage costs no message its life", "crowd/delivery/planning/death.py",
         "counts=is_there(answer) and not heard_before", "counts=True",
         profile="trials",
     ),
     Mutation(
-        "what is dead waits", "a refusal for good is the end", DELIVER + "planning/death.py",
+        "what is dead waits", "a refusal for good is the end", "crowd/delivery/planning/death.py",
         'return "answer" if isinstance(answer, Answered) else "undeliverable"', "return None",
         profile="letters",
     ),
     Mutation(
-        "no wait", "a failure is waited for", DELIVER + "planning/plan.py",
+        "no wait", "a failure is waited for", "crowd/delivery/planning/plan.py",
         "wait_s = 0.0 if is_split else self.rules.backoff.delay_s(attempts, draw)", "wait_s = 0.0",
         profile="trials",
     ),
     Mutation(
-        "begin each wait at the first", "waits grow", DELIVER + "planning/backoff.py",
+        "begin each wait at the first", "waits grow", "crowd/delivery/planning/backoff.py",
         "return self.ceiling_s(failures) * (1.0 - self.jitter * (1.0 - draw))",
         "return self.ceiling_s(1) * (1.0 - self.jitter * (1.0 - draw))", profile="trials",
     ),
     Mutation(
-        "remember nothing", "the next leader knows of failures", DELIVER + "reports.py",
+        "remember nothing", "the next leader knows of failures", "crowd/delivery/reports.py",
         "if scheduler.revision != self._saved_revision and (at_once or self._save_s <= now_s):",
         "if False:", profile="trials",
     ),
     Mutation(
-        "begin anew", "a new leader goes on where the last one was", DELIVER + "reports.py",
+        "begin anew", "a new leader goes on where the last one was", "crowd/delivery/reports.py",
         "    if command is None:\n        return None\n", "    if True:\n        return None\n",
         profile="trials",
     ),
     Mutation(
-        "another order forgets", "a lane takes up what the one before saw", DELIVER + "lane.py",
+        "another order forgets", "a lane takes up what the one before saw", "crowd/delivery/lane.py",
         "        if before is None:\n", "        if True:\n", profile="orders", seeds=300,
     ),
     Mutation(
-        "no Retry-After", "a consumer is asked when it wants to be", DELIVER + "planning/plan.py",
+        "no Retry-After", "a consumer is asked when it wants to be", "crowd/delivery/planning/plan.py",
         "not_before_s = now_s + (self._asked_s(answer) or 0.0)", "not_before_s = now_s", profile="trials",
     ),
     Mutation(
-        "any number at once", "concurrency", DELIVER + "planning/plan.py",
+        "any number at once", "concurrency", "crowd/delivery/planning/plan.py",
         "            return self.pace.limit\n", "            return 1_000\n",
     ),
     Mutation(
-        "any rate", "rate", DELIVER + "planning/plan.py",
+        "any rate", "rate", "crowd/delivery/planning/plan.py",
         "        return self.rate is None or self.rate.available(now_s)\n", "        return True\n",
     ),
     Mutation(
-        "no slow start", "an outage ends with one at once", DELIVER + "planning/concurrency.py",
+        "no slow start", "an outage ends with one at once", "crowd/delivery/planning/concurrency.py",
         "        self._set_limit(1, now_s)\n        self._slow_start = True\n",
         "        self._slow_start = True\n", profile="trials",
     ),
     # --- Circuit breaker --------------------------------------------------------------------------
     Mutation(
-        "nothing holds", "different messages that fail in a row hold a consumer", DELIVER + "planning/hold.py",
+        "nothing holds", "different messages that fail in a row hold a consumer", "crowd/delivery/planning/hold.py",
         "if not (at_once or self._run >= enough or self._ratio_reached):", "if not at_once:",
         profile="trials",
     ),
     Mutation(
-        "one message holds", "a message that fails again and again counts once", DELIVER + "planning/hold.py",
+        "one message holds", "a message that fails again and again counts once", "crowd/delivery/planning/hold.py",
         "is_new = position not in self._failed and not is_poison", "is_new = True",
         test="tests/unit/delivery/planning/test_hold.py::test_repeated_rejections_of_one_message_count_once",
     ),
     Mutation(
-        "held for good", "a delivery ends a hold", DELIVER + "planning/hold.py",
+        "held for good", "a delivery ends a hold", "crowd/delivery/planning/hold.py",
         '        self.held, self.why = False, ""\n', "", profile="trials",
     ),
     Mutation(
         "what fails alike dies", "a failure is its own only if another message was delivered",
-        DELIVER + "planning/death.py",
+        "crowd/delivery/planning/death.py",
         "is_own = retry.position < 0 or delivered > max(0, before)", "is_own = True",
         profile="trials",
     ),
     Mutation(
-        "a line is given up", "an outage costs one dead letter at most", DELIVER + "planning/hold.py",
+        "a line is given up", "an outage costs one dead letter at most", "crowd/delivery/planning/hold.py",
         "if is_over and not self._has_evicted:", "if is_over:", profile="trials", seeds=300,
     ),
     Mutation(
-        "probe at once", "probes wait", DELIVER + "planning/hold.py",
+        "probe at once", "probes wait", "crowd/delivery/planning/hold.py",
         "now_s + max(self._first_s, least_s) if is_quick else self.until_s", "now_s", profile="trials",
     ),
     Mutation(
-        "probes wait alike", "the pause grows with the outage", DELIVER + "planning/hold.py",
+        "probes wait alike", "the pause grows with the outage", "crowd/delivery/planning/hold.py",
         "(now_s - self.since_s) * PAUSE_SHARE", "0", profile="trials",
     ),
     Mutation(
-        "many probes", "one probe at a time", DELIVER + "planning/plan.py",
+        "many probes", "one probe at a time", "crowd/delivery/planning/plan.py",
         "        return 0 if self.hold.probing else self.rules.concurrency\n",
         "        return self.rules.concurrency\n", profile="trials",
     ),
     Mutation(
         "a hold is forgotten", "the next leader holds who was held after one failure",
-        DELIVER + "planning/plan.py",
+        "crowd/delivery/planning/plan.py",
         "self.hold.was_held = remembered is not None and remembered.held", "pass",
         test="tests/unit/delivery/test_scenarios.py::test_scenario[a-leader-dies-in-an-outage]",
     ),
     Mutation(
-        "probes go step by step", "a burst that is refused holds up no other for long", DELIVER + "planning/hold.py",
+        "probes go step by step", "a burst that is refused holds up no other for long", "crowd/delivery/planning/hold.py",
         "self.leap = min(2 * self.leap, PROBE_SKIP_MAX)", "self.leap = 1",
         test="tests/unit/delivery/test_refusals.py::test_burst_of_rejections_delays_other_messages_only_briefly[many at once-422]",
     ),
     Mutation(
         "what was refused goes before all others", "what a consumer refuses takes turns with what it takes",
-        DELIVER + "planning/plan.py", "in_turns=self.hold.reopened_at_once", "in_turns=False",
+        "crowd/delivery/planning/plan.py", "in_turns=self.hold.reopened_at_once", "in_turns=False",
         test="tests/unit/delivery/test_refusals.py::test_burst_of_rejections_delays_other_messages_only_briefly[many at once-422]",
     ),
     Mutation(
         "much that is refused is never usual", "a consumer that refuses much goes on with the rest",
-        DELIVER + "planning/hold.py", "if was_back and is_there:", "if False:",
+        "crowd/delivery/planning/hold.py", "if was_back and is_there:", "if False:",
         test="tests/unit/delivery/test_refusals.py::test_consumer_rejecting_nine_in_ten_gets_the_rest_promptly",
     ),
     Mutation(
-        "lose what a probe leapt over", "each message has its end", DELIVER + "planning/backlog.py",
+        "lose what a probe leapt over", "each message has its end", "crowd/delivery/planning/backlog.py",
         "self.probe_skipped += [", "[", profile="stretches",
     ),
     Mutation(
         "strays are called back", "what was refused goes behind what an outage kept",
-        DELIVER + "planning/backlog.py",
+        "crowd/delivery/planning/backlog.py",
         "if retry.not_before_s > now_s or retry.own >= POISON_FAILURES\n", "if retry.not_before_s > now_s\n",
         test="tests/unit/delivery/test_scenarios.py::test_scenario[a-stray-and-an-outage]",
     ),
     # --- AdminServices ------------------------------------------------------------------------------------
     Mutation(
-        "paused, and attempted", "a pause holds", DELIVER + "lane.py",
+        "paused, and attempted", "a pause holds", "crowd/delivery/lane.py",
         "            scheduler.set_paused(now_s, paused=paused)\n", "            pass\n",
         profile="operators",
     ),
     Mutation(
         "keep the lane of who was removed", "who was removed is attempted no more",
-        DELIVER + "dispatcher.py",
+        "crowd/delivery/dispatcher.py",
         "for gone in self._pipelines.keys() - self._ledger.consumers.keys():", "for gone in ():",
         profile="operators", seeds=100,
         alone="a slice gives turns to lanes of consumers that are there; their attempts' answers "
         "settle nothing in the ledger",
     ),
     Mutation(
-        "go on as defined before", "a definition is followed", DELIVER + "dispatcher.py",
+        "go on as defined before", "a definition is followed", "crowd/delivery/dispatcher.py",
         "            pipeline.redefine(definition)\n", "", profile="operators",
     ),
     Mutation(
-        "an order has its effect each time", "an order is heard once", LEDGER + "heard.py",
+        "an order has its effect each time", "an order is heard once", "crowd/ledger/heard.py",
         "        if request.order in self._request_ids:\n            return False\n", "", profile="operators",
         seeds=300,
     ),
     Mutation(
-        "attempt what was skipped", "skipped is settled", DELIVER + "planning/backlog.py",
+        "attempt what was skipped", "skipped is settled", "crowd/delivery/planning/backlog.py",
         "        self.passed = passed\n", "        return\n", profile="operators",
         seeds=300,
         also=(
             (
-                DELIVER + "lane.py",
+                "crowd/delivery/lane.py",
                 "        if self._is_settled_meanwhile(position, again=attempt.number > 1):\n",
                 "        if False:\n",
             ),
         ),
     ),
     Mutation(
-        "skip is not counted", "what was skipped is counted", LEDGER + "consumers.py",
+        "skip is not counted", "what was skipped is counted", "crowd/ledger/consumers.py",
         "        self.skipped += self.done - before\n", "", profile="operators",
     ),
     # --- BufferedExchange window and backlog --------------------------------------------------------------
     Mutation(
-        "no window", "the cursor stays near the watermark", DELIVER + "planning/backlog.py",
+        "no window", "the cursor stays near the watermark", "crowd/delivery/planning/backlog.py",
         "            if position > self.watermark + WINDOW:\n                self._beyond = position\n"
         "                break\n", "", profile="straggling",
         also=(
             (
-                DELIVER + "planning/backlog.py",
+                "crowd/delivery/planning/backlog.py",
                 "        if max(self.cursor + 1, self._beyond) > self.watermark + WINDOW:\n",
                 "        if False:\n",
             ),
             (
-                DELIVER + "planning/backlog.py",
+                "crowd/delivery/planning/backlog.py",
                 "        return min(leap or self._load_size, self._load_size, self.watermark + WINDOW - self.cursor)\n",
                 "        return leap or self._load_size\n",
             ),
         ),
     ),
     Mutation(
-        "ask on past the window", "a full window asks for nothing", DELIVER + "planning/backlog.py",
+        "ask on past the window", "a full window asks for nothing", "crowd/delivery/planning/backlog.py",
         "        if max(self.cursor + 1, self._beyond) > self.watermark + WINDOW:\n",
         "        if self.cursor >= self.watermark + WINDOW:\n", profile="straggling",
     ),
     Mutation(
-        "park nothing", "one straggler pins nothing", DELIVER + "reports.py",
+        "park nothing", "one straggler pins nothing", "crowd/delivery/reports.py",
         "        scheduler.park(now_s, PARKED_MAX)\n", "", profile="straggling",
     ),
     Mutation(
-        "forget what is parked", "what is parked is tried on", LEDGER + "letters.py",
+        "forget what is parked", "what is parked is tried on", "crowd/ledger/letters.py",
         '                kept.put(record.number, "parked", record.consumer)\n',
         '                kept.put(record.number, "dead", NOBODY)\n', profile="straggling",
     ),
     Mutation(
-        "skip nothing when full", "a full consumer that skips is given none", LEDGER + "consumers.py",
+        "skip nothing when full", "a full consumer that skips is given none", "crowd/ledger/consumers.py",
         'self._skips = definition.when_full == "skip"', "self._skips = False", profile="straggling",
         alone="",
     ),
     Mutation(
-        "refuse nothing when full", "a full consumer closes its routes", "crowd/raft/engine.py",
+        "refuse nothing when full", "a full consumer closes its routes", "crowd/replica/engine.py",
         "        self.proposer.refusals = self.room.refusals()\n", "", profile="straggling", seeds=300,
     ),
     # --- Letter lifecycle -------------------------------------------------------------------------
     Mutation(
-        "no bound of dead letters' bytes", "dead letters are bounded", DELIVER + "reports.py",
+        "no bound of dead letters' bytes", "dead letters are bounded", "crowd/delivery/reports.py",
         "            if kept_bytes > self.dead_bytes_max:\n", "            if False:\n", profile="letters",
     ),
     Mutation(
-        "bury as settled", "a dead message becomes a letter", DELIVER + "reports.py",
+        "bury as settled", "a dead message becomes a letter", "crowd/delivery/reports.py",
         "            if not self._propose(MakeLetters(owner, ordered, target)):\n                return False\n",
         "            ends = tuple((each.position, each.position) for each in ordered)\n"
         "            if not self._propose(Settle(owner, ends)):\n                return False\n",
         profile="letters",
     ),
     Mutation(
-        "concluded for whoever waits", "a letter's end is its target's", LEDGER + "letters.py",
+        "concluded for whoever waits", "a letter's end is its target's", "crowd/ledger/letters.py",
         "            if self._target_of(record) == target\n", "            if self._target_of(record)\n",
         profile="letters", seeds=300,
     ),
     Mutation(
-        "never concluded", "what was delivered again is gone", DELIVER + "planning/plan.py",
+        "never concluded", "what was delivered again is gone", "crowd/delivery/planning/plan.py",
         "            if number in self.backlog.letters_known:\n                self.endings.concluded.append(number)\n",
         "            del number\n", profile="letters",
     ),
     Mutation(
-        "replayed without saying so", "a replay says so", DELIVER + "lane.py",
+        "replayed without saying so", "a replay says so", "crowd/delivery/lane.py",
         'self._send(attempt, sender, stored, letter.position, replay=letter.state == "replay")',
         "self._send(attempt, sender, stored, letter.position)", profile="letters",
     ),
     Mutation(
-        "replay to its own", "a replay's target", LEDGER + "ledger.py",
+        "replay to its own", "a replay's target", "crowd/ledger/ledger.py",
         "            self._letters.replay(consumer.id, command.letters)\n",
         "            owner = min(self.consumers)\n            self._letters.replay(owner, command.letters)\n",
         profile="letters",
     ),
     Mutation(
-        "attempt what was ordered elsewhere", "the order given last counts", DELIVER + "lane.py",
+        "attempt what was ordered elsewhere", "the order given last counts", "crowd/delivery/lane.py",
         "if letter is None or letter.target != self.consumer:", "if letter is None:",
         profile="letters", seeds=300,
     ),
     Mutation(
-        "a letter ages while it waits", "a letter ages from its first attempt on", DELIVER + "planning/backlog.py",
+        "a letter ages while it waits", "a letter ages from its first attempt on", "crowd/delivery/planning/backlog.py",
         "        return retry if retry.attempts else replace(retry, first_s=now_s, aged_s=aged_s)\n",
         "        return retry\n", profile="letters",
     ),
     Mutation(
-        "remember what has ended", "what is remembered still waits", DELIVER + "lane.py",
+        "remember what has ended", "what is remembered still waits", "crowd/delivery/lane.py",
         "tuple(filter(self._is_still_pending, remembered.trials))", "remembered.trials",
         test=OF_DISPATCHER + "test_settled_message_is_dropped_from_retry_state",
     ),
     Mutation(
         "forget what found no room", "the next leader knows the attempts of what found no room",
-        DELIVER + "planning/plan.py", "self.backlog.tried([*running, *self._unqueued_retries(), *dead])",
+        "crowd/delivery/planning/plan.py", "self.backlog.tried([*running, *self._unqueued_retries(), *dead])",
         "self.backlog.tried([*running, *self._unqueued_retries()])",
         test=OF_PLAN + "test_new_leader_retries_an_overflow_message",
     ),
     Mutation(
-        "purge more", "a purge is of the letters that it names", LEDGER + "letters.py",
+        "purge more", "a purge is of the letters that it names", "crowd/ledger/letters.py",
         "        gone = list(self._existing_records(numbers))\n        self._remove(gone)\n",
         "        gone = list(self._existing_records(self))\n        self._remove(gone)\n", profile="letters",
     ),
     Mutation(
-        "nothing expires", "letters go at their age", DELIVER + "dispatcher.py",
+        "nothing expires", "letters go at their age", "crowd/delivery/dispatcher.py",
         "            self._expire_letters(started_s)\n", "            pass\n", profile="letters",
     ),
     Mutation(
-        "expire what waits", "only the dead are given up for their age", LEDGER + "letters.py",
+        "expire what waits", "only the dead are given up for their age", "crowd/ledger/letters.py",
         'if record.buried_us <= until_us(record.consumer) and self._state_of(record) == "dead"',
         "if True", profile="letters",
         alone="the leader names only the dead; it matters to one that is ordered to be replayed in that "
         "very moment",
     ),
     Mutation(
-        "letters wait for who was removed", "nothing waits for who is gone", LEDGER + "ledger.py",
+        "letters wait for who was removed", "nothing waits for who is gone", "crowd/ledger/ledger.py",
         "        self._letters.dismiss(consumer.id)\n", "", profile="operators", seeds=300,
     ),
     # --- Letter payloads --------------------------------------------------------------------------
     Mutation(
-        "a checkpoint before its letters", "letters are durable up to it", "crowd/raft/compaction.py",
+        "a checkpoint before its letters", "letters are durable up to it", "crowd/storage/compaction.py",
         "durable=lambda: journal.durable_index >= index and self._is_settled(index),",
         "durable=lambda: journal.durable_index >= index,", profile="letters", seeds=300,
     ),
     Mutation(
-        "whole before it was compared", "a snapshot's letters are looked for", LETTERS + "letters.py",
+        "whole before it was compared", "a snapshot's letters are looked for", "crowd/storage/letters/letters.py",
         "return self._reconciler.is_done and not self._fetcher.lacking", "return not self._fetcher.lacking",
         profile="letters", seeds=300,
     ),
     Mutation(
-        "whole without letters", "who lacks letters says so", LETTERS + "letters.py",
+        "whole without letters", "who lacks letters says so", "crowd/storage/letters/letters.py",
         "return self._reconciler.is_done and not self._fetcher.lacking", "return True", profile="letters",
     ),
     Mutation(
-        "promote without letters", "a learner has letters first", "crowd/raft/engine.py",
+        "promote without letters", "a learner has letters first", "crowd/replica/engine.py",
         "            lambda name: self.raft.has_all(name, self.raft.commit_index)\n",
         "            lambda name: self.raft.acked(name) >= self.raft.commit_index\n", profile="letters",
         seeds=300,
     ),
     Mutation(
         "release without letters", "a majority has letters before logs lose them",
-        "crowd/raft/guard.py",
+        "crowd/raft/consensus.py",
         "return self.acked(name) >= index and progress is not None and progress.whole",
         "return self.acked(name) >= index", profile="letters", seeds=300,
         alone="what a node lacks that began from a snapshot was with a majority when its entries were "
         "released, and the failure model has no other disk fail before one that lost letters has them",
         also=(
             (
-                "crowd/raft/guard.py",
+                "crowd/raft/consensus.py",
                 "self._is_voter() and self._host.has_letters() and self._log.durable_index >= index",
                 "self._is_voter() and self._log.durable_index >= index",
             ),
             (
-                "crowd/raft/engine.py",
+                "crowd/replica/engine.py",
                 "            lambda name: self.raft.has_all(name, self.raft.commit_index)\n",
                 ("            lambda name: (\n                self.raft.has_all(name, self.raft.commit_index)\n"
                 "                and self.raft._replication.followers[name].whole\n            )\n"),
@@ -479,68 +476,68 @@ DELIVERY = (
         ),
     ),
     Mutation(
-        "never compared", "what is stored is compared after a snapshot", LETTERS + "letters.py",
+        "never compared", "what is stored is compared after a snapshot", "crowd/storage/letters/letters.py",
         "        self._fetcher.forget()\n        self._reconciler.begin()\n",
         "        self._fetcher.forget()\n        self._reconciler.is_done = True\n", profile="letters",
     ),
     Mutation(
-        "never fetched", "what is lacking is had from peers", LETTERS + "fetching.py",
+        "never fetched", "what is lacking is had from peers", "crowd/storage/letters/fetching.py",
         "        while self._due and peers and self._has_room():\n", "        while False:\n",
         profile="letters",
     ),
     Mutation(
-        "asked once", "silence is asked again", LETTERS + "fetching.py",
+        "asked once", "silence is asked again", "crowd/storage/letters/fetching.py",
         "        for number in late:\n            self._try_another_peer(number)\n", "        del late\n",
         profile="letters",
         alone="a peer that is silent is disconnected after three seconds, and then others are asked",
     ),
     Mutation(
-        "read without its hash", "bytes are believed by their hash", LETTERS + "store.py",
+        "read without its hash", "bytes are believed by their hash", "crowd/storage/letters/store.py",
         "if row is None or hashlib.sha256(row.message).digest() != sha256:", "if row is None:",
         profile="letters", seeds=300,
     ),
     Mutation(
-        "fetched without its hash", "what a peer sent is compared", LETTERS + "store.py",
+        "fetched without its hash", "what a peer sent is compared", "crowd/storage/letters/store.py",
         '"verify a letter", lambda: hashlib.sha256(message).digest() == sha256, done',
         '"verify a letter", lambda: True, done', profile="letters", seeds=300,
         alone="whoever is asked reads what it has by its hash, and links are checked: it is for peers "
         "that are wrong, which the failure model leaves out",
     ),
     Mutation(
-        "a damaged table is the end", "a table that cannot be read is begun anew", LETTERS + "store.py",
+        "a damaged table is the end", "a table that cannot be read is begun anew", "crowd/storage/letters/store.py",
         '        self._background.do("begin letters anew", self._backend.renew, self._on_recreated)\n',
         '        self._background.do("begin letters anew", lambda: None, self._on_recreated)\n',
         profile="letters", seeds=300,
     ),
     Mutation(
-        "never scrubbed", "stored bytes are read now and then", LETTERS + "letters.py",
+        "never scrubbed", "stored bytes are read now and then", "crowd/storage/letters/letters.py",
         "        self._scrubber.step()\n", "", profile="letters", seeds=300,
     ),
     Mutation(
         "gathered though settled", "what the watermark has passed is asked for before it is read",
-        DELIVER + "batch_lane.py",
+        "crowd/delivery/batch_lane.py",
         "if self._is_settled_meanwhile(position, again=retry.attempts > 0):",
         "if retry.attempts and self._deps.ledger.is_settled(self.consumer, position):",
         test=OF_BATCHES + "test_message_settled_before_batching_is_not_read",
     ),
     Mutation(
-        "reported though skipped", "what an operator skipped is not reported", DELIVER + "planning/endings.py",
+        "reported though skipped", "what an operator skipped is not reported", "crowd/delivery/planning/endings.py",
         "        self.delivered = [position for position in self.delivered if position not in passed]\n", "",
         test=OF_DISPATCHER + "test_skipped_messages_are_not_settled_again",
     ),
     Mutation(
-        "reported after a skip", "what an operator skipped is not reported", DELIVER + "planning/plan.py",
+        "reported after a skip", "what an operator skipped is not reported", "crowd/delivery/planning/plan.py",
         "        if position not in self.backlog.passed:  #", "        if True:  #",
         test=OF_DISPATCHER + "test_skipped_messages_are_not_settled_again",
     ),
     Mutation(
         "a letter that came waits its turn", "in an outage a letter goes as soon as its bytes are here",
-        DELIVER + "planning/backlog.py", "due_s=first_s, not", "due_s=now_s, not",
+        "crowd/delivery/planning/backlog.py", "due_s=first_s, not", "due_s=now_s, not",
         test=OF_PLAN + "test_letter_probes_as_soon_as_its_payload_is_available",
     ),
     # --- Results for waiting producers ------------------------------------------------------------
     Mutation(
-        "dead before the log has it", "dead is told once the ledger shows it", DELIVER + "awaited.py",
+        "dead before the log has it", "dead is told once the ledger shows it", "crowd/delivery/awaited.py",
         "        self._cache_result(consumer, position, result, now_s, is_certain=False)\n",
         "        self._cache_result(consumer, position, result, now_s, is_certain=False)\n"
         "        self._notify(consumer, position, result)\n",
@@ -548,23 +545,23 @@ DELIVERY = (
     ),
     Mutation(
         "whatever is kept is certain", "who asks late hears what the ledger shows, too",
-        DELIVER + "awaited.py", "now_s, is_certain=False)\n", "now_s, is_certain=True)\n",
+        "crowd/delivery/awaited.py", "now_s, is_certain=False)\n", "now_s, is_certain=True)\n",
         profile="waiting",
     ),
     Mutation(
         "what has not come is settled", "a follower may be ahead of its leader",
-        LEDGER + "questions.py",
+        "crowd/ledger/questions.py",
         "        if position > self.tip:\n            return None\n        number", "        number",
         test="tests/unit/node/test_waits.py::"
         "test_a_message_that_the_leader_has_not_applied_yet_is_waited_for",
     ),
     Mutation(
-        "what is parked is dead", "a letter that waits is tried on", LEDGER + "questions.py",
+        "what is parked is dead", "a letter that waits is tried on", "crowd/ledger/questions.py",
         'return "dead" if self._letters[number].state == "dead" else None', 'return "dead"',
         profile="waiting",
     ),
     Mutation(
-        "what was skipped was delivered", "no more is claimed than is kept", LEDGER + "questions.py",
+        "what was skipped was delivered", "no more is claimed than is kept", "crowd/ledger/questions.py",
         "known.is_filtered or known.skipped or counters.purged or counters.expired", "False",
         profile="waiting",
     ),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from crowd.model.message import parse_message_id
-from crowd.raft.wire import AppendEntries
+from crowd.peers.wire import AppendEntries
 from tests.simulation.producers import ID, token_of
 
 

@@ -16,9 +16,9 @@ from twisted.web.http_headers import Headers
 from crowd.admin.access_check import AdminAuth
 from crowd.admin.backup import BackupApi
 from crowd.model.errors import CrowdError
-from crowd.raft.letters import LetterStore
-from crowd.raft.offline import OfflineNode
-from crowd.raft.storage import open_storage
+from crowd.storage.data_directory import open_storage
+from crowd.storage.letters import LetterStore
+from crowd.storage.repair.offline_node import OfflineNode
 from crowd.tools.admin_port import AdminResponseError
 from crowd.tools.restore import load, select_members, write_checkpoint
 from tests.simulation import manners
@@ -29,7 +29,7 @@ from tests.simulation.network import Network
 from tests.simulation.process import CLUSTER
 from tests.simulation.producers import Producers
 from tests.simulation.world import WALL_AT_START_US
-from tests.unit.raft.letters.fakes import FaultyShelf
+from tests.unit.storage.letters.fakes import FaultyShelf
 
 TOKEN = "0" * 64
 STEP_S = 0.02

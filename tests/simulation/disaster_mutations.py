@@ -6,7 +6,7 @@ from tests.simulation.mutation import Mutation
 
 SIMULATION = "tests/simulation/test_disasters.py::test_invariants_hold[20]"
 FOLDER = "crowd/tools/backup_folder.py"
-OFFLINE = "crowd/raft/offline.py"
+OFFLINE = "crowd/storage/repair/offline_node.py"
 
 DISASTERS = (
     Mutation(

@@ -15,9 +15,9 @@ import errno
 import os
 from collections import deque
 
-from crowd.raft.journal.memory import FILE_NAME, read_slots
-from crowd.raft.journal.shape import RecordKind
-from tests.unit.raft.journal.fakes import FaultyFile, FaultyFileSystem, PowerCutError
+from crowd.storage.journal.format import RecordKind
+from crowd.storage.journal.metadata_file import FILE_NAME, read_slots
+from tests.unit.storage.journal.fakes import FaultyFile, FaultyFileSystem, PowerCutError
 
 DIRECTORY = "/node"
 FREE_BYTES = 64 << 30

@@ -18,7 +18,7 @@ from crowd.model.command import (
     split_entry,
 )
 from crowd.model.errors import DamagedEntryError
-from crowd.raft.ports import REGULAR
+from crowd.raft.interfaces import REGULAR
 from tests.simulation.check import Check
 
 

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 from tests.simulation.mutation import Mutation
 
-LEDGER = "crowd/ledger/"
 ERASED = (
     Mutation(
-        "never swept", "what is erased leaves the log", "crowd/raft/erasing.py",
+        "never swept", "what is erased leaves the log", "crowd/storage/erasure.py",
         "            self._due += erasures\n", "", profile="erased", seeds=40,
     ),
     Mutation(
         "the main copy alone is erased", "a batch that was proposed again is erased, too",
-        "crowd/raft/erasing.py",
+        "crowd/storage/erasure.py",
         "        return own | {offset for offset in offsets if not ledger.is_stored(here, offset)}\n",
         "        return own\n", profile="erased", seeds=200,
     ),
     Mutation(
         "a checkpoint before it is erased", "a start goes on with what was to be erased",
-        "crowd/raft/erasing.py",
+        "crowd/storage/erasure.py",
         "return is_done and all(each.last_index > index for each in self._due)", "return True",
         profile="erased", seeds=300,
     ),
@@ -30,31 +29,31 @@ ERASED = (
     ),
     Mutation(
         "one history with blanks in it", "the hash of messages begins anew with an erasure",
-        LEDGER + "ledger.py",
+        "crowd/ledger/ledger.py",
         "        self._history = hashlib.sha256(pack([self.applied_index, positions])).digest()\n", "",
         profile="erased", seeds=200,
     ),
     Mutation(
-        "letters survive", "letters of erased messages go", LEDGER + "ledger.py",
+        "letters survive", "letters of erased messages go", "crowd/ledger/ledger.py",
         "        self._letters.purge_at(positions)\n", "", profile="erased", seeds=200,
     ),
     Mutation(
-        "a new consumer gets what was erased", "it is settled for whoever comes", LEDGER + "ledger.py",
+        "a new consumer gets what was erased", "it is settled for whoever comes", "crowd/ledger/ledger.py",
         "            consumer.erase(self._erasures.ranges(), self._rows)\n", "            pass\n",
         profile="erased", seeds=300,
     ),
     Mutation(
-        "a peer brings it back", "an entry that was mended is looked through again", "crowd/raft/engine.py",
+        "a peer brings it back", "an entry that was mended is looked through again", "crowd/replica/engine.py",
         "        if index <= self.ledger.applied_index:\n            self.erasing.have(",
         "        if False:\n            self.erasing.have(", profile="erased", seeds=500,
     ),
     Mutation(
-        "attempt what was erased", "an erasure reaches what a lane holds", LEDGER + "consumers.py",
+        "attempt what was erased", "an erasure reaches what a lane holds", "crowd/ledger/consumers.py",
         "            if self.done > done:\n", "            if False:\n",
         profile="erased", seeds=100,
     ),
     Mutation(
-        "a replay's text stays", "the search text is erased when its replay ends", LEDGER + "erasures.py",
+        "a replay's text stays", "the search text is erased when its replay ends", "crowd/ledger/erasures.py",
         "                self._erase_texts(each, each)\n", "                pass\n", profile="replays", seeds=100,
     ),
 )  # fmt: skip

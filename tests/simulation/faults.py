@@ -18,8 +18,8 @@ import random
 
 import msgspec
 
-from crowd.raft.journal import sectors
-from crowd.raft.ports import Role
+from crowd.raft.interfaces import Role
+from crowd.storage.journal import sectors
 from tests.simulation.disk import DIRECTORY, Trap
 from tests.simulation.node import YEAR_US
 from tests.simulation.operators import ORDERS, Operators

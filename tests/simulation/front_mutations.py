@@ -8,8 +8,7 @@ LEDGER = "crowd/ledger/ledger.py"
 PIPELINE = "crowd/delivery/lane.py"
 PLAN = "crowd/delivery/planning/plan.py"
 BYPASS = "crowd/delivery/planning/breaker_bypass.py"
-TESTS = "tests/unit/delivery/"
-FAILOVER = TESTS + "test_scenarios.py::test_scenario[oldest-first-after-a-failover]"
+FAILOVER = "tests/unit/delivery/test_scenarios.py::test_scenario[oldest-first-after-a-failover]"
 
 FRONT = (
     Mutation(
@@ -48,12 +47,12 @@ FRONT = (
         "a rejection for old members", "Reject needs every member's support",
         "crowd/delivery/rejections.py", "if not self._leadership.formats.obstacle(REJECT_SINCE):",
         "if True:",
-        test=TESTS + "test_rejections.py::test_rejection_is_a_dead_letter_while_a_member_is_too_old",
+        test="tests/unit/delivery/test_rejections.py::test_rejection_is_a_dead_letter_while_a_member_is_too_old",
     ),
     Mutation(
         "others get a rejected write", "other consumers wait for the API's outcome",
         "crowd/delivery/rejection_gate.py", "if len(self._ledger.consumers) > 1:", "if False:",
-        test=TESTS + "test_rejections.py::test_other_consumers_get_only_the_writes_that_were_not_rejected",
+        test="tests/unit/delivery/test_rejections.py::test_other_consumers_get_only_the_writes_that_were_not_rejected",
     ),
     Mutation(
         "repeat what may be processed", "idempotent = false makes a dead letter", PLAN,
@@ -67,7 +66,7 @@ FRONT = (
     Mutation(
         "repeat without room", "a full dead-letter queue causes no repeat", PLAN,
         "        if not dead.repeatable:\n", "        if False:\n",
-        test=TESTS + "test_not_idempotent.py::test_request_is_not_repeated_while_the_dead_letter_queue_is_full",
+        test="tests/unit/delivery/test_not_idempotent.py::test_request_is_not_repeated_while_the_dead_letter_queue_is_full",
     ),
     Mutation(
         "a new message probes", "the oldest message probes an unreachable consumer", PLAN,
@@ -76,17 +75,17 @@ FRONT = (
     Mutation(
         "only the oldest probes", "a message that always fails does not block the rest", PLAN,
         "        if not hold.skips_ahead:\n", "        if True:\n",
-        test=TESTS + "test_breaker_bypass.py::test_oldest_messages_that_always_fail_do_not_block_the_rest_forever[500]",
+        test="tests/unit/delivery/test_breaker_bypass.py::test_oldest_messages_that_always_fail_do_not_block_the_rest_forever[500]",
     ),
     Mutation(
         "no bypass", "one client's failures do not affect another", BYPASS,
         "if streak is None or streak.is_outage_for(client):", "if True:",
-        test=TESTS + "test_breaker_bypass.py::test_anonymous_clients_behind_one_address_get_the_apis_response",
+        test="tests/unit/delivery/test_breaker_bypass.py::test_anonymous_clients_behind_one_address_get_the_apis_response",
     ),
     Mutation(
         "bypass in an outage", "an API that fails for everybody is shielded", BYPASS,
         "if streak is None or streak.is_outage_for(client):", "if streak is None:",
-        test=TESTS + "test_breaker_bypass.py::test_api_that_fails_for_everybody_is_shielded",
+        test="tests/unit/delivery/test_breaker_bypass.py::test_api_that_fails_for_everybody_is_shielded",
     ),
     Mutation(
         "bypass without a limit", "concurrency applies to waiting clients", PLAN,
@@ -101,7 +100,7 @@ FRONT = (
     Mutation(
         "no memory budget", "messages in flight share a limit", "crowd/delivery/memory_budget.py",
         "if 2 * self.used_bytes < self.limit_bytes:", "if True:",
-        test=TESTS + "test_memory_budget.py::test_slow_consumers_stay_within_the_limit_and_get_every_message",
+        test="tests/unit/delivery/test_memory_budget.py::test_slow_consumers_stay_within_the_limit_and_get_every_message",
     ),
     Mutation(
         "backoff outlasts an outage", "the next leader does not wait for a backoff from an outage", PLAN,

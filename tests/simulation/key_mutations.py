@@ -10,8 +10,8 @@ SESSIONS = "crowd/ledger/sessions.py"
 LEDGER = "crowd/ledger/ledger.py"
 PACKED = "crowd/model/idempotency.py"
 NAMED = "crowd/producers/idempotency.py"
-PROPOSAL = "crowd/raft/proposal.py"
-PROPOSER = "crowd/raft/proposer.py"
+PROPOSAL = "crowd/replica/proposal.py"
+PROPOSER = "crowd/replica/proposer.py"
 
 KEYED = (
     # --- Key scope and digests --------------------------------------------------------------------

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from crowd.model.command import split_entry
 from crowd.model.errors import DamagedEntryError
-from crowd.raft.guard import LEADER_FALLBACK_S
-from crowd.raft.logclock import SLEW
-from crowd.raft.ports import REGULAR
-from crowd.raft.wire import NextIndex, RequestVote, ResponseVote
+from crowd.peers.wire import NextIndex, RequestVote, ResponseVote
+from crowd.raft.consensus import LEADER_FALLBACK_S
+from crowd.raft.interfaces import REGULAR
+from crowd.replica.log_clock import SLEW
 from tests.simulation.check import Check
 from tests.simulation.erasure_checks import same_entry
 

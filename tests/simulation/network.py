@@ -1,8 +1,8 @@
 """Simulated peer network with latency, partitions, resets and half-open connections.
 
-Connections behave as in `crowd.raft.links`: the engine chooses which side dials, a newer connection
+Connections behave as in `crowd.peers.transport`: the engine chooses which side dials, a newer connection
 replaces an older one, entries and forwarded proposals are subject to backpressure, and an end
-closes after three silent seconds. Every message passes through `crowd.raft.wire`.
+closes after three silent seconds. Every message passes through `crowd.peers.wire`.
 
 Data sent in a blocked direction is queued, like TCP retransmissions, and arrives late if the
 partition heals in time. Data in flight is lost when a connection ends. A half-open connection
@@ -15,7 +15,7 @@ from collections import deque
 
 from twisted.internet.defer import succeed
 
-from crowd.raft.wire import (
+from crowd.peers.wire import (
     AppendEntries,
     ForwardedProposal,
     decode_hello,
@@ -383,7 +383,7 @@ class Network:
             self._world.at(arrive_s, self._arrive, end, other)
 
     def _signal_liveness(self, end, other, begins_s, arrive_s):
-        """Signal liveness to both ends during a long transfer, as `crowd.raft.link` does."""
+        """Signal liveness to both ends during a long transfer, as `crowd.peers.connection` does."""
         at_s = begins_s + LIVENESS_INTERVAL_S
         while at_s < arrive_s:
             for one in (end, other):

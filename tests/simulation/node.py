@@ -10,7 +10,7 @@ import hashlib
 import random
 
 from crowd.model.errors import DamagedError, DirectoryError
-from crowd.raft.journal import sectors
+from crowd.storage.journal import sectors
 from tests.simulation.disk import DurableLog, SimulatedFileSystem
 from tests.simulation.process import Process
 from tests.simulation.world import ProcessEndedError

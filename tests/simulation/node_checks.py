@@ -11,8 +11,8 @@ from crowd.model.errors import (
     NeedsNewerCrowdError,
     StorageFailedError,
 )
-from crowd.raft import proposer
-from crowd.raft.proposer import BATCH_MESSAGES_MAX, IN_FLIGHT_MAX
+from crowd.replica import proposer
+from crowd.replica.proposer import BATCH_MESSAGES_MAX, IN_FLIGHT_MAX
 from tests.simulation.check import Check
 from tests.simulation.disk import Garbled
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from crowd.model.blank import is_blank
 from crowd.model.command import Relocate, read_command, split_entry
-from crowd.raft.ports import REGULAR
+from crowd.raft.interfaces import REGULAR
 from tests.simulation.check import Check
 
 

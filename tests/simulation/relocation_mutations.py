@@ -6,7 +6,7 @@ from tests.simulation.mutation import Mutation
 
 INDEX = "crowd/ledger/relocations.py"
 LEDGER_TESTS = "tests/unit/ledger/test_relocations.py::"
-ENGINE_TESTS = "tests/unit/raft/test_relocation.py::"
+ENGINE_TESTS = "tests/unit/replica/test_relocation.py::"
 RELOCATIONS = (
     Mutation(
         "release beyond the pass", "a release waits until the pass has covered its messages", INDEX,
@@ -45,7 +45,7 @@ RELOCATIONS = (
         test=LEDGER_TESTS + "test_a_new_consumer_rewinds_the_pass",
     ),
     Mutation(
-        "a copy survives its erasure", "erasure covers relocated copies", "crowd/raft/erasing.py",
+        "a copy survives its erasure", "erasure covers relocated copies", "crowd/storage/erasure.py",
         "erase_messages(value, erased | self._places.get(index, set()))",
         "erase_messages(value, self._places.get(index, set()))",
         test=ENGINE_TESTS + "test_erasure_removes_the_copies",

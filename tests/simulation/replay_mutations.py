@@ -4,39 +4,38 @@ from __future__ import annotations
 
 from tests.simulation.mutation import Mutation
 
-LEDGER = "crowd/ledger/"
 OF_REPLAYS = "tests/unit/ledger/test_replays.py::"
 REPLAYS = (
     Mutation(
-        "a replay without an end", "it takes nothing behind its last message", LEDGER + "definitions.py",
+        "a replay without an end", "it takes nothing behind its last message", "crowd/ledger/definitions.py",
         "            consumer.take(0, Position(min(max(from_position, through), rows.last)))\n",
         "            del through\n", profile="replays", seeds=20,
     ),
     Mutation(
-        "a file brings it new messages", "its routes are those of its beginning", LEDGER + "definitions.py",
+        "a file brings it new messages", "its routes are those of its beginning", "crowd/ledger/definitions.py",
         "            if consumer.replay_of is None:\n", "            if True:\n",
         profile="replays", seeds=100,
     ),
     Mutation(
-        "a replay stays where its consumer was", "it is defined as its consumer is", LEDGER + "definitions.py",
+        "a replay stays where its consumer was", "it is defined as its consumer is", "crowd/ledger/definitions.py",
         "                    consumer.redefine(wanted)\n", "                    pass\n", profile="replays", seeds=200,
     ),
     Mutation(
-        "a replay outlives its consumer", "it goes with it", LEDGER + "ledger.py",
+        "a replay outlives its consumer", "it goes with it", "crowd/ledger/ledger.py",
         "        for replay in self._replays_of(name):\n", "        for replay in ():\n", test=OF_REPLAYS + "test_removing_parent_removes_its_replays_but_not_the_reverse",
     ),
     Mutation(
-        "a replay goes on alone", "who is paused is not attempted by a replay either", LEDGER + "ledger.py",
+        "a replay goes on alone", "who is paused is not attempted by a replay either", "crowd/ledger/ledger.py",
         "(consumer, *self._replays_of(consumer.definition.name))", "(consumer,)",
         test=OF_REPLAYS + "test_pausing_a_consumer_pauses_its_replays",
     ),
     Mutation(
-        "a replay for nobody", "one whose consumer is gone does not begin", LEDGER + "definitions.py",
+        "a replay for nobody", "one whose consumer is gone does not begin", "crowd/ledger/definitions.py",
         "        if of is not None and of not in self.consumer_ids:\n", "        if False:\n",
         test=OF_REPLAYS + "test_removing_parent_removes_its_replays_but_not_the_reverse",
     ),
     Mutation(
-        "the log lets go of a period", "what a replay has not had stays", LEDGER + "questions.py",
+        "the log lets go of a period", "what a replay has not had stays", "crowd/ledger/questions.py",
         "        return min(consumer.watermark for consumer in self.consumers.values())\n",
         "        return self._backlog_after\n", profile="replays", seeds=200,
     ),
@@ -58,7 +57,7 @@ REPLAYS = (
         test="tests/unit/delivery/test_sieve.py::test_order_change_keeps_the_filter",
     ),
     Mutation(
-        "a replay never goes", "the leader has it go once nothing is left of it", "crowd/raft/replays.py",
+        "a replay never goes", "the leader has it go once nothing is left of it", "crowd/replica/replay_expiry.py",
         "        if not known.backlog and not _has_letters(ledger, known):\n", "        if False:\n",
         profile="replays", seeds=20,
     ),

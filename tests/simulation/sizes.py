@@ -11,9 +11,10 @@ import random
 from crowd.delivery import dispatcher
 from crowd.delivery.planning import backlog, hold, outcome
 from crowd.ledger import definitions
-from crowd.raft import compaction, erasing, formats, proposer, relocation, seams
-from crowd.raft.journal import sectors
-from crowd.raft.letters import audit, fetching
+from crowd.replica import dependencies, format_version, proposer, relocation
+from crowd.storage import compaction, erasure
+from crowd.storage.journal import sectors
+from crowd.storage.letters import fetching, reconcile
 
 EXPIRE_EVERY_S = 0.5
 ERASING_PIECE_BYTES = 512
@@ -40,15 +41,15 @@ _OWN = tuple(
         (hold, ("SACRIFICED_S",)),
         (dispatcher, ("EXPIRE_EVERY_S",)),
         (fetching, ("ASKED_AT_ONCE",)),
-        (audit, ("ROWS_AT_ONCE",)),
+        (reconcile, ("ROWS_AT_ONCE",)),
         (proposer, ("BATCH_MESSAGES_MAX", "SENT_BYTES_A_SECOND")),
         (sectors, ("BLOCK_BYTES",)),
         (definitions, ("FIRST_FORMAT_MAX",)),
-        (erasing, ("DAMAGED_S", "PIECE_BYTES")),
-        (formats, ("FIRST_FORMAT_MAX",)),
+        (erasure, ("DAMAGED_S", "PIECE_BYTES")),
+        (format_version, ("FIRST_FORMAT_MAX",)),
         (relocation, ("GARBAGE_FACTOR", "READ_BYTES_MAX")),
         (compaction, ("SIZE_FACTOR",)),
-        (seams, ("UPGRADE_BYTES",)),
+        (dependencies, ("UPGRADE_BYTES",)),
     )
     for name in names
 )
@@ -66,15 +67,15 @@ def use(plan):
     backlog.READ_MAX, backlog.FRESH_MAX = READ_MAX, FRESH_MAX
     dispatcher.EXPIRE_EVERY_S = EXPIRE_EVERY_S
     fetching.ASKED_AT_ONCE = ASKED_AT_ONCE
-    audit.ROWS_AT_ONCE = ROWS_AT_ONCE
+    reconcile.ROWS_AT_ONCE = ROWS_AT_ONCE
     sectors.BLOCK_BYTES = BLOCK_BYTES
-    erasing.DAMAGED_S, erasing.PIECE_BYTES = 2.0, ERASING_PIECE_BYTES
+    erasure.DAMAGED_S, erasure.PIECE_BYTES = 2.0, ERASING_PIECE_BYTES
     if random.Random(f"{plan.seed} relocation").random() < RELOCATING:
         relocation.GARBAGE_FACTOR, relocation.READ_BYTES_MAX = 0, RELOCATION_READ_BYTES
-        seams.UPGRADE_BYTES = 1
+        dependencies.UPGRADE_BYTES = 1
         compaction.SIZE_FACTOR = 0  # a release past pending messages takes three checkpoints
     if plan.mixed:
-        definitions.FIRST_FORMAT_MAX = formats.FIRST_FORMAT_MAX = (ROUTES_BEFORE, 256)
+        definitions.FIRST_FORMAT_MAX = format_version.FIRST_FORMAT_MAX = (ROUTES_BEFORE, 256)
     if plan.bytes_a_second:
         proposer.SENT_BYTES_A_SECOND = plan.bytes_a_second // 4
     if plan.keys:

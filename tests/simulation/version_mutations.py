@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.simulation.mutation import Mutation
 
-FORMATS = "crowd/raft/formats.py"
+FORMATS = "crowd/replica/format_version.py"
 
 VERSIONED = (
     Mutation(
@@ -29,7 +29,7 @@ VERSIONED = (
         also=((FORMATS, "        if version < 2 and (routes", "        if False and (routes"),),
     ),
     Mutation(
-        "tell old ones the time", "who knows no such message hears none", "crowd/raft/engine.py",
+        "tell old ones the time", "who knows no such message hears none", "crowd/replica/engine.py",
         "is not None and self.formats.knows(name, 2):\n", "is not None:\n", profile="versions",
     ),
     Mutation(
@@ -43,7 +43,7 @@ VERSIONED = (
         "        self._heard.pop(name, None)\n", "        pass\n", profile="versions",
     ),
     Mutation(
-        "born with the newest format", "a new log is one that old nodes read", "crowd/raft/changes.py",
+        "born with the newest format", "a new log is one that old nodes read", "crowd/replica/reconfiguration.py",
         "members=members, format=BOOTSTRAP_FORMAT)", "members=members, format=2)", profile="versions",
     ),
 )  # fmt: skip

@@ -26,8 +26,8 @@ from crowd.model.command import (
     split_entry,
 )
 from crowd.model.errors import ChangeRefusedError, NeedsNewerCrowdError
-from crowd.raft.formats import needs
-from crowd.raft.wire import WallClock
+from crowd.peers.wire import WallClock
+from crowd.replica.format_version import needs
 from tests.simulation.plans import FAULTS_S
 from tests.simulation.sizes import ROUTES_BEFORE
 

@@ -17,7 +17,10 @@ ROOMS = (
     "crowd.node",
     "crowd.producers", "crowd.producers.door",
     "crowd.delivery", "crowd.delivery.forms", "crowd.delivery.planning",
+    "crowd.replica",
+    "crowd.storage",
     "crowd.raft",
+    "crowd.peers",
     "crowd.http", "crowd.http.client",
     "crowd.sockets",
     "crowd.ledger",
@@ -32,8 +35,8 @@ PURE = (
     "crowd.http.client.failure", "crowd.http.client.head", "crowd.http.client.odd_head",
     "crowd.http.client.reach", "crowd.http.client.request",
     "crowd.http.server.proxies", "crowd.ledger", "crowd.model", "crowd.producers.door",
-    "crowd.raft.checkpoints.policy", "crowd.raft.checkpoints.shape", "crowd.raft.following",
-    "crowd.raft.frames", "crowd.raft.membership", "crowd.raft.replication", "crowd.raft.wire",
+    "crowd.storage.checkpoints.retention", "crowd.storage.checkpoints.format", "crowd.raft.follower",
+    "crowd.sockets.frames", "crowd.raft.membership", "crowd.raft.replication", "crowd.peers.wire",
     "crowd.workers.wire",
 )  # fmt: skip
 
@@ -43,20 +46,20 @@ IMPURE_MODULES = {
 }  # fmt: skip
 
 SEAMS = {
-    "pysyncobj": {"crowd.raft.guard"},
+    "pysyncobj": {"crowd.raft.consensus"},
     "cbor2": {"crowd.model.codec"},
     "treq": {"crowd.http.client.client"},
     "hyperlink": {"crowd.http.client.client"},
-    "OpenSSL": {"crowd.sockets.tls", "crowd.raft.tls", "crowd.http.client.tls", "crowd.http.server.tls"},
-    "service_identity": {"crowd.raft.tls", "crowd.http.client.tls"},
+    "OpenSSL": {"crowd.sockets.tls", "crowd.peers.tls", "crowd.http.client.tls", "crowd.http.server.tls"},
+    "service_identity": {"crowd.peers.tls", "crowd.http.client.tls"},
     "cryptography": {
-        "crowd.sockets.tls", "crowd.raft.tls", "crowd.raft.certificates", "crowd.delivery.forms.signing", "crowd.producers.door.signatures", "crowd.http.server.proof",
+        "crowd.sockets.tls", "crowd.peers.tls", "crowd.peers.certificates", "crowd.delivery.forms.signing", "crowd.producers.door.signatures", "crowd.http.server.proof",
     },
-    "google_crc32c": {"crowd.raft.journal", "crowd.raft.checkpoints"},
-    "fcntl": {"crowd.raft.journal.filesystem", "crowd.tools.local_cluster"},
-    "threading": {"crowd.raft.journal.writer", "crowd.delivery.queues.kafka_line", "crowd.sockets.lookups"},
+    "google_crc32c": {"crowd.storage.journal", "crowd.storage.checkpoints"},
+    "fcntl": {"crowd.storage.journal.filesystem", "crowd.tools.local_cluster"},
+    "threading": {"crowd.storage.journal.io_thread", "crowd.delivery.queues.kafka_line", "crowd.sockets.lookups"},
     "confluent_kafka": {"crowd.delivery.queues.kafka_line"},
-    "sqlite3": {"crowd.raft.letters.sqlite"},
+    "sqlite3": {"crowd.storage.letters.sqlite"},
     "httptools": {
         "crowd.http.server.request_parser", "crowd.http.client.connection", "crowd.tools.sink", "crowd.tools.sender"
     },

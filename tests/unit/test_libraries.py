@@ -23,8 +23,8 @@ from crowd.model.definition import TlsFiles
 from tests.bench.cost import SCENARIOS, Workload
 from tests.unit.delivery.conftest import reactor
 from tests.unit.http.client.test_endpoint import HERE, attempt, consumer, files, listen
-from tests.unit.raft.peers.conftest import make_hello, make_recorder
-from tests.unit.raft.peers.test_tls import authority, hellos, spin, start
+from tests.unit.peers.conftest import make_hello, make_recorder
+from tests.unit.peers.test_tls import authority, hellos, spin, start
 
 REQUESTS = 6
 ENTRY_POINTS = {

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 ELEMENTS_MAX: Final = 4_096
 """Maximum messages per request. They go into one log entry, so this limits the work per entry
-(`crowd.raft.proposer`).
+(`crowd.replica.proposer`).
 """
 
 BYTES_MAX: Final = 1 << 20

@@ -12,9 +12,9 @@ from crowd.admin.why import MessageExplainer
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.model.command import Define
 from crowd.model.message import Position, message_id
-from crowd.raft.wire import StatusQuery, StatusReply
+from crowd.peers.wire import StatusQuery, StatusReply
 from tests.unit.delivery.rig import Courier, stored
-from tests.unit.raft.cluster import LEADS, REST_API, Cluster
+from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
 MESSAGE = stored(b"a lead")
 

@@ -25,7 +25,7 @@ from crowd.model.command import (
 )
 from crowd.model.definition import RouteDefinition
 from crowd.model.errors import DamagedEntryError
-from crowd.raft.ports import REGULAR
+from crowd.raft.interfaces import REGULAR
 
 SECOND = 1_000_000
 

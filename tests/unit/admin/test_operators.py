@@ -46,7 +46,7 @@ from crowd.model.errors import (
     UnknownOrderError,
 )
 from crowd.model.message import ConsumerId, Position, RouteId
-from crowd.raft.formats import FormatGate
+from crowd.replica.format_version import FormatGate
 
 LEADS = RouteDefinition("/leads", ("POST",), "refuse", None)
 

@@ -8,7 +8,7 @@ from crowd.admin.overview import Overview
 from crowd.ledger.unclaimed import ConfigWarning
 from crowd.node.history import History
 from tests.unit.admin.test_deliveries import MESSAGE, Member
-from tests.unit.raft.cluster import Cluster
+from tests.unit.replica.cluster import Cluster
 
 PARTS = [("damage", True, "none known"), ("certificate", True, "none, as no port does TLS")]
 

@@ -16,7 +16,7 @@ from crowd.model.command import NO_FILE, Define, Release, Settle
 from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
 from crowd.model.quantity import format_utc_time
 from tests.unit.admin.port import JSON, SHOWN, TOKEN, Nobody, asking, problem
-from tests.unit.raft.cluster import LEADS, REST_API, Cluster
+from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
 NAME = REST_API.name
 OTHER = msgspec.structs.replace(LEADS, path="/other")

@@ -28,10 +28,10 @@ from crowd.model.command import (
 )
 from crowd.model.errors import UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
-from crowd.raft.frames import FrameDecoder, encode_frame
-from crowd.raft.journal.reader import EntryExtent
-from crowd.raft.journal.shape import encode_record
-from crowd.raft.ports import REGULAR
+from crowd.raft.interfaces import REGULAR
+from crowd.sockets.frames import FrameDecoder, encode_frame
+from crowd.storage.journal.format import encode_record
+from crowd.storage.journal.reader import EntryExtent
 from tests.unit.delivery.rig import Cluster, consumer, stored
 
 SALT = 7

@@ -35,10 +35,10 @@ from crowd.model.idempotency import keyed
 from crowd.model.metrics import METRICS, parse_sample
 from crowd.model.timings import LatencyHistogram
 from crowd.node.waits import WaitCounters
-from crowd.raft.formats import FormatGate
-from crowd.raft.journal.upkeep import MaintenanceCounters
 from crowd.raft.membership import MembershipState
-from crowd.raft.seams import Space
+from crowd.replica.dependencies import Space
+from crowd.replica.format_version import FormatGate
+from crowd.storage.journal.maintenance import MaintenanceCounters
 
 NOW = datetime(2026, 7, 1, tzinfo=UTC)
 ENDS = NOW + timedelta(days=100)

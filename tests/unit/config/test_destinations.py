@@ -9,7 +9,7 @@ from crowd.config.destinations.destination import Destination
 from crowd.config.file import from_text
 from crowd.model.command import Define
 from crowd.model.errors import ConfigurationError
-from crowd.raft.formats import needs
+from crowd.replica.format_version import needs
 
 VOID = "[[consumer]]\nname = 'a'\nurl = 'void:'\n"
 

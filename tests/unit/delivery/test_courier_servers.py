@@ -20,7 +20,7 @@ from crowd.delivery.planning.outcome import Answered, Outcome, outcome_of
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.definition import ConsumerDefinition, Retry, TlsFiles
 from crowd.model.message import Message, Position
-from crowd.raft.certificates import make_authority, make_node
+from crowd.peers.certificates import make_authority, make_node
 
 HEADERS = ((b"Host", b"shop.example"), (b"Content-Type", b"application/x-www-form-urlencoded"))
 MESSAGE = Message(b"POST", b"/orders", HEADERS, b"sku=17", 1, b"192.0.2.1", b"https")

@@ -22,8 +22,8 @@ from crowd.model.command import (
     encode_command,
 )
 from crowd.model.errors import MalformedCommandError, MalformedError
-from crowd.raft.relocation import Relocator
-from crowd.raft.seams import Space
+from crowd.replica.dependencies import Space
+from crowd.replica.relocation import Relocator
 from tests.unit.ledger.history import History, consumer, route
 
 MAILER, SHOP = 1, 2

@@ -7,10 +7,10 @@ import os
 import pytest
 
 from crowd.model.errors import FatalError
-from crowd.raft.journal import DiskFileSystem, open_journal
-from crowd.raft.letters import SqliteLetterBackend
 from crowd.service import last_words
-from tests.unit.raft.journal.fakes import ManualWriter
+from crowd.storage.journal import DiskFileSystem, open_journal
+from crowd.storage.letters import SqliteLetterBackend
+from tests.unit.storage.journal.fakes import ManualWriter
 
 
 def start(directory):

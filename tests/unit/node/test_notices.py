@@ -22,7 +22,7 @@ from crowd.node.notices import (
     ConditionTracker,
     WebhookNotifier,
 )
-from crowd.raft.seams import Identity
+from crowd.replica.dependencies import Identity
 
 API = AlertCondition(HELD, "api")
 WALL_US = 1_700_000_000_000_000

@@ -12,8 +12,14 @@ from crowd.model.command import Define, RaiseFormat, Reject, Settle
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import ResponseReceiver
 from crowd.node.waits import WAITS_MAX, EngineWaits
-from crowd.raft.wire import ANSWER_BYTES_MAX, LEGACY_BODY_BYTES_MAX, Await, AwaitEnded, ResponsePart
-from tests.unit.raft.cluster import LEADS, REST_API, Cluster
+from crowd.peers.wire import (
+    ANSWER_BYTES_MAX,
+    LEGACY_BODY_BYTES_MAX,
+    Await,
+    AwaitEnded,
+    ResponsePart,
+)
+from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
 DONE = WaitResult("delivered", 201, ((b"X-A", b"b"),), b"made")
 FIRST = ConsumerId(1)

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from crowd.model.command import FORMAT, Demote, Promote
 from crowd.model.errors import DamagedError, MalformedError
+from crowd.peers.wire import PROTOCOL, Hello
 from crowd.raft.membership import (
     ConfiguredMember,
     Membership,
@@ -14,7 +15,6 @@ from crowd.raft.membership import (
     decode_raft_config,
     encode_raft_config,
 )
-from crowd.raft.wire import PROTOCOL, Hello
 
 ID = {name: name.encode() * 16 for name in "abcd"}
 FILE = {name: f"{name}.example:2107" for name in "abc"}

@@ -2,9 +2,9 @@
 
 import pytest
 
+from crowd.peers.wire import PreVoteResponse
 from crowd.raft.read_index import PendingPreVotes, ReadRound
-from crowd.raft.wire import PreVoteResponse
-from tests.unit.raft.cluster import Cluster
+from tests.unit.replica.cluster import Cluster
 
 
 def started(size):

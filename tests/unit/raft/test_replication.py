@@ -3,10 +3,10 @@
 import pytest
 
 from crowd.model.errors import PeerRejectedError
-from crowd.raft.ports import HEARTBEAT_S
+from crowd.peers.wire import AppendEntries
+from crowd.raft.interfaces import HEARTBEAT_S
 from crowd.raft.replication import BATCH_BYTES_MAX, WINDOW_BYTES, WINDOW_MESSAGES
-from crowd.raft.wire import AppendEntries
-from tests.unit.raft.alone import Member
+from tests.unit.replica.single_node import Member
 
 
 def leader(entries=0):

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from crowd.cli import main
-from crowd.raft.certificates import make_authority, make_node
+from crowd.peers.certificates import make_authority, make_node
 from crowd.tools import admin_connection
 from crowd.tools.admin_connection import credentials, operator
 

@@ -13,9 +13,9 @@ import pytest
 from crowd.cli import main
 from crowd.model.command import BootstrapCluster, ForkCluster, Member, encode_command, stamp
 from crowd.model.errors import CrowdError, DamagedError
-from crowd.raft.frames import encode_frame
-from crowd.raft.journal import DiskFileSystem
-from crowd.raft.ports import REGULAR
+from crowd.raft.interfaces import REGULAR
+from crowd.sockets.frames import encode_frame
+from crowd.storage.journal import DiskFileSystem
 from crowd.tools.admin_port import AdminResponseError
 from crowd.tools.backup import take
 from crowd.tools.backup_file import frames, is_intact, open_file

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from crowd.cli import main
 from crowd.config.file import load_file
 from crowd.model.errors import ConfigurationError, CrowdError, DirectoryError
-from crowd.raft.tls import MutualTLS
+from crowd.peers.tls import MutualTLS
 from crowd.tools.init import ClusterPlan, add_node, node_plans, renew_nodes, write_cluster
 from crowd.tools.toml_text import merged, toml_text
 

@@ -10,14 +10,14 @@ import pytest
 
 from crowd.cli import main
 from crowd.model.errors import DamagedError
-from crowd.raft.checkpoints import CapturePoint
-from crowd.raft.journal import DiskFileSystem, open_journal
-from crowd.raft.letters import LetterStore, SqliteLetterBackend
 from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
-from crowd.raft.storage import open_storage
+from crowd.storage.checkpoints import CapturePoint
+from crowd.storage.data_directory import open_storage
+from crowd.storage.journal import DiskFileSystem, open_journal
+from crowd.storage.letters import LetterStore, SqliteLetterBackend
 from crowd.tools.init import ClusterPlan, write_cluster
-from tests.unit.raft.journal.fakes import ManualWriter
-from tests.unit.raft.written_log import Log
+from tests.unit.replica.written_log import Log
+from tests.unit.storage.journal.fakes import ManualWriter
 
 SEGMENT_BYTES = 4096
 

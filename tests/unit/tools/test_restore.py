@@ -21,13 +21,13 @@ from crowd.model.command import (
     Purge,
     Settle,
 )
-from crowd.raft.journal import DiskFileSystem
 from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
-from crowd.raft.offline import OfflineNode
+from crowd.storage.journal import DiskFileSystem
+from crowd.storage.repair.offline_node import OfflineNode
 from crowd.tools import restore
 from crowd.tools.backup_file import open_file
 from crowd.tools.init import ClusterPlan, write_cluster
-from tests.unit.raft.cluster import LEADS, REST_API
+from tests.unit.replica.cluster import LEADS, REST_API
 from tests.unit.tools.test_backup import A, entry, put
 
 MEMBERS = tuple(Member(name, f"{name}.example:1", name.encode() * 16) for name in "abd")

@@ -114,7 +114,7 @@ class Port:
 
 
 class Proposer:
-    """Fake `crowd.raft.proposer.Proposer`; `offers` holds (route, stored, waiter, keys)."""
+    """Fake `crowd.replica.proposer.Proposer`; `offers` holds (route, stored, waiter, keys)."""
 
     def __init__(self):
         self.offers, self.waited_s, self.refusal, self.position = [], [], None, 0

@@ -16,7 +16,7 @@ from crowd.model.errors import (
 )
 from crowd.model.idempotency import DuplicateResult, GroupResult, keyed
 from crowd.model.message import MessageIds
-from crowd.raft.proposer import BATCH_MESSAGES_MAX, GROUPS_BYTES_MAX
+from crowd.replica.proposer import BATCH_MESSAGES_MAX, GROUPS_BYTES_MAX
 from crowd.workers.message_log import (
     GRACE_S,
     OFFER_BYTES_MAX,

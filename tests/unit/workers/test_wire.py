@@ -21,7 +21,7 @@ from crowd.model.errors import (
 )
 from crowd.model.idempotency import keyed
 from crowd.model.message import MessageIds
-from crowd.raft.frames import FRAME_BYTES_MAX, encode_frame
+from crowd.sockets.frames import FRAME_BYTES_MAX, encode_frame
 from crowd.workers.wire import (
     ERRORS,
     OFFER_MESSAGES_MAX,

@@ -24,7 +24,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.definition import ConsumerDefinition, EgressRules, Retry, TlsFiles
 from crowd.model.message import Message, Position
-from crowd.raft.certificates import make_authority, make_node
+from crowd.peers.certificates import make_authority, make_node
 from tests.unit.delivery.queues.kafka_brokers import Brokers, Door
 
 MESSAGE = Message(

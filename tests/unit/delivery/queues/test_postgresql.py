@@ -20,7 +20,7 @@ from crowd.delivery.queues.guest import asyncio_loop_for
 from crowd.delivery.secrets import READ_EVERY_S
 from crowd.http.client.failure import FailureKind
 from crowd.model.message import Message
-from crowd.raft.certificates import make_authority, make_node
+from crowd.peers.certificates import make_authority, make_node
 from tests.integration.destinations.postgresql import PostgreSQLServer
 from tests.unit.delivery.queues.desk import BODY, Desk
 

@@ -11,7 +11,7 @@ from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
-from crowd.raft.certificates import make_authority, make_node
+from crowd.peers.certificates import make_authority, make_node
 from tests.integration.destinations.rabbitmq import RabbitMQ
 
 

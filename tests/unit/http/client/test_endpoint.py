@@ -28,8 +28,8 @@ from crowd.http.client.request import DeliveryMetadata
 from crowd.http.client.tls import FILE_BYTES_MAX, RELOAD_CHECK_S
 from crowd.model.definition import ConsumerDefinition, EgressRules, Retry, RouteDefinition, TlsFiles
 from crowd.model.message import Message, Position
+from crowd.peers.certificates import make_authority, make_node
 from crowd.producers.upstream import Upstreams
-from crowd.raft.certificates import make_authority, make_node
 from crowd.sockets.tls import make_options, read_certificates, read_key
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

@@ -31,6 +31,7 @@ from crowd.model.errors import (
 )
 from crowd.model.idempotency import DuplicateResult, GroupResult
 from crowd.model.message import ConsumerId, MessageIds, Position, RouteId, decode_message
+from crowd.peers.certificates import make_authority, make_node
 from crowd.producers.api import ProducerAPI
 from crowd.producers.door.door import RouteAdmission
 from crowd.producers.messages import Absence, MessageStatusAPI
@@ -39,7 +40,6 @@ from crowd.producers.router import Router
 from crowd.producers.through import ReadProxy
 from crowd.producers.upstream import Upstreams
 from crowd.producers.waiting import SynchronousWrites
-from crowd.raft.certificates import make_authority, make_node
 from crowd.sockets.tls import make_options, read_certificates, read_key
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""The peer protocol: messages, connections and mutual TLS between nodes."""

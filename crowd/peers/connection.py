@@ -1,0 +1,263 @@
+r"""One peer connection: handshake, hello, framing, keep-alives and send buffering.
+
+The peer is authenticated first, then hellos are exchanged, and only then messages.
+``crowd.peers.transport`` creates connections and calls `tick` every half second. Timeouts count ticks
+instead of elapsed time: a process that was suspended gets one tick on resuming, not six, so it
+reads pending data before declaring a peer dead.
+
+    SECURING --handshake, identity--> GREETING --hello--> OPEN
+        \___________________________________\______________\__ anything else --> CLOSED
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from twisted.internet.interfaces import IHandshakeListener, IPushProducer
+from twisted.internet.protocol import Protocol as TwistedProtocol
+from twisted.internet.protocol import connectionDone
+from zope.interface import implementer
+
+from crowd.model.errors import MalformedFrameError, PeerRejectedError
+from crowd.peers.wire import Hello, PeerMessage, decode_hello, decode_peer_message, encode_hello
+from crowd.sockets.frames import FRAME_BYTES_MAX, KEEP_ALIVE, FrameDecoder, encode_frame
+from crowd.sockets.words import describe_failure
+
+if TYPE_CHECKING:
+    from twisted.internet.interfaces import IAddress
+    from twisted.python.failure import Failure
+
+TICK_S: Final = 0.5
+
+HELLO_TICKS_MAX: Final = 10
+"""Timeout from connecting to the hello: 5 s is ample for three round trips."""
+
+SILENT_TICKS_MAX: Final = 6
+"""The connection is dead after 3 s without data, since a peer sends at least once a second."""
+
+QUIET_TICKS_MAX: Final = 2
+"""A keep-alive is sent after 1 s of inactivity, so two can be late before the peer's 3 s timeout.
+"""
+
+ACTIVITY_BYTES: Final = 64 * 1024
+"""Receiving this much of an incomplete message counts as a sign of life. At 1 Mbit/s that happens
+within an election timeout; a slower network is unusable anyway.
+"""
+
+PART_BYTES: Final = 256 * 1024
+"""Larger frames are written in parts of this size, each after the previous one has drained. Each
+part counts as a sign of life, and no single reactor turn has to encrypt 16 MiB.
+"""
+
+CLOSING_TICKS_MAX: Final = 2
+"""The peer has 1 s to read the remaining data and close before the connection is aborted."""
+
+HELLO_BYTES_MAX: Final = 64 * 1024
+"""Maximum size of a hello frame. Its fields need at most 20 KiB."""
+
+
+class LinkState(Enum):
+    """The phase of a peer connection."""
+
+    SECURING = auto()
+    GREETING = auto()
+    OPEN = auto()
+    CLOSED = auto()
+
+
+class LinkOwner(Protocol):
+    """The owner of a connection, which receives its events on the reactor thread."""
+
+    def identify(self, link: Link) -> str:
+        """Return the peer's authenticated name, or raise PeerRejectedError."""
+
+    def hello(self) -> Hello:
+        """Return this node's current hello."""
+
+    def link_made(self, link: Link) -> None:
+        """Handle a new, unauthenticated connection. May call `link.abort()`."""
+
+    def link_hello_received(self, link: Link, hello: Hello) -> None:
+        """Check the peer's hello, and call either `link.open()` or `link.close()` with a reason."""
+
+    def link_active(self, link: Link) -> None:
+        """Handle progress in sending or receiving a large message, which delays all others."""
+
+    def link_message(self, link: Link, message: PeerMessage) -> None:
+        """Handle a message received on an open connection."""
+
+    def link_closed(self, link: Link) -> None:
+        """Handle the start of closing, for `link.why`. Nothing more is sent or received."""
+
+    def link_lost(self, link: Link) -> None:
+        """Handle the loss of the connection, for `link.why`. Called once, after any `link_closed`."""
+
+
+@implementer(IHandshakeListener, IPushProducer)
+class Link(TwistedProtocol):
+    """A connection to a peer: outbound to `called`, or inbound if that is None."""
+
+    def __init__(self, owner: LinkOwner, *, called: str | None = None) -> None:
+        self.called = called
+        """The name of the dialed peer, or None for an inbound connection."""
+        self.address: IAddress | None = None
+        """The remote address, for logging."""
+        self.name: str | None = None
+        """The peer's name, once its certificate is verified."""
+        self.greeting: Hello | None = None
+        """The peer's hello, once received."""
+        self.why = ""
+        """The reason for closing, for logging."""
+        self.state = LinkState.SECURING
+        self.queued_bytes = 0
+        """Bytes queued here for the transport, which itself buffers at most `PART_BYTES`."""
+        self._owner = owner
+        self._decoder = FrameDecoder(FRAME_BYTES_MAX, first_bytes_max=HELLO_BYTES_MAX)
+        self._queue: deque[bytes] = deque()
+        self._sent_bytes = 0  # of the first queued frame
+        self._paused = False
+        self._waiting_ticks = 0  # since connecting, or since closing began
+        self._silent_ticks = 0  # since data was last received
+        self._activity_bytes = 0  # of an incomplete message, since the last `link_active`
+        self._quiet_ticks = 0  # since a frame was sent
+
+    @property
+    def _tcp_transport(self) -> Any:
+        # Twisted's ITransport lacks methods that its TCP and TLS transports both have.
+        return self.transport
+
+    # --- Callbacks from the transport ---
+
+    def connectionMade(self) -> None:  # noqa: D102, N802 - Twisted's
+        # Disable Nagle's algorithm: a 30-byte response must not wait for the previous TCP ACK.
+        self._tcp_transport.setTcpNoDelay(True)
+        self._owner.link_made(self)
+
+    def handshakeCompleted(self) -> None:  # noqa: N802 - Twisted's
+        """Authenticate the peer and send the hello. Runs before any of its data is delivered."""
+        if self.state is not LinkState.SECURING:
+            return
+        try:
+            self.name = self._owner.identify(self)
+        except PeerRejectedError as error:
+            self.abort(str(error))
+            return
+        self.state = LinkState.GREETING
+        self._tcp_transport.registerProducer(self, True)
+        self.write(encode_frame(encode_hello(self._owner.hello())))
+
+    def dataReceived(self, data: bytes) -> None:  # noqa: D102, N802 - Twisted's
+        self._silent_ticks = 0
+        if self.state not in (LinkState.GREETING, LinkState.OPEN):
+            return
+        try:
+            for frame in self._decoder.feed(data):
+                self._frame_received(frame)
+        except (MalformedFrameError, PeerRejectedError) as error:
+            self.close(str(error))
+        self._activity_bytes = min(self._activity_bytes + len(data), self._decoder.held_bytes)
+        if self._activity_bytes >= ACTIVITY_BYTES and self.state is LinkState.OPEN:
+            self._activity_bytes = 0
+            self._owner.link_active(self)
+
+    def _frame_received(self, frame: bytes) -> None:
+        # Check the state for each frame, because handling the previous one may have closed the
+        # connection.
+        if self.state is LinkState.OPEN:
+            if frame:  # an empty frame is a keep-alive
+                self._owner.link_message(self, decode_peer_message(frame))
+        elif self.state is LinkState.GREETING:
+            self.greeting = decode_hello(frame)
+            self._owner.link_hello_received(self, self.greeting)
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:  # noqa: D102, N802 - Twisted's
+        self._end(describe_failure(reason))
+        self._owner.link_lost(self)
+
+    def pauseProducing(self) -> None:  # noqa: N802 - Twisted's
+        """Start queueing frames, because the transport's 64 KiB buffer is full."""
+        self._paused = True
+
+    def resumeProducing(self) -> None:  # noqa: N802 - Twisted's
+        """Write queued frames until the transport is full again."""
+        self._paused = False
+        if self._sent_bytes and self.state is LinkState.OPEN:
+            self._owner.link_active(self)
+        self._flush_queue()
+
+    def _flush_queue(self) -> None:
+        while self._queue and not self._paused:
+            frame, start = self._queue[0], self._sent_bytes
+            part = frame if len(frame) <= PART_BYTES else frame[start : start + PART_BYTES]
+            self._sent_bytes += len(part)
+            self.queued_bytes -= len(part)
+            if self._sent_bytes == len(frame):
+                self._queue.popleft()
+                self._sent_bytes = 0
+            self._tcp_transport.write(part)
+
+    def stopProducing(self) -> None:  # noqa: N802 - Twisted's
+        """Do nothing: the connection is closing, and `connectionLost` follows."""
+
+    # --- Calls from the owner ---
+
+    def open(self) -> None:
+        """Allow messages to flow, after the peer's hello has been accepted."""
+        assert self.state is LinkState.GREETING, self.state
+        self.state = LinkState.OPEN
+        self._silent_ticks = 0
+
+    def write(self, frame: bytes) -> None:
+        """Send `frame`, in order. It is dropped if the connection is closed."""
+        if self.state is LinkState.CLOSED:
+            return
+        self._quiet_ticks = 0
+        # The queue may hold the rest of a frame even when not paused: see `resumeProducing`.
+        if self._queue or self._paused or len(frame) > PART_BYTES:
+            self._queue.append(frame)
+            self.queued_bytes += len(frame)
+            self._flush_queue()
+        else:
+            self._tcp_transport.write(frame)
+
+    def close(self, why: str) -> None:
+        """Close after flushing the transport, so that the peer gets the hello and can see why."""
+        if self._end(why):
+            self._tcp_transport.unregisterProducer()  # TLS would wait for the producer to finish
+            self._tcp_transport.loseConnection()
+
+    def abort(self, why: str) -> None:
+        """Close the connection immediately."""
+        self._end(why)
+        self._tcp_transport.abortConnection()
+
+    def tick(self) -> None:
+        """Advance the timeouts by half a second. May send a keep-alive or abort the connection."""
+        self._waiting_ticks += 1
+        self._silent_ticks += 1
+        self._quiet_ticks += 1
+        if self.state is LinkState.OPEN:
+            if self._silent_ticks > SILENT_TICKS_MAX:
+                self.abort(f"nothing heard for {SILENT_TICKS_MAX * TICK_S:g} s")
+            elif self._quiet_ticks >= QUIET_TICKS_MAX and not self._queue:
+                self.write(KEEP_ALIVE)
+        elif self.state is LinkState.CLOSED:
+            if self._waiting_ticks > CLOSING_TICKS_MAX:
+                self._tcp_transport.abortConnection()
+        elif self._waiting_ticks > HELLO_TICKS_MAX:
+            waited_for = "handshake" if self.state is LinkState.SECURING else "hello"
+            self.abort(f"no {waited_for} within {HELLO_TICKS_MAX * TICK_S:g} s")
+
+    def _end(self, why: str) -> bool:
+        """Mark the connection closed and notify its owner. Return False if it already was."""
+        if self.state is LinkState.CLOSED:
+            return False
+        self.state = LinkState.CLOSED
+        self.why = why
+        self._waiting_ticks = 0
+        self._queue.clear()
+        self.queued_bytes = 0
+        self._owner.link_closed(self)
+        return True

@@ -1,0 +1,347 @@
+"""Peer authentication with mutual TLS 1.3, using the node name in the certificate.
+
+Twisted verifies a certificate's identity only on the client side, so neither side relies on that
+check. OpenSSL verifies the chain in both directions during the handshake. Then `identify` checks
+the name of a dialed peer, and `identify_member` determines the name of an inbound one. Both use the
+same matching code (RFC 6125, via service-identity) and run before any of the peer's data is
+processed (I6).
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from OpenSSL import SSL
+from service_identity import CertificateError, VerificationError
+from service_identity.cryptography import extract_patterns
+from service_identity.hazmat import DNS_ID, DNSPattern, verify_service_identity
+from twisted.internet.ssl import TLSVersion
+from twisted.internet.tcp import Connection
+from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
+from twisted.python.failure import Failure
+from zope.interface import directlyProvides, providedBy
+
+from crowd.model.errors import ConfigurationError, PeerRejectedError
+from crowd.peers.certificates import identity_of
+from crowd.sockets.tls import (
+    ReloadableContext,
+    describe_verify_error,
+    key_matches,
+    make_options,
+    read_certificates,
+    read_key,
+    validity_error,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from datetime import datetime
+
+    from OpenSSL.crypto import X509
+    from twisted.internet.defer import Deferred
+
+    from crowd.model.clock import Clock
+    from crowd.peers.dialer import PeerEndpoint
+
+
+class MutualTLS:
+    """A node's TLS credentials, and the verification of its peers.
+
+    All arguments are PEM contents, not paths: `certificate` (followed by any intermediates),
+    `private_key`, and `authority` (one CA certificate, or several during a rotation). Raises
+    ConfigurationError listing every problem in them. `renew` affects only new connections.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        *,
+        cluster: str,
+        name: str,
+        certificate: bytes,
+        private_key: bytes,
+        authority: bytes,
+    ) -> None:
+        self._clock = clock
+        self._cluster = cluster
+        self._name = name
+        self._context, self.expires = self._read(certificate, private_key, authority)
+        self._newest: Any = _ExplainingVerifier(
+            lambda: self._context
+        )  # mypy knows no zope.interface
+
+    expires: datetime
+    """Expiry time of this node's certificate, in UTC."""
+
+    def renew(
+        self, now: datetime, *, certificate: bytes, private_key: bytes, authority: bytes
+    ) -> None:
+        """Replace the credentials and CAs used for new connections. `now` is in UTC.
+
+        Raises ConfigurationError listing every problem, in which case nothing is changed.
+        """
+        context, expires = self._read(certificate, private_key, authority, now)
+        self._context, self.expires = context, expires
+
+    def _read(
+        self, certificate: bytes, private_key: bytes, authority: bytes, now: datetime | None = None
+    ) -> tuple[Any, datetime]:
+        """Return a TLS context and its certificate's expiry. Checks validity at `now`, if given."""
+        problems: list[str] = []
+        chain = _read("cluster.certificate", read_certificates, certificate, problems)
+        key = _read("cluster.private_key", read_key, private_key, problems)
+        authorities = _read("cluster.authority", read_certificates, authority, problems)
+        if not problems:
+            problems = _find_mismatches(
+                identity_of(self._cluster, self._name), chain, key, authorities
+            )
+            if now is not None and (detail := validity_error(chain[0], now)):
+                problems.append(f"cluster.certificate: {detail}")
+        if problems:
+            raise ConfigurationError(tuple(problems))
+        try:
+            options = make_options(chain, key, authorities, raiseMinimumTo=TLSVersion.TLSv1_3)
+        except ValueError as error:
+            raise ConfigurationError((f"cluster.certificate: {error}",)) from None
+        return options.getContext(), chain[0].not_valid_after_utc
+
+    def accepting(self, factory: Any) -> Any:
+        """Wrap `factory` in server-side TLS."""
+        return _DirectTLSFactory(self._newest, False, factory, cast("Any", self._clock))
+
+    def dialling(self, endpoint: PeerEndpoint) -> PeerEndpoint:
+        """Wrap `endpoint` in client-side TLS."""
+        return _DirectTLSEndpoint(endpoint, self._newest, self._clock)
+
+    def identify(self, transport: Any, candidates: Iterable[str]) -> str:
+        """Return which of the nodes in `candidates` is at the other end of `transport`.
+
+        Call it after the handshake. Raises PeerRejectedError, with the names found and expected,
+        unless the certificate matches exactly one candidate. Wildcards never match.
+        """
+        certificate = transport.getPeerCertificate()
+        expected = {name: identity_of(self._cluster, name) for name in candidates}
+        wanted = f"expected one for {' or '.join(expected.values()) or 'nobody'}"
+        if certificate is None:
+            raise PeerRejectedError(f"found no certificate; {wanted}")
+        found = certificate.to_cryptography()
+        proved = [name for name, identity in expected.items() if _has_identity(found, identity)]
+        if len(proved) != 1:
+            raise PeerRejectedError(f"found a certificate for {_format_names(found)}; {wanted}")
+        return proved[0]
+
+    def identify_member(self, transport: Any) -> str:
+        """Return the node name in the peer's certificate, whether or not it is a known member.
+
+        Call it after the handshake. Raises PeerRejectedError, with the names found and expected,
+        unless the certificate has exactly one node name of this cluster. Wildcards, host names and
+        names in other clusters never match.
+        """
+        wanted = f"expected one for one node of cluster {self._cluster}"
+        certificate = transport.getPeerCertificate()
+        if certificate is None:
+            raise PeerRejectedError(f"found no certificate; {wanted}")
+        found = certificate.to_cryptography()
+        proved = {name for name in _first_labels(found) if self._is_authenticated(found, name)}
+        if len(proved) != 1:
+            raise PeerRejectedError(f"found a certificate for {_format_names(found)}; {wanted}")
+        return proved.pop()
+
+    def _is_authenticated(self, certificate: x509.Certificate, name: str) -> bool:
+        try:
+            identity = identity_of(self._cluster, name)
+        except ValueError:  # not a valid node name
+            return False
+        return _has_identity(certificate, identity)
+
+
+class _ExplainingVerifier(ReloadableContext):
+    """Connection creator that reports why verification failed, which OpenSSL's error omits."""
+
+    def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:  # noqa: N802, N803  Twisted's names
+        """Return the OpenSSL connection for `tlsProtocol`, as either client or server."""
+        connection = super().serverConnectionForTLS(tlsProtocol)
+        protocol = weakref.ref(tlsProtocol)  # the protocol owns the connection; avoid a cycle
+
+        def judge(_: Any, found: X509, error_code: int, depth: int, ok: int) -> bool:
+            del found
+            judged = protocol()
+            if not ok and judged is not None:
+                refused = PeerRejectedError(describe_verify_error(error_code, depth))
+                judged.failVerification(Failure(refused))  # type: ignore[no-untyped-call]
+            return bool(ok)
+
+        connection.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, judge)
+        return connection
+
+    clientConnectionForTLS = serverConnectionForTLS  # noqa: N815  same setup for both sides
+
+
+RECORD_BYTES: Final = 1 << 14
+"""Maximum plaintext size of a TLS record (RFC 8446, 5.1)."""
+RECORD_OVERHEAD_BYTES: Final = 256
+"""Maximum overhead of a TLS record (RFC 8446, 5.2)."""
+
+
+class EagerSocket:
+    """TCP transport wrapper that writes to the socket immediately.
+
+    Twisted defers writes to the next reactor turn. A busy node first reads about 60 requests, which
+    would delay each proposal, acknowledgement or commit index by 2 ms. Each deferred write also
+    costs two epoll_ctl calls.
+    """
+
+    def __init__(self, tcp: Connection) -> None:
+        self._tcp = tcp
+        provided: Any = directlyProvides  # zope.interface has no types
+        provided(self, providedBy(tcp))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._tcp, name)
+
+    def write(self, data: bytes) -> None:
+        """Send `data` in order. The transport buffers whatever the socket does not accept now."""
+        tcp: Any = self._tcp
+        queued = tcp.dataBuffer or tcp._tempDataBuffer  # noqa: SLF001  no public API for this
+        if tcp.connected and not tcp.disconnecting and not queued:
+            rest = memoryview(data)
+            while rest:
+                sent = tcp.writeSomeData(rest)  # Twisted writes at most 128 KiB per call
+                if not isinstance(sent, int) or not sent:
+                    break  # socket full, or an error that the reactor will hit again and report
+                rest = rest[sent:]
+            if not rest:
+                return
+            data = bytes(rest)
+        tcp.write(data)
+
+
+class _DirectTLS(TLSMemoryBIOProtocol):
+    """TLS protocol without write aggregation, since frames are always written complete.
+
+    All records of a frame are sent in one write. Twisted would write each 16 KiB record separately,
+    waking the peer a dozen times for parts of a large frame that it cannot use yet.
+    """
+
+    _encrypts = 0  # size of the frame being encrypted, otherwise 0
+
+    def makeConnection(self, transport: Any) -> None:  # noqa: N802  Twisted's name
+        """Start TLS on a connection."""
+        eager = EagerSocket(transport) if isinstance(transport, Connection) else transport
+        super().makeConnection(eager)  # type: ignore[no-untyped-call]  # Twisted's
+
+    def _write(self, bytes: bytes) -> None:  # noqa: A002  Twisted's name
+        self._encrypts = len(bytes)
+        super()._write(bytes)  # type: ignore[no-untyped-call]  # Twisted's
+        size, self._encrypts = self._encrypts, 0
+        if size > RECORD_BYTES:
+            self._flush(size + (size // RECORD_BYTES + 1) * RECORD_OVERHEAD_BYTES)
+
+    def _flushSendBIO(self) -> None:  # noqa: N802  Twisted's name
+        if self._encrypts <= RECORD_BYTES:
+            super()._flushSendBIO()  # type: ignore[no-untyped-call]  # Twisted's
+
+    def _flush(self, bytes_max: int) -> None:
+        """Write the pending ciphertext to the transport."""
+        connection: Any = self._tlsConnection
+        try:
+            encrypted = connection.bio_read(bytes_max)
+        except SSL.WantReadError:
+            return
+        transport: Any = self.transport
+        transport.write(encrypted)
+
+
+class _DirectTLSFactory(TLSMemoryBIOFactory):
+    protocol = _DirectTLS
+
+
+class _DirectTLSEndpoint:
+    """Client endpoint like Twisted's ``wrapClientTLS``, but using :class:`_DirectTLS`."""
+
+    def __init__(self, endpoint: PeerEndpoint, options: Any, clock: Clock) -> None:
+        self._endpoint = endpoint
+        self._newest = options
+        self._clock = clock
+
+    def connect(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803  Twisted's name
+        """Connect, and return the application protocol that TLS wraps."""
+        clock = cast("Any", self._clock)
+        factory = _DirectTLSFactory(self._newest, True, protocolFactory, clock)
+        connecting = self._endpoint.connect(factory)
+        return connecting.addCallback(lambda protocol: protocol.wrappedProtocol)
+
+
+def _has_identity(certificate: x509.Certificate, identity: str) -> bool:
+    """Return whether `identity` is one of the certificate's alternative names, without wildcards."""
+    try:
+        verify_service_identity(
+            cert_patterns=_literal_dns_names(certificate),
+            obligatory_ids=[DNS_ID(identity)],
+            optional_ids=[],
+        )
+    except (VerificationError, CertificateError):  # CertificateError: it has no names
+        return False
+    return True
+
+
+def _literal_dns_names(certificate: x509.Certificate) -> list[DNSPattern]:
+    """Return the certificate's non-wildcard DNS names in lowercase, or none if they are malformed."""
+    try:
+        patterns = extract_patterns(certificate)
+    except (CertificateError, ValueError, x509.DuplicateExtension):
+        return []
+    return [p for p in patterns if isinstance(p, DNSPattern) and b"*" not in p.pattern]
+
+
+def _first_labels(certificate: x509.Certificate) -> set[str]:
+    """Return the first label of each DNS name in the certificate: the candidate node names."""
+    labels = (pattern.pattern.partition(b".")[0] for pattern in _literal_dns_names(certificate))
+    return {label.decode("ascii", "replace") for label in labels}
+
+
+def _format_names(certificate: x509.Certificate) -> str:
+    """Format a certificate's DNS names for logging, in at most 200 characters."""
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        texts = names.value.get_values_for_type(x509.DNSName)
+    except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
+        texts = []
+    return " ".join(texts)[:200] or "no name"
+
+
+def _read(what: str, read: Callable[[bytes], Any], pem: bytes, problems: list[str]) -> Any:
+    try:
+        return read(pem)
+    except ValueError as error:
+        problems.append(f"{what}: {error}")
+        return None
+
+
+def _find_mismatches(
+    identity: str, chain: list[x509.Certificate], key: Any, authorities: list[x509.Certificate]
+) -> list[str]:
+    """Return the mismatches between a well-formed identity, certificate chain, key and CAs."""
+    problems: list[str] = []
+    own = chain[0]
+    if not key_matches(key, own):
+        problems.append("cluster.private_key: found another key; expected the certificate's")
+    if not _has_identity(own, identity):
+        problems.append(f"cluster.certificate: found {_format_names(own)}; expected {identity}")
+    if len(chain) == 1 and not any(_is_issued_by(own, issuer) for issuer in authorities):
+        problems.append(
+            f"cluster.certificate: found one issued by {own.issuer.rfc4514_string()!r}; "
+            "expected one issued by cluster.authority"
+        )
+    return problems
+
+
+def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True

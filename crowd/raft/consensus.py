@@ -1,0 +1,952 @@
+"""Raft consensus: a hardened subclass of pysyncobj. The only module that imports it.
+
+pysyncobj 0.3.17 provides the Raft state machine (Ongaro and Ousterhout, "In Search of an
+Understandable Consensus Algorithm", figure 2). Its elections, commit rule and state transitions are
+used unchanged. Anything that would break crowd's durability guarantee is overridden, and each
+override cites the defect it fixes (``D1`` … ``L13`` in ``docs/internals/engine-defects.md``).
+
+Storage, transport and the state machine are injected through the interfaces in
+``crowd.raft.interfaces``. ``crowd.raft.replication`` determines what a leader sends, and
+``crowd.replica.engine`` drives the ticks.
+
+Ordering guarantees:
+
+- Entries are sent to followers in parallel with the leader's own write.
+- An entry commits only when it is durable on a majority that includes the leader (I1).
+- Votes, vote requests and acknowledgements are sent only after the term and vote are durable.
+- Nothing relies on pysyncobj's callbacks, and nothing is ever unpickled (I6).
+
+Reactor thread only.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+import pysyncobj.syncobj
+from pysyncobj import SyncObj, SyncObjConf
+from pysyncobj.node import Node
+from pysyncobj.version import VERSION
+
+from crowd.model.errors import DamagedEntryError, FatalError, PeerRejectedError
+from crowd.peers.wire import (
+    AppendEntries,
+    NextIndex,
+    PreVote,
+    PreVoteResponse,
+    RequestVote,
+    ResponseVote,
+    TimeoutNow,
+)
+from crowd.raft.follower import check_consistency, check_terms, take
+from crowd.raft.interfaces import HEARTBEAT_S, REGULAR, Role
+from crowd.raft.read_index import PROBE, PendingPreVotes, ReadRound
+from crowd.raft.replication import BATCH_BYTES_MAX, WINDOW, Replication, Window
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Callable
+
+    from crowd.peers.wire import PeerMessage
+    from crowd.raft.interfaces import Host, Log, Outbox
+
+    RaftMessage = (
+        AppendEntries
+        | NextIndex
+        | RequestVote
+        | ResponseVote
+        | TimeoutNow
+        | PreVote
+        | PreVoteResponse
+    )
+
+SUPPORTED_VERSION: Final = "0.3.17"
+"""The only accepted pysyncobj version, because the overrides depend on its private code."""
+
+ELECTION_MIN_S: Final = 0.6
+"""Six heartbeat intervals, so that one or two delayed heartbeats do not trigger an election."""
+ELECTION_MAX_S: Final = 1.2
+LEADER_LOST_MIN_S: Final = 0.05
+LEADER_LOST_MAX_S: Final = 0.25
+"""Election timeout after the connection to the leader breaks. Pre-vote protects a live leader."""
+PRE_VOTE_ROUND_S: Final = 0.15
+"""Time to wait for pre-vote responses before starting another round."""
+LEADER_FALLBACK_S: Final = 1.5
+"""A leader steps down after this long without a quorum (L5). Votes that arrive this late are
+ignored.
+"""
+BATCH_DELAY_S: Final = 0.005
+"""Maximum time a proposal is buffered behind uncommitted entries, in case a disk or the network is
+slow. It is appended on the next tick, which is at most 20 ms later.
+"""
+BATCH_FLUSH_BYTES: Final = 1 << 13
+"""Buffered proposals of this size are appended immediately: they justify their own message and
+write.
+"""
+DEFERRED_MAX: Final = 256
+"""Maximum messages held until the term and vote are durable. Normally there are a few, but ten per
+second accumulate while the disk hangs. The oldest are dropped, since the peer will have retried
+them.
+"""
+APPLY_SLICE_S: Final = 0.005
+"""Maximum time for which applying entries blocks the reactor."""
+
+
+_LEADER: Final = Role.LEADER.value
+
+
+class _Transport:
+    """Stub transport for pysyncobj: ignores its callbacks and translates the two messages still used.
+
+    Utility callbacks are discarded, so the engine cannot be controlled over the network (D16).
+    """
+
+    ready = True
+
+    def __init__(
+        self, send: Callable[[str, RaftMessage], None], roster_index: Callable[[], int]
+    ) -> None:
+        self._send = send
+        self._roster_index = roster_index
+
+    def send(self, node: Any, message: dict[str, Any]) -> None:
+        """Translate pysyncobj's message. ``apply_command`` is dropped; see ``crowd.replica.proposer``."""
+        if message["type"] == "request_vote":
+            request = RequestVote(
+                term=message["term"],
+                last_index=message["last_log_index"],
+                last_term=message["last_log_term"],
+                roster=self._roster_index(),
+            )
+            self._send(node.id, request)
+        elif message["type"] == "timeout_now":
+            self._send(node.id, TimeoutNow(term=message["term"]))
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        if name.startswith("setOn") or name in {"addNode", "dropNode", "destroy"}:
+            return lambda *_: None
+        raise AttributeError(name)
+
+
+class _Member(Node):  # type: ignore[misc]  # pysyncobj has no types
+    """A pysyncobj node whose hash is the same in every process.
+
+    pysyncobj iterates over sets of nodes, and their order must be deterministic for simulations to
+    be reproducible. It reads ids and hashes constantly, so both are precomputed, and `_member`
+    returns one shared instance per name.
+    """
+
+    id = ""
+
+    def __init__(self, name: str) -> None:
+        object.__setattr__(self, "id", name)  # Node forbids assigning it
+        self._hash = zlib.crc32(name.encode())
+
+    def __hash__(self) -> int:
+        return self._hash
+
+
+_member: Final = cache(_Member)
+
+
+class _NullPoller:
+    """Stub poller: the reactor does all polling, and pysyncobj has no file descriptors."""
+
+    def poll(self, timeout: float) -> None:
+        """Do nothing."""
+
+
+def install(clock: Callable[[], float], rng: random.Random) -> None:
+    """Inject a monotonic clock (in seconds) and a random source into pysyncobj, process-wide.
+
+    Raises FatalError if an unsupported version of pysyncobj is installed.
+    """
+    if VERSION != SUPPORTED_VERSION:
+        raise FatalError(
+            f"pysyncobj {VERSION} is installed; crowd's guarantees rest on {SUPPORTED_VERSION}"
+        )
+    pysyncobj.syncobj.monotonicTime = clock
+    pysyncobj.syncobj.random = rng
+
+
+class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
+    """One member's Raft state machine, made safe for real disks and networks.
+
+    The caller drives it with :meth:`tick` and passes it peers' messages with :meth:`receive`.
+    `applied_index` is the index of the checkpoint that the ledger was restored from, or 1.
+    `gather_s` limits how long a proposal is buffered behind uncommitted entries.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        log: Log,
+        outbox: Outbox,
+        host: Host,
+        *,
+        applied_index: int = 1,
+        window: Window = WINDOW,
+        gather_s: float = BATCH_DELAY_S,
+    ) -> None:
+        self._log = log
+        self._outbox = outbox
+        self._host = host
+        self._replication = Replication(log, outbox, host, self._now, window)
+        self._held: deque[tuple[str, RaftMessage]] = deque(maxlen=DEFERRED_MAX)
+        self._votes: set[str] = set()
+        self._campaigned_s = 0.0
+        self._pre_votes: set[str] = set()
+        self._pending_pre_votes = PendingPreVotes()
+        self._pre_vote_term = 0
+        self._pre_vote_until_s = 0.0
+        self._leader_contact_s = 0.0
+        self._peer_active_s: dict[str, float] = {}
+        self._transfer_term = 0
+        self.led_since_s = float("-inf")
+        """Time at which this member won its election, on the installed clock. Minus infinity if the
+        previous leader transferred leadership to it, or if it is the only voter.
+        """
+        self.known_commit = 0
+        """The highest commit index reported by any peer. It may be beyond the end of this log."""
+        self._matched = 0
+        self._acked = 0
+        self._stuck = False
+        self._batch: list[bytes] = []
+        self._batch_bytes = 0
+        self._batch_started_s = 0.0
+        self._batch_delay_s = gather_s
+        self._reported_role: tuple[Any, ...] = ()
+        conf = SyncObjConf(
+            autoTick=False,
+            appendEntriesUseBatch=True,
+            appendEntriesPeriod=HEARTBEAT_S,
+            appendEntriesBatchSizeBytes=BATCH_BYTES_MAX,
+            raftMinTimeout=ELECTION_MIN_S,
+            raftMaxTimeout=ELECTION_MAX_S,
+            leaderFallbackTimeout=LEADER_FALLBACK_S,
+            commandsWaitLeader=False,  # L6: do not queue commands while there is no leader
+            logCompactionMinEntries=10**9,  # L13: crowd does its own compaction
+            logCompactionMinTime=10**9,
+            useFork=False,
+        )
+        super().__init__(
+            _member(name), [], conf=conf, transport=_Transport(self._dispatch, host.roster_index)
+        )
+        self._poller = _NullPoller()
+        # The journal stores the term, vote, commit index and entries together (D6-D9).
+        self._SyncObj__raftLog = log
+        self._SyncObj__raftCurrentTerm = max(log.getCurrentTerm(), log.last_term)
+        self._SyncObj__votedForNodeId = log.getVotedForNodeId()
+        self._SyncObj__raftCommitIndex = max(applied_index, log.getRaftCommitIndex())
+        self._SyncObj__raftLastApplied = applied_index
+        # The active configuration's entry is committed. A node that rejects candidates with an
+        # older configuration must be able to report that commit, or no leader could be elected.
+        self._adopt_commit_index(host.roster_index(), host.roster_term())
+        self._apply_raft_config()
+        if self._is_sole_voter:
+            self._SyncObj__raftElectionDeadline = 0.0  # the only voter campaigns immediately
+
+    # --- State ---
+
+    @property
+    def term(self) -> int:
+        """The current term."""
+        return int(self._SyncObj__raftCurrentTerm)
+
+    @property
+    def role(self) -> Role:
+        """This member's role in the current term."""
+        return Role(self._SyncObj__raftState)
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this member considers itself leader. It may be stale: see `quorum_contact_s`."""
+        return bool(self._SyncObj__raftState == _LEADER)
+
+    @property
+    def is_ready_leader(self) -> bool:
+        """Whether this member is leader and has applied all entries of earlier terms."""
+        return self.is_leader and self.applied_index >= self._SyncObj__noopIDx
+
+    @property
+    def leader(self) -> str | None:
+        """The leader's name, if one is known."""
+        node: Any = self._SyncObj__raftLeader
+        return None if node is None else str(node.id)
+
+    @property
+    def commit_index(self) -> int:
+        """The highest index known to be durable on a majority."""
+        return int(self._SyncObj__raftCommitIndex)
+
+    @property
+    def applied_index(self) -> int:
+        """The highest index passed to `Host.apply`."""
+        return int(self._SyncObj__raftLastApplied)
+
+    @property
+    def gathered(self) -> int:
+        """The number of buffered proposals that are not yet in the log."""
+        return len(self._batch)
+
+    def acked(self, name: str) -> int:
+        """Return the highest index known to be durable on a follower, or 0 if not leader."""
+        progress = self._replication.followers.get(name)
+        return progress.acked if progress is not None and self.is_leader else 0
+
+    def has_all(self, name: str, index: int) -> bool:
+        """Return whether a follower stores all entries and letters up to `index` (leader only).
+
+        Later letters reach it through this leader's log or in a snapshot. After a snapshot the
+        follower reports its state again, and its responses arrive in order.
+        """
+        progress = self._replication.followers.get(name)
+        return self.acked(name) >= index and progress is not None and progress.whole
+
+    def majority_has_all(self, index: int) -> bool:
+        """Return whether a majority stores all entries and letters up to `index`."""
+        has = sum(
+            self._host.is_voter(name) and self.has_all(name, index)
+            for name in self._replication.followers
+        )
+        mine = self._is_voter() and self._host.has_letters() and self._log.durable_index >= index
+        return self._is_sole_voter or self._is_majority(has + mine)
+
+    @property
+    def followers_quorum_index(self) -> int:
+        """The highest index durable on a majority that excludes this leader, or 0 if there is none."""
+        needed = len(self._host.voters()) // 2 + 1
+        followers = self._replication.followers
+        acked = sorted(
+            (self.acked(name) for name in followers if self._host.is_voter(name)), reverse=True
+        )
+        return acked[needed - 1] if len(acked) >= needed else 0
+
+    @property
+    def config_is_committed(self) -> bool:
+        """Whether the last configuration change is durable on a majority (leader only; D14).
+
+        The next change may be proposed only then. A candidate that still uses the previous
+        configuration is then rejected by at least one member of every majority.
+        """
+        mine = self._host.roster_index()
+        known = 1 + sum(
+            progress.roster >= mine
+            for name, progress in self._replication.followers.items()
+            if self._host.is_voter(name)
+        )
+        return self.is_ready_leader and self._is_majority(known)
+
+    def quorum_contact_s(self) -> float:
+        """Return the latest time at which a majority, including this node, confirmed its leadership.
+
+        This is when the acknowledged heartbeats were *sent*, on the installed clock, so it stays
+        valid if the process is suspended and resumed. Returns minus infinity if this node is not
+        the leader.
+        """
+        return self._quorum_time_s({})
+
+    def _quorum_time_s(self, active_s: dict[str, float]) -> float:
+        """Like `quorum_contact_s`, but also count the per-peer liveness times in `active_s`."""
+        if not self.is_leader:
+            return float("-inf")
+        needed = len(self._host.voters()) // 2
+        if not needed:
+            return self._now()
+        heard_s = sorted(
+            (
+                max(progress.stamp / 1e6 or float("-inf"), active_s.get(name, float("-inf")))
+                for name, progress in self._replication.followers.items()
+                if self._host.is_voter(name)
+            ),
+            reverse=True,
+        )
+        return heard_s[needed - 1] if len(heard_s) >= needed else float("-inf")
+
+    # --- Inputs from the engine ---
+
+    def tick(self) -> bool:
+        """Run one step: campaign if due, commit, apply for one time slice, and send.
+
+        Returns True if committed entries remain to be applied, so the caller should tick again
+        soon. Exceptions propagate, and the caller must stop the node.
+        """
+        if self._is_sole_voter and self._writes_pending():
+            return False  # a sole voter commits on the tick, so wait until its writes are durable
+        self.doTick(0)
+        self._replicate()
+        self._report_role_change()
+        left = self.commit_index > self.applied_index
+        return left and not self._stuck and self._host.may_apply()
+
+    def propose(self, *parts: bytes) -> None:
+        """Buffer a validated command, the concatenation of `parts`, for appending on a later tick.
+
+        Leader only. The caller must schedule a tick.
+        """
+        if not self._batch:
+            self._batch_started_s, self._batch_bytes = self._now(), 0
+        entry = b"".join((REGULAR, *parts))
+        self._batch.append(entry)
+        self._batch_bytes += len(entry)
+
+    def durable(self) -> bool:
+        """Handle newly durable entries or hard state. Return whether a tick is needed."""
+        if not self._log.vote_pending:
+            held = list(self._held)
+            self._held.clear()
+            for name, message in held:
+                if message.term == self.term:
+                    self._outbox.send(name, message)
+            if self._on_elected():
+                self._SyncObj__onBecomeLeader()
+        if not self.is_leader:
+            self._acknowledge()
+            return self._is_sole_voter
+        self._update_match_indexes()
+        return self._is_sole_voter or self._may_commit()
+
+    def connected(self, name: str) -> None:
+        """Record a new connection to a peer. Messages sent on the previous one may have been lost."""
+        self._pending_pre_votes.reset(name)
+        self._SyncObj__connectedNodes.add(_member(name))
+        self._replication.connected(name)
+        if self.is_leader:
+            self._update_match_indexes()
+
+    def disconnected(self, name: str) -> None:
+        """Record a disconnect. A follower that lost its leader starts a pre-vote soon."""
+        self._pending_pre_votes.reset(name)
+        self._SyncObj__connectedNodes.discard(_member(name))
+        self._replication.disconnected(name)
+        kept = [(peer, message) for peer, message in self._held if peer != name]
+        self._held = deque(kept, DEFERRED_MAX)
+        if self.leader == name:
+            self._SyncObj__raftLeader = None
+            self._leader_contact_s = float("-inf")
+            wait_s = LEADER_LOST_MIN_S + (LEADER_LOST_MAX_S - LEADER_LOST_MIN_S) * self._rng()
+            self._SyncObj__raftElectionDeadline = self._now() + wait_s
+            self._report_role_change()
+
+    def members_changed(self) -> None:
+        """Switch to the configuration that has just become durable.
+
+        Votes are valid only in the configuration in which they were requested (D14). For example,
+        two of four votes are not a majority, but would become one if a member were removed, even if
+        it was one of the two. So a candidate reverts to follower, ignores the votes in flight, and
+        campaigns again immediately.
+        """
+        self._apply_raft_config()
+        if not self._is_voter():
+            self.step_down()  # this node was demoted or removed
+        self._pre_votes.clear()
+        self._pre_vote_until_s = 0.0
+        campaigned = self.role is Role.CANDIDATE
+        if campaigned:
+            self._SyncObj__setState(Role.FOLLOWER.value)
+        if campaigned or (self._is_sole_voter and not self.is_leader):
+            self._SyncObj__raftElectionDeadline = 0.0
+
+    def install(self, entry: tuple[bytes, int, int]) -> None:
+        """Continue from a durable, already restored snapshot whose last entry is `entry`.
+
+        If the log contains that entry, the entries after it are kept (D10). Otherwise the log is
+        replaced by that entry alone; no later leader had its old contents (D5).
+        """
+        _, index, term = entry
+        log = self._log
+        assert index > self.applied_index
+        if not (log.first_index <= index <= log.last_index and log.term_at(index) == term):
+            log.clear()
+            log.add(*entry)
+        self._matched = max(self._matched, index)
+        self._SyncObj__raftLastApplied = index
+        self._raise_commit(index)
+        self._acknowledge()
+
+    def step_down(self) -> None:
+        """Give up leadership, unless this is the only voter."""
+        if self.is_leader and not self._is_sole_voter:
+            self._reset_election_timer()
+            self._SyncObj__setState(Role.FOLLOWER.value)  # keep the term and its own vote
+            self._SyncObj__raftLeader = None
+            self._matched = self._acked = 0
+            self._report_role_change()
+
+    def mended(self) -> None:
+        """Resume applying after a corrupt entry was repaired."""
+        self._stuck = False
+
+    def transfer_leadership(self, to: str | None = None) -> str | None:
+        """Ask an up-to-date voter (`to`, if given) to take over. Return its name, or None.
+
+        Call it only while nothing is being proposed, because the target needs the complete log.
+        """
+        ready = [
+            name
+            for name, progress in self._replication.followers.items()
+            if self._host.is_voter(name)
+            and self._replication.is_connected(name)
+            and progress.acked == self._log.last_index
+            and to in {None, name}
+        ]
+        if not self.is_leader or not ready:
+            return None
+        self._outbox.send(ready[0], TimeoutNow(term=self.term))
+        return ready[0]
+
+    def begin_read(self) -> ReadRound:
+        """Start a ReadIndex round for a linearizable read; see ``crowd.raft.read_index``."""
+        own, voters = self.selfNode.id, self._host.voters()
+        round_ = ReadRound(self.term, self.leader, voters)
+        commit_term = self._log.term_at(self.commit_index)
+        response = PreVoteResponse(
+            term=self.term, granted=False, commit_index=self.commit_index, commit_term=commit_term
+        )
+        round_.record(own, response, is_voter=self._is_voter())
+        for name in sorted(voters - {own}):
+            if self._outbox.send(name, PROBE):
+                self._pending_pre_votes.sent(name, round_)
+        return round_
+
+    # --- Messages from peers ---
+
+    def receive(self, name: str, message: PeerMessage) -> bool:
+        """Process a peer's message, and return whether a tick is needed. Most need none.
+
+        Raises PeerRejectedError, changing nothing, if the message violates the protocol. Raises
+        FatalError if the peer's log contradicts this one.
+        """
+        check_terms(message, self.term)
+        due = True
+        match message:
+            case AppendEntries():
+                self._on_append_entries(name, message)
+                due = self.commit_index > self.applied_index
+            case NextIndex():
+                self._on_next_index(name, message)
+                due = self._may_commit() or (
+                    self.is_leader and self._replication.has_more_for(name)
+                )
+            case RequestVote():
+                self._on_request_vote(name, message)
+            case ResponseVote():
+                self._on_response_vote(name, message)
+            case PreVote():
+                self._on_pre_vote(name, message)
+            case PreVoteResponse():
+                self._on_pre_vote_response(name, message)
+            case TimeoutNow():
+                if message.term == self.term and self.leader == name:
+                    self._SyncObj__raftElectionDeadline = 0.0
+                    self._SyncObj__transferInProgress = True
+                    self._transfer_term = self.term + 1
+        self._report_role_change()
+        return due
+
+    def hears(self, name: str) -> None:
+        """Record progress on a large message to or from a peer, which is delaying other messages.
+
+        Followers do not time out on the delayed heartbeats, and the leader does not step down over
+        the delayed responses. It does not extend the delivery lease, which still needs real
+        responses from a majority (I4).
+        """
+        now_s = self._now()
+        if self.is_leader:
+            self._peer_active_s[name] = now_s
+            if self._host.is_voter(name):
+                self._SyncObj__lastResponseTime[_member(name)] = now_s
+        elif self.leader == name:
+            if now_s - self._leader_contact_s >= HEARTBEAT_S:
+                self._answer(name, success=True, next_index=self._acked + 1, stamp=0)
+                self._leader_contact_s = now_s
+            if not self._SyncObj__transferInProgress:
+                self._reset_election_timer()
+
+    def _on_append_entries(self, name: str, message: AppendEntries) -> None:
+        if message.term < self.term:
+            # L5: respond, so that a stale leader learns of the newer term.
+            self._answer(name, success=False, next_index=self._log.last_index + 1, stamp=0)
+            return
+        if message.term > self.term:
+            self._SyncObj__transferInProgress = False
+            self._become_follower(message.term)
+        elif self.leader not in {None, name}:
+            raise PeerRejectedError(f"it leads in term {message.term}, as {self.leader} does")
+        elif self.role is Role.CANDIDATE:
+            self._SyncObj__setState(Role.FOLLOWER.value)
+        self._leader_contact_s = self._now()
+        self.known_commit = max(self.known_commit, message.commit_index)
+        if not self._SyncObj__transferInProgress:
+            self._reset_election_timer()
+        if self.leader != name:
+            self._accept_leader(name)
+            self._matched = self._acked = 0
+        mismatch = check_consistency(
+            self._log, self.commit_index, message.prev_index, message.prev_term
+        )
+        has_room = self._host.may_append()
+        if mismatch and (has_room or not message.prev_index > self._log.last_index):
+            self._answer(name, success=False, next_index=mismatch, stamp=message.stamp)
+            return
+        if mismatch:
+            # A rejection would make the leader resend entries that do not fit.
+            self._acknowledge(message.stamp)
+            return
+        entries = message.entries if has_room else ()
+        take(self._log, self.commit_index, entries)
+        matched = message.prev_index + len(entries)
+        self._matched = max(self._matched, matched)
+        # D2: commit only the entries that this message proved to match.
+        self._raise_commit(min(message.commit_index, matched))
+        self._SyncObj__leaderCommitIndex = message.commit_index
+        self._acknowledge(message.stamp)
+
+    def _on_next_index(self, name: str, message: NextIndex) -> None:
+        if message.term > self.term:
+            self._become_follower(message.term)
+            return
+        # D3: an acknowledgement is valid only in its own term.
+        if message.term < self.term or not self.is_leader:
+            return
+        more = self._replication.answered(name, message)
+        if self._host.is_voter(name):
+            self._SyncObj__lastResponseTime[_member(name)] = self._now()
+        if more:
+            self._count(name)
+
+    def _on_request_vote(self, name: str, message: RequestVote) -> None:
+        if not self._host.is_voter(name) and message.roster <= self._host.roster_index():
+            return  # Ignore a non-voter, including its term, unless its configuration is newer.
+        if message.term > self.term:
+            self._become_follower(message.term)
+        if message.term < self.term or not self._may_vote_for(name, message):
+            return
+        if self._SyncObj__votedForNodeId not in {None, name} or self.role is not Role.FOLLOWER:
+            return
+        self._SyncObj__setCurrentTerm(message.term, name)
+        self._reset_election_timer()
+        self._dispatch(name, ResponseVote(term=message.term))
+
+    def _on_response_vote(self, name: str, message: ResponseVote) -> None:
+        if message.term > self.term:
+            self._become_follower(message.term)
+        if message.term != self.term or self.role is not Role.CANDIDATE:
+            return
+        if self._now() - self._campaigned_s > LEADER_FALLBACK_S:
+            # Too late: the wall-clock reading sent with the vote is stale and would skew log time.
+            return
+        if self._host.is_voter(name):
+            self._votes.add(name)  # D15: count distinct voters, not messages
+            self._SyncObj__votesCount = 1 + len(self._votes)
+            if self._on_elected():
+                self._SyncObj__onBecomeLeader()
+
+    def _on_pre_vote(self, name: str, message: PreVote) -> None:
+        """Respond to a pre-vote without changing the term or vote (Ongaro's thesis, 9.6)."""
+        leads = (
+            self.is_leader
+            and self._now() - self._quorum_time_s(self._peer_active_s) < ELECTION_MIN_S
+        )
+        led = self.leader is not None and self._now() - self._leader_contact_s < ELECTION_MIN_S
+        granted = (
+            not leads
+            and not (led and self.leader != name)
+            and message.term > self.term
+            and self._may_vote_for(name, message)
+        )
+        if granted and (self._pre_vote_term == 0 or name < self.selfNode.id):
+            # Simultaneous candidates would split the vote, so yield to the one that asked first or
+            # whose name sorts first.
+            self._pre_vote_term = 0
+            wait_s = LEADER_LOST_MAX_S * (1 + self._rng())
+            deadline_s = max(self._SyncObj__raftElectionDeadline, self._now() + wait_s)
+            self._SyncObj__raftElectionDeadline = deadline_s
+        answer = PreVoteResponse(
+            term=message.term if granted else self.term,
+            granted=granted,
+            commit_index=self.commit_index,
+            commit_term=self._log.term_at(self.commit_index),
+        )
+        self._outbox.send(name, answer)
+
+    def _on_pre_vote_response(self, name: str, message: PreVoteResponse) -> None:
+        if (round_ := self._pending_pre_votes.answered(name)) is not None:
+            round_.record(name, message, is_voter=self._host.is_voter(name))
+            return
+        self.known_commit = max(self.known_commit, message.commit_index)
+        self._adopt_commit_index(message.commit_index, message.commit_term)
+        if message.granted and message.term == self._pre_vote_term == self.term + 1:
+            if self._host.is_voter(name):
+                self._pre_votes.add(name)
+        elif not message.granted and message.term > self.term:
+            self._become_follower(message.term)
+
+    # --- Raft rules ---
+
+    def _now(self) -> float:
+        return float(pysyncobj.syncobj.monotonicTime())
+
+    def _rng(self) -> float:
+        return float(pysyncobj.syncobj.random.random())
+
+    def _is_voter(self) -> bool:
+        return self._host.is_voter(self.selfNode.id)
+
+    @property
+    def _is_sole_voter(self) -> bool:
+        """Whether there are no other voters."""
+        return not self._SyncObj__otherNodes
+
+    def _is_majority(self, count: int) -> bool:
+        return count > len(self._host.voters()) // 2
+
+    def _accept_leader(self, name: str) -> None:
+        leader: Any = _member(name)
+        self._SyncObj__raftLeader = leader
+
+    def _apply_raft_config(self) -> None:
+        """Give pysyncobj the voters of the durable configuration, and replicate to all members."""
+        others = sorted(self._host.voters() - {self.selfNode.id})
+        self._SyncObj__otherNodes = {_member(name) for name in others}
+        if self.is_leader:
+            self._replication.follow(self._host.followers())
+            # Response times and match indices from the old configuration may refer to other members
+            # or other journals.
+            self._SyncObj__lastResponseTime = dict.fromkeys(self._SyncObj__otherNodes, self._now())
+            self._SyncObj__raftMatchIndex.clear()
+            self._update_match_indexes()
+
+    def _adopt_commit_index(self, index: int, term: int) -> None:
+        """Advance the commit index to an entry known to be committed, if this log contains it.
+
+        This is safe by the Log Matching property: equal entries have equal prefixes.
+        """
+        log = self._log
+        if log.first_index <= index <= log.last_index and log.term_at(index) == term:
+            self._raise_commit(index)
+
+    def _raise_commit(self, index: int) -> None:
+        if index > self.commit_index:
+            self._SyncObj__raftCommitIndex = index
+            self._log.setRaftCommitIndex(index)
+
+    def _writes_pending(self) -> bool:
+        return self._log.vote_pending or self._log.durable_index < self._log.last_index
+
+    def _reset_election_timer(self) -> None:
+        self._SyncObj__raftElectionDeadline = self._now() + self._SyncObj__generateRaftTimeout()
+
+    def _may_vote_for(self, name: str, message: RequestVote | PreVote) -> bool:
+        """Return whether the candidate's log and configuration are at least as new as ours (D14).
+
+        Its log must also include every entry known to be committed. Otherwise it could win with the
+        vote of a member that lost data, for example by starting from an older copy (D17).
+
+        If the configurations are the same, both nodes must be voters. If the candidate's is newer,
+        that is not checked here, because the candidate counts only the voters of its own
+        configuration.
+        """
+        if message.last_index < self.known_commit:
+            return False
+        mine = self._host.roster_index()
+        entitled = self._is_voter() and self._host.is_voter(name)
+        asks = (message.last_term, message.last_index)
+        return (entitled if message.roster == mine else message.roster > mine) and asks >= (
+            self._log.last_term,
+            self._log.last_index,
+        )
+
+    def _become_follower(self, term: int) -> None:
+        """Enter a newer term as a follower with no known leader."""
+        if self.is_leader:
+            self._reset_election_timer()  # a leader's election deadline expired long ago
+        self._SyncObj__setCurrentTerm(term, None)
+        self._SyncObj__setState(Role.FOLLOWER.value)
+        self._SyncObj__raftLeader = None
+        self._matched = self._acked = 0
+
+    def _on_elected(self) -> bool:
+        return (
+            self.role is Role.CANDIDATE
+            and not self._log.vote_pending
+            and self._is_majority(1 + len(self._votes))
+        )
+
+    def _update_match_indexes(self) -> None:
+        for node in self._SyncObj__otherNodes:
+            self._count(node.id)
+
+    def _count(self, name: str) -> None:
+        """Set a peer's match index in pysyncobj to what is durable both there and here (I1).
+
+        Only voters count.
+        """
+        progress = self._replication.followers.get(name)
+        acked = progress.acked if progress is not None and self._host.is_voter(name) else 0
+        durable = min(acked, self._log.durable_index)
+        self._SyncObj__raftMatchIndex[_member(name)] = durable
+
+    def _may_commit(self) -> bool:
+        """Return whether the commit index might be able to advance."""
+        matched = self._SyncObj__raftMatchIndex.values()
+        return self.is_leader and max(matched, default=0) > self.commit_index
+
+    def _dispatch(self, name: str, message: RaftMessage) -> None:
+        """Send a message, or hold it until the term and vote are durable (D7, D8)."""
+        if self._log.vote_pending:
+            self._held.append((name, message))
+        else:
+            self._outbox.send(name, message)
+
+    def _answer(self, name: str, *, success: bool, next_index: int, stamp: int) -> None:
+        answer = NextIndex(
+            term=self.term,
+            next_index=next_index,
+            success=success,
+            reset=not success,
+            stamp=stamp,
+            roster=self._host.roster_index(),
+            whole=self._host.has_letters(),
+        )
+        self._dispatch(name, answer)
+
+    def _acknowledge(self, stamp: int = 0) -> None:
+        """Report the durable matching index to the leader, on a heartbeat or when it grows (I1)."""
+        leader = self.leader
+        if leader is None or leader == self.selfNode.id or self.is_leader:
+            return
+        acked = min(self._matched, self._log.durable_index)
+        if stamp or acked > self._acked:
+            self._acked = acked
+            self._answer(leader, success=True, next_index=acked + 1, stamp=stamp)
+
+    def _report_role_change(self) -> None:
+        now = (self.term, self._SyncObj__raftState, self._SyncObj__raftLeader)
+        if now != self._reported_role:
+            self._reported_role = now
+            self._host.role_changed()
+
+    def _replicate(self) -> None:
+        if self.is_leader:
+            self._replication.commit_index = self.commit_index
+            self._replication.replicate()
+
+    # --- Overrides of pysyncobj's private methods ---
+
+    def _SyncObj__sendAppendEntries(self) -> None:
+        """Send heartbeats with bounded size, flow control and no busy loop (L3, L4, L10)."""
+        self._SyncObj__newAppendEntriesTime = self._now() + HEARTBEAT_S
+        self._replication.commit_index = self.commit_index
+        self._replication.heartbeat()
+
+    def _SyncObj__getCurrentLogIndex(self) -> int:
+        return self._log.last_index
+
+    def _SyncObj__getCurrentLogTerm(self) -> int:
+        return self._log.last_term
+
+    def _SyncObj__getEntries(
+        self, fromIDx: int, count: int | None = None, maxSizeBytes: int | None = None
+    ) -> list[tuple[bytes, int, int]]:
+        """Return a stub entry for the commit rule, which reads only its term (L10)."""
+        assert count == 1
+        return [(b"", fromIDx, self._log.term_at(fromIDx))]
+
+    def _SyncObj__connectedToAnyone(self) -> bool:
+        """Return whether to campaign now: only as a voter, after winning a pre-vote (L5, D8)."""
+        lacks = self._log.last_index < self.known_commit  # D17
+        if lacks or not self._is_voter() or not self._host.may_campaign():
+            self._reset_election_timer()
+            self._SyncObj__transferInProgress = False  # or it would later skip the pre-vote
+            return False
+        if self._is_sole_voter or self._SyncObj__transferInProgress:
+            return self._campaign()
+        if self._pre_vote_term == self.term + 1 and self._is_majority(1 + len(self._pre_votes)):
+            self._pre_vote_term = 0
+            return self._campaign()
+        if self._now() >= self._pre_vote_until_s:
+            self._pre_votes.clear()
+            self._pre_vote_term = self.term + 1
+            self._pre_vote_until_s = self._now() + PRE_VOTE_ROUND_S * (1 + self._rng())
+            question = PreVote(
+                term=self.term + 1,
+                last_index=self._log.last_index,
+                last_term=self._log.last_term,
+                roster=self._host.roster_index(),
+            )
+            for name in sorted(node.id for node in self._SyncObj__otherNodes):
+                if self._outbox.send(name, question):
+                    self._pending_pre_votes.sent(name, None)
+        return False
+
+    def _campaign(self) -> bool:
+        """Reset the vote count and return True, which makes pysyncobj request votes."""
+        self._votes.clear()
+        self._campaigned_s = self._now()
+        return True
+
+    def _SyncObj__onBecomeLeader(self) -> None:
+        """Become leader, but only once this member's own vote is durable (D8)."""
+        if not self._on_elected():
+            return
+        self._replication.begin(self.term)
+        self._peer_active_s.clear()
+        is_sole = self._is_sole_voter or self.term == self._transfer_term
+        self.led_since_s = float("-inf") if is_sole else self._now()
+        super()._SyncObj__onBecomeLeader()
+
+    def _checkCommandsToApply(self) -> None:
+        """Append the buffered proposals, or keep buffering while earlier entries are uncommitted.
+
+        A message and a write cost each member about the same however many entries they carry. So
+        proposals that arrive while entries are in flight are appended together once those commit.
+        With nothing in flight they are appended immediately, and batches grow with commit latency.
+        """
+        buffered = self._batch
+        if buffered and self.is_leader:
+            is_in_flight = self._log.last_index > self.commit_index
+            is_due = (
+                self._batch_bytes >= BATCH_FLUSH_BYTES
+                or self._now() - self._batch_started_s >= self._batch_delay_s
+            )
+            if is_in_flight and not is_due:
+                return
+            for entry in buffered:
+                self._log.add(entry, self._log.last_index + 1, self.term)
+        buffered.clear()  # of one who leads no more nothing is appended: it is offered again
+
+    def _SyncObj__applyLogEntries(self) -> bool:
+        """Apply entries for at most `APPLY_SLICE_S`, never twice and never past a failure (D13)."""
+        # Append first, so that new entries and the commit index go out in one message.
+        self._checkCommandsToApply()
+        self._replicate()  # before applying: followers' producers wait for the commit index
+        until = self._now() + APPLY_SLICE_S
+        while self.commit_index > self.applied_index and self._host.may_apply():
+            index = self.applied_index + 1
+            try:
+                command, _, term = self._log.entry(index)
+            except DamagedEntryError as error:
+                self._stuck = True  # nothing after it is applied until it is repaired
+                self._host.damaged(error)
+                break
+            self._host.apply(index, term, command)
+            self._SyncObj__raftLastApplied = index
+            if self._now() >= until:
+                break
+        return False
+
+    def _SyncObj__doApplyCommand(self, command: bytes) -> None:
+        """Fail: pysyncobj's implementation would unpickle the command (I6)."""
+        raise FatalError("pysyncobj's own apply was reached; entries are applied by the engine")
+
+    def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: FBT001
+        """Fail: pysyncobj's implementation would unpickle the snapshot (I6, D4, D5)."""
+        raise FatalError("pysyncobj's own snapshot was reached; checkpoints are the engine's")
+
+    def _SyncObj__onMessageReceived(self, node: Any, message: Any) -> None:
+        """Fail: :meth:`receive` replaces pysyncobj's message handling (D1, D2, D3, D12, L6)."""
+        raise FatalError("pysyncobj's own message handling was reached")

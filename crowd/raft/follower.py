@@ -1,0 +1,96 @@
+"""Follower side of log replication: the consistency check, and conflict resolution.
+
+Implements AppendEntries from figure 2 of the Raft paper, including the optimization that returns
+the first index of a conflicting term (section 5.3). The only side effects are appending to and
+truncating the given log. Fixes D1 and L2 (docs/internals/engine-defects.md).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.model.errors import FatalError, PeerRejectedError
+from crowd.peers.wire import AppendEntries, PreVote, RequestVote
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.peers.wire import PeerMessage
+    from crowd.raft.interfaces import Log
+
+TERM_STEP_MAX: Final = 1 << 32
+"""Maximum accepted jump in term. No real sequence of elections gets this far, and accepting any
+jump would let one message exhaust the range of terms.
+"""
+
+
+def check_terms(message: PeerMessage, term: int) -> None:
+    """Raise PeerRejectedError if a message's terms are inconsistent or implausibly high.
+
+    `term` is this node's current term.
+    """
+    claimed = getattr(message, "term", 0)
+    if claimed > term + TERM_STEP_MAX:
+        raise PeerRejectedError(f"it speaks of term {claimed}; this is term {term}")
+    earlier = 0
+    if isinstance(message, RequestVote):
+        earlier = message.last_term
+    elif isinstance(message, PreVote):
+        earlier = message.last_term + 1  # the proposed term must exceed the log's last term
+    elif isinstance(message, AppendEntries):
+        earlier = message.prev_term
+        if message.entries and message.entries[0][2] < message.prev_term:
+            _, index, entry_term = message.entries[0]
+            raise PeerRejectedError(
+                f"its entry {index} of term {entry_term} follows one of term {message.prev_term}"
+            )
+    if earlier > claimed:
+        raise PeerRejectedError(f"its log has term {earlier}, which is after its own, {claimed}")
+
+
+def check_consistency(log: Log, commit_index: int, prev_index: int, prev_term: int) -> int:
+    """Return 0 if the log matches at `prev_index`, else the index the leader should send from (L2).
+
+    Raises FatalError if the leader contradicts a locally committed entry.
+    """
+    last = log.last_index
+    if prev_index > last:
+        return last + 1
+    if prev_index < log.first_index:
+        return 0  # compacted, hence committed, hence identical on all nodes
+    term = log.term_at(prev_index)
+    if term == prev_term:
+        return 0
+    if prev_index <= commit_index:
+        raise _conflict_error(prev_index, prev_term, term)
+    index = prev_index
+    while index - 1 > commit_index and log.term_at(index - 1) == term:
+        index -= 1
+    return max(commit_index + 1, index)
+
+
+def take(log: Log, commit_index: int, entries: Sequence[tuple[bytes, int, int]]) -> None:
+    """Append the missing entries, truncating only at the first real conflict (D1).
+
+    Raises FatalError, leaving the log unchanged, if the leader contradicts a committed entry.
+    """
+    for place, (_, index, term) in enumerate(entries):
+        if index <= commit_index and index < log.first_index:
+            continue
+        if index <= log.last_index:
+            local_term = log.term_at(index)
+            if local_term == term:
+                continue
+            if index <= commit_index:
+                raise _conflict_error(index, term, local_term)
+            log.deleteEntriesFrom(index - log.first_index)
+        for entry in entries[place:]:
+            log.add(*entry)
+        return
+
+
+def _conflict_error(index: int, term: int, local_term: int) -> FatalError:
+    return FatalError(
+        f"the leader's entry {index} has term {term}, the committed one here has {local_term}: "
+        "one of the two logs is wrong"
+    )

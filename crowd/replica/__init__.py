@@ -1,0 +1,1 @@
+"""One cluster member: the engine that connects Raft, storage and the ledger, and its proposals."""

@@ -1,0 +1,112 @@
+"""The engine's injected dependencies: identity, limits, storage and peer transport.
+
+``crowd.service`` provides them for a real node.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from crowd.peers.wire import SNAPSHOT_CHUNK_BYTES_MAX
+from crowd.raft.replication import Window
+from crowd.replica.relocation import UPGRADE_BYTES
+from crowd.storage.compaction import CheckpointInterval
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+    from twisted.internet.defer import Deferred
+
+    from crowd.model.errors import FatalError
+    from crowd.peers.wire import Hello, PeerMessage
+    from crowd.replica.engine import Engine
+    from crowd.storage.data_directory import Storage
+
+
+class Links(Protocol):
+    """The peer transport, which is a Twisted service."""
+
+    def send(self, name: str, message: PeerMessage) -> bool:
+        """Queue a message. Return False if the peer is disconnected or its buffer is full."""
+
+    def writable(self, name: str) -> bool:
+        """Return whether the peer's send buffer has room for entries."""
+
+    def disconnect(self, name: str, why: str) -> None:
+        """Close the connection to a peer. It will be redialed."""
+
+    def follow(self, peers: Mapping[str, str], dialled: Collection[str]) -> None:
+        """Maintain connections to `peers` (addresses by name), dialing those in `dialled`."""
+
+    def startService(self) -> None:  # noqa: N802  Twisted's name
+        """Listen and dial."""
+
+    def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
+        """Close all connections. The Deferred fires when they are closed."""
+
+
+class Space(NamedTuple):
+    """A file system's free and total bytes."""
+
+    free_bytes: int
+    total_bytes: int
+
+
+class EngineLimits(NamedTuple):
+    """The engine's limits on waiting, admission (I7) and log retention.
+
+    - `acknowledge_within_s` is the longest that a producer waits for a result.
+    - `backlog_bytes` and `backlog_messages` limit the backlog; 0 means no limit.
+    - A settled message stays in the log for `retention_us` of log time, or until `retention_bytes`
+      (if not 0) of newer messages follow it.
+    - `checkpoints` sets how much the log grows between checkpoints.
+    - `window` and `chunk_bytes` limit the entries and snapshot data in flight to a follower.
+    - The scrub verifies `checkpoints_every` log chunks per checkpoint chunk, which covers about one
+      checkpoint per minute.
+    """
+
+    acknowledge_within_s: float
+    backlog_bytes: int
+    retention_us: int = 0
+    free_bytes_min: int = 256 << 20
+    free_share_min: float = 0.02
+    checkpoints: CheckpointInterval = CheckpointInterval()
+    window: Window = Window()
+    chunk_bytes: int = SNAPSHOT_CHUNK_BYTES_MAX
+    checkpoints_every: int = 120
+    backlog_messages: int = 0
+    retention_bytes: int = 0
+
+    @property
+    def upgrade_bytes(self) -> int:
+        """The size of a pinned log at which the leader raises the format to enable relocation."""
+        return min(self.backlog_bytes or UPGRADE_BYTES, UPGRADE_BYTES)
+
+    def floor(self, space: Space) -> int:
+        """Return the number of bytes that must stay free on this file system."""
+        return max(self.free_bytes_min, int(space.total_bytes * self.free_share_min))
+
+
+class Identity(NamedTuple):
+    """This node's name, its cluster's name, and the member addresses from its configuration file.
+
+    `peers` includes this node, or is empty for a single-node cluster.
+    """
+
+    node: str
+    cluster: str
+    peers: Mapping[str, str]
+
+
+class EngineDependencies(NamedTuple):
+    """The engine's I/O dependencies.
+
+    `open_storage` opens the data directory. `make_links` creates the peer transport, and is None
+    for a single-node cluster. `space` queries the journal's file system. `on_fatal` is called once
+    when the node must stop (I8).
+    """
+
+    open_storage: Callable[[], Storage]
+    make_links: Callable[[Engine, Callable[[], Hello]], Links] | None
+    space: Callable[[], Space]
+    on_fatal: Callable[[FatalError], None]

@@ -1,0 +1,160 @@
+"""A proposed batch, and the distribution of its result to the waiting producers.
+
+``crowd.replica.proposer`` creates, sends and abandons proposals.
+
+Each waiter waits for one message or one group: all messages of a single request, which are never
+split across entries. A group needs only one Deferred, whatever its size.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Protocol
+
+import msgspec
+
+from crowd.model.command import encode_command
+from crowd.model.errors import KeyReusedError, OutcomeUnknownError, RefusedError
+from crowd.model.idempotency import (
+    MISMATCH,
+    DuplicateResult,
+    GroupResult,
+    left_out_spans,
+    without_first,
+)
+from crowd.model.message import Position
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.model.command import Accept
+    from crowd.model.message import RouteId
+
+Outcome = Position | DuplicateResult | GroupResult
+"""Result passed to a waiter: the message's position, the original's position for a duplicate, or
+the result for a group.
+"""
+
+
+class Waiter(Protocol):
+    """Receiver of the result for a message or group, such as a Deferred.
+
+    Exactly one of the two methods is called, once.
+    """
+
+    def callback(self, outcome: Outcome, /) -> object:
+        """Receive the result for messages that are committed, now or by an earlier request (I1)."""
+
+    def errback(self, error: RefusedError | OutcomeUnknownError | KeyReusedError, /) -> object:
+        """Receive an error: the messages are definitely not stored, or the outcome is unknown."""
+
+
+PendingWaiter = tuple[Waiter, float, int]
+"""A pending result: (waiter, deadline in seconds, group size or 0 for a single message)."""
+
+Submission = tuple["RouteId", "bytes | Sequence[bytes]", bytes, Waiter]
+"""A submitted message or group: (route, stored message or messages, digests or key records,
+waiter).
+"""
+
+QueuedMessage = tuple["RouteId", "bytes | Sequence[bytes]", Waiter, float, bytes, int, int]
+"""A queued message or group that is not yet in a proposal: (route, stored message or messages,
+waiter, deadline in seconds, digests or key records, size in an entry, group size or 0).
+"""
+
+MESSAGE_OVERHEAD_BYTES: Final = 16
+"""Maximum overhead of a message in an entry: its route id and two lengths."""
+
+
+def group_bytes(stored: Sequence[bytes], keys: bytes) -> int:
+    """Return the number of bytes that a group occupies in an entry, at most."""
+    return sum(map(len, stored)) + len(stored) * MESSAGE_OVERHEAD_BYTES + len(keys)
+
+
+class Proposal:
+    """A batch and its `waiters`, in message order. The first `heard` waiters have been notified."""
+
+    __slots__ = ("command", "encoded", "heard", "offered", "offered_s", "waiters")
+
+    def __init__(self, command: Accept, waiters: list[PendingWaiter]) -> None:
+        self.command = command
+        self.encoded = encode_command(command)
+        self.waiters = waiters
+        self.heard = 0
+        self.offered = False
+        self.offered_s = float("-inf")
+
+    def drop_notified(self) -> None:
+        """Remove the messages whose waiters were told they are not stored. Only valid if unsent."""
+        assert not self.offered
+        gone = sum([count or 1 for _, _, count in self.waiters[: self.heard]])
+        command = self.command
+        self.command = msgspec.structs.replace(
+            command,
+            routes=command.routes[gone:],
+            messages=command.messages[gone:],
+            keys=without_first(command.keys, gone),
+        )
+        self.encoded = encode_command(self.command)
+        self.waiters = self.waiters[self.heard :]
+        self.heard = 0
+
+    def answer(self, first: int, left_out: bytes) -> None:
+        """Notify the remaining waiters that the batch was stored from position `first`.
+
+        `left_out` lists the messages that got no position, packed by `crowd.model.idempotency`.
+        """
+        if left_out:
+            self._notify_with_duplicates(first, list(left_out_spans(left_out)))
+            return
+        for number, (accepted, _, count) in enumerate(self.waiters):
+            if number >= self.heard:
+                accepted.callback(
+                    GroupResult(Position(first), count) if count else Position(first)
+                )  # fmt: skip
+            first += count or 1
+
+    def _notify_with_duplicates(self, first: int, spans: Sequence[tuple[int, int, int]]) -> None:
+        offset = at = 0
+        for number, (accepted, _, count) in enumerate(self.waiters):
+            begin, end = at, offset + (count or 1)
+            while at < len(spans) and spans[at][0] < end:
+                at += 1
+            own = spans[begin:at]
+            outcome = _outcome(first, offset, count, own)
+            first += end - offset - sum([size for _, size, _ in own])
+            offset = end
+            if number < self.heard:
+                continue
+            _notify(accepted, outcome)
+
+
+def notify_duplicate(waiter: Waiter, count: int, left_out: bytes) -> None:
+    """Notify the waiter of a message, or group of `count`, whose keys are all already known.
+
+    Nothing is stored. `left_out` covers every message, packed by `crowd.model.idempotency`.
+    """
+    spans = list(left_out_spans(left_out))
+    first = spans[0][2]  # arbitrary, because no message is stored
+    _notify(waiter, _outcome(first, 0, count, spans))
+
+
+def _notify(waiter: Waiter, outcome: Outcome | None) -> None:
+    if outcome is None:
+        waiter.errback(KeyReusedError("this key came with another request before"))
+    else:
+        waiter.callback(outcome)
+
+
+def _outcome(
+    first: int, offset: int, count: int, own: Sequence[tuple[int, int, int]]
+) -> Outcome | None:
+    """Return the result for the message or group at offset `offset`, or None on a key mismatch.
+
+    `own` holds its spans of omitted messages. Its stored messages start at position `first`.
+    """
+    if any(position == MISMATCH for _, _, position in own):
+        return None
+    if count:
+        replayed = tuple((at - offset, size, position) for at, size, position in own)
+        return GroupResult(Position(first), count, replayed)
+    return DuplicateResult(Position(own[0][2])) if own else Position(first)

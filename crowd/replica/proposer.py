@@ -1,0 +1,504 @@
+"""Batching of producers' messages into proposals, and exactly-once acceptance (I1, I2).
+
+A proposal is identified by (session, number). It is sent to the leader, and resent with the same
+number after a leader change or a timeout, until this node's own ledger shows that it was accepted.
+Only then are its producers acknowledged. Nothing depends on a reply from the leader, so no reply
+can be lost (D12, L6). After `acknowledge_within_s`, a message that was never sent fails as not
+stored. Any other fails with an unknown outcome, because its entry may still commit.
+
+Each message in an accepted batch has its own result: a new position or, if its idempotency key was
+already known, the original's position or a rejection. The ledger returns the same results for a
+resent proposal. The messages of one request (a group) share one proposal and one result.
+
+While new messages are being rejected, a duplicate whose key is in the local ledger is still
+acknowledged, because the original is committed. A key that is unknown locally is rejected, since
+another node's proposal with it may be in flight.
+
+Reactor thread only. `accept` is on the hot path and allocates only one Deferred and one tuple per
+message or group. `accept_many` takes a worker's batch and avoids the Deferred.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.logger import Logger
+
+from crowd.model.command import Accept, OpenSession, encode_command
+from crowd.model.errors import (
+    BacklogFullError,
+    DrainingError,
+    NoQuorumError,
+    OutcomeUnknownError,
+    RefusedError,
+)
+from crowd.model.idempotency import NO_KEY, keyed, moved
+from crowd.model.timings import LatencyHistogram
+from crowd.replica.proposal import MESSAGE_OVERHEAD_BYTES, Proposal, group_bytes, notify_duplicate
+from crowd.replica.retry_after import with_jitter
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from crowd.model.clock import Clock, Timer
+    from crowd.model.command import Command, SessionId
+    from crowd.model.idempotency import DuplicateResult, GroupResult
+    from crowd.model.message import Position, RouteId
+    from crowd.replica.proposal import PendingWaiter, QueuedMessage, Submission, Waiter
+
+IN_FLIGHT_MAX: Final = 4
+"""Maximum proposals in flight. More than one, so an occasional producer need not wait for others.
+"""
+BATCH_BYTES_MAX: Final = (1 << 20) - (1 << 14)
+"""Keeps an entry below 1 MiB, unless a single message is larger."""
+BATCH_MESSAGES_MAX: Final = 4096
+"""Limits the work per entry: acknowledging 4,096 producers takes about 40 ms."""
+GROUPS_BYTES_MAX: Final = 64 << 20
+"""Maximum bytes of queued groups. Each message repeats its request's headers, so a group is larger
+than the request body, and the limit on bodies is not sufficient.
+"""
+TOO_MANY: Final = "too many messages wait to be proposed"
+BATCH_DELAY_S: Final = 0.001
+"""Maximum time a message waits for others to share its entry (see `Proposer._schedule_flush`)."""
+WAVE_MIN: Final = 8
+"""Batch size from which producers are assumed to arrive in waves, so that waiting pays off."""
+PIPELINE_MESSAGES_MIN: Final = 128
+"""Batch size that is proposed immediately, even with another in flight: splitting costs little."""
+PIPELINE_BYTES_MIN: Final = 1 << 18
+"""Bytes of queued groups that have the same effect as `PIPELINE_MESSAGES_MIN` messages."""
+RESEND_S: Final = 1.0
+"""Timeout after which a proposal is resent. A leader change resends it immediately."""
+SENT_BYTES_A_SECOND: Final = 4 << 20
+"""Assumed throughput, which extends the timeout so that a large proposal is not resent in transit.
+"""
+LATE_S: Final = 5
+"""Retry-After once `acknowledge_within` has expired. By default no election takes that long, so a
+node has to come back first, which takes seconds. No jitter is needed: producers time out in the
+order they arrived.
+"""
+CHECK_S: Final = 0.05
+"""Interval between deadline checks while producers are waiting."""
+
+
+class ProposalResults(Protocol):
+    """The ledger queries that the proposer needs."""
+
+    def session_of(self, node: str, nonce: bytes) -> SessionId | None:
+        """Return the session that was opened with `nonce`."""
+
+    def session_is_open(self, session: SessionId) -> bool:
+        """Return whether a session still accepts proposals."""
+
+    def acceptance(self, session: SessionId, number: int) -> Position | None:
+        """Return the first position of an accepted proposal."""
+
+    def left_out(self, session: SessionId, number: int) -> bytes:
+        """Return a proposal's omitted messages, packed by `crowd.model.idempotency`."""
+
+    def known(self, keys: bytes, messages: int) -> bytes:
+        """Return omitted spans for all `messages` if every key is known; otherwise ``b""``."""
+
+
+class Proposer:
+    """Batches this node's messages into proposals and reports the results to producers."""
+
+    _log = Logger()
+
+    def __init__(
+        self,
+        node: str,
+        clock: Clock,
+        offer: Callable[[Command, bytes], bool],
+        nonce: Callable[[], bytes],
+        *,
+        acknowledge_within_s: float,
+    ) -> None:
+        """`nonce` returns 16 random bytes. `offer` sends a command and returns whether it could."""
+        self._node = node
+        self._clock = clock
+        self._offer = offer
+        self._new_nonce = nonce
+        self._within_s = acknowledge_within_s
+        self._ledger: ProposalResults | None = None
+        self._nonce = b""
+        self._session: SessionId | None = None
+        self._number = 0
+        self._waiting = 0
+        self._expected = 0
+        self._open: deque[QueuedMessage] = deque()
+        self._groups_bytes = 0
+        self._in_flight: dict[int, Proposal] = {}
+        self._flushing: Timer | None = None
+        self._flush_s = 0.0
+        self._checking: Timer | None = None
+        self._session_sent_s = float("-inf")
+        self._drained: Deferred[None] | None = None
+        self.refusal: RefusedError | None = None
+        """Set by the engine to reject all new messages with this error."""
+        self.refusals: Mapping[RouteId, RefusedError] = {}
+        """Like `refusal`, but per route: for the routes of a consumer whose backlog is full."""
+        self.refused = 0
+        """Number of requests rejected since startup."""
+        self.acknowledged = LatencyHistogram()
+        """Histogram of the time from submission to acknowledgement."""
+
+    @property
+    def waiting(self) -> bool:
+        """Whether any producer is waiting for a result."""
+        return bool(self._open or self._in_flight)
+
+    @property
+    def waiting_count(self) -> int:
+        """The number of waiting producers."""
+        return self._waiting
+
+    @property
+    def retry_after_s(self) -> int:
+        """The minimum Retry-After for a producer rejected now, in seconds.
+
+        It is 0 if nothing is being rejected, and the maximum if routes differ.
+        """
+        if self.refusal is not None:
+            return self.refusal.retry_after_s
+        return max((each.retry_after_s for each in self.refusals.values()), default=0)
+
+    @property
+    def has_session(self) -> bool:
+        """Whether this node's session is open."""
+        return self._session is not None
+
+    def start(self, ledger: ProposalResults) -> None:
+        """Propose a session. The caller must call `applied` and `leader_changed` from now on."""
+        self._ledger = ledger
+        self._nonce = self._new_nonce()
+        self._check_timeouts()
+
+    def accept(
+        self, route: RouteId, stored: bytes, digests: bytes = NO_KEY
+    ) -> Deferred[Position | DuplicateResult]:
+        """Submit a message. The Deferred fires with its position once it is committed (I1).
+
+        `digests` are those of the idempotency key and the request, if there is a key. If the key is
+        already known, the Deferred fires with `DuplicateResult` or fails with KeyReusedError; this is
+        immediate while new messages are being rejected.
+
+        It fails with RefusedError if the message is definitely not stored, and with
+        OutcomeUnknownError if it may be. It always completes within `acknowledge_within_s`.
+        """
+        if self.refusal is not None:
+            return self._refuse(self.refusal, digests)
+        if self.refusals and route in self.refusals:
+            return self._refuse(self.refusals[route], digests)
+        accepted: Deferred[Any] = Deferred()
+        deadline_s = self._clock.seconds() + self._within_s
+        size = len(stored) + len(digests) + MESSAGE_OVERHEAD_BYTES
+        self._open.append((route, stored, accepted, deadline_s, digests, size, 0))
+        self._enqueue()
+        return accepted
+
+    def accept_group(
+        self, route: RouteId, stored: Sequence[bytes], keys: bytes = NO_KEY
+    ) -> Deferred[GroupResult]:
+        """Submit the messages of one request, to be stored atomically in one entry.
+
+        `keys` are key records packed by `crowd.model.idempotency`, with offsets relative to the
+        group. `stored` must hold 1 to `BATCH_MESSAGES_MAX` messages. If it holds more than one,
+        their `group_bytes` must not exceed `BATCH_BYTES_MAX`.
+
+        The Deferred fires with the group's result, or fails like that of `accept`. It fails with
+        KeyReusedError if any key was used for a different request, and also with RefusedError if
+        the queue would exceed `GROUPS_BYTES_MAX`.
+        """
+        if self.refusal is not None:
+            return self._refuse(self.refusal, keys, len(stored))
+        if self.refusals and route in self.refusals:
+            return self._refuse(self.refusals[route], keys, len(stored))
+        count, size = len(stored), group_bytes(stored, keys)
+        assert 0 < count <= BATCH_MESSAGES_MAX, "a group that no entry holds"
+        assert size <= BATCH_BYTES_MAX or count == 1, "a group that no entry holds"
+        if self._is_queue_full(size):
+            return self._refuse(RefusedError(TOO_MANY, retry_after_s=1), keys, count)
+        accepted: Deferred[Any] = Deferred()
+        deadline_s = self._clock.seconds() + self._within_s
+        self._open.append((route, stored, accepted, deadline_s, keys, size, count))
+        self._groups_bytes += size
+        self._enqueue()
+        return accepted
+
+    def accept_many(self, submissions: Iterable[Submission], waited_s: float = 0.0) -> None:
+        """Submit messages and groups like `accept` and `accept_group`, each with its own waiter.
+
+        `waited_s` is the time they have already waited, and is deducted from their deadline.
+        Deadlines in the queue never decrease, so theirs may be extended to that of the preceding
+        message.
+        """
+        deadline_s = self._clock.seconds() + self._within_s - waited_s
+        if self._open:
+            deadline_s = max(deadline_s, self._open[-1][3])
+        refusals, before = self.refusals, len(self._open)
+        for route, stored, keys, waiter in submissions:
+            refusal = self.refusal
+            if refusal is None and refusals:
+                refusal = refusals.get(route)
+            if isinstance(stored, bytes):
+                size, count = len(stored) + len(keys) + MESSAGE_OVERHEAD_BYTES, 0
+            else:
+                size, count = group_bytes(stored, keys), len(stored)
+                if refusal is None and self._is_queue_full(size):
+                    refusal = RefusedError(TOO_MANY, retry_after_s=1)
+            if refusal is not None:
+                self._decline(waiter, refusal, keys, count)
+                continue
+            if count:
+                self._groups_bytes += size
+            self._open.append((route, stored, waiter, deadline_s, keys, size, count))
+        queued = len(self._open) - before
+        if queued:
+            self._enqueue(queued)
+
+    def _is_queue_full(self, group_size: int) -> bool:
+        """Return whether the queue is too full for this group. A single group always fits."""
+        return bool(self._groups_bytes) and self._groups_bytes + group_size > GROUPS_BYTES_MAX
+
+    def _refuse(self, error: RefusedError, keys: bytes, count: int = 0) -> Deferred[Any]:
+        refused: Deferred[Any] = Deferred()
+        self._decline(refused, error, keys, count)
+        return refused
+
+    def _decline(self, waiter: Waiter, error: RefusedError, keys: bytes, count: int) -> None:
+        """Reject a message or group and count the rejection, unless its keys are already known.
+
+        Retry-After is staggered so that producers rejected together do not retry together.
+        """
+        if keys and self._ledger is not None:
+            left_out = self._ledger.known(keys if count else keyed(0, keys), count or 1)
+            if left_out:
+                notify_duplicate(waiter, count, left_out)
+                return
+        self.refused += 1
+        if isinstance(error, BacklogFullError):
+            error = error.at(with_jitter(error.retry_after_s, self.refused))
+        waiter.errback(error)
+
+    def _enqueue(self, queued: int = 1) -> None:
+        self._waiting += queued
+        if self._checking is None:
+            self._checking = self._clock.callLater(CHECK_S, self._check_timeouts)
+        if len(self._in_flight) < IN_FLIGHT_MAX:
+            self._schedule_flush()
+
+    def applied(self) -> None:
+        """Acknowledge the proposals that the ledger has accepted, and propose queued messages."""
+        if self._ledger is None:
+            return
+        if self._session is None:
+            self._session = self._ledger.session_of(self._node, self._nonce)
+            if self._session is None:
+                return
+        elif not self._ledger.session_is_open(self._session):
+            self._reopen_session()
+            return
+        for number in list(self._in_flight):
+            position = self._ledger.acceptance(self._session, number)
+            if position is not None:
+                batch = self._in_flight.pop(number)
+                self._waiting -= len(batch.waiters) - batch.heard
+                self._expected = len(batch.waiters)
+                self._count(batch)
+                batch.answer(position, self._ledger.left_out(self._session, number))
+        if self._open and len(self._in_flight) < IN_FLIGHT_MAX:
+            self._schedule_flush()
+        elif self._drained is not None:
+            self._flush()
+
+    def _count(self, batch: Proposal) -> None:
+        """Record the latencies of a batch's remaining waiters, which are sorted by deadline."""
+        until_s = self._clock.seconds() + self._within_s
+        self.acknowledged.record_descending(
+            [until_s - deadline_s for _, deadline_s, _ in batch.waiters[batch.heard :]]
+        )
+
+    def leader_changed(self) -> None:
+        """Resend every proposal, because the old leader may have lost it."""
+        self._session_sent_s = float("-inf")
+        for batch in self._in_flight.values():
+            batch.offered_s = float("-inf")
+        self._send_due()
+
+    def drain(self) -> Deferred[None]:
+        """Reject new messages. The Deferred fires when no producer is waiting any more."""
+        self.refusal = DrainingError("this node is stopping")
+        if not self.waiting:
+            return succeed(None)
+        self._drained = Deferred()
+        return self._drained
+
+    def stop(self) -> None:
+        """Cancel the timers and fail every waiting producer as not stored or unknown."""
+        for timer in (self._flushing, self._checking):
+            if timer is not None and timer.active():
+                timer.cancel()
+        self._flushing = self._checking = None
+        self.refusal = DrainingError("this node is stopping")
+        while self._open:
+            self._waiting -= 1
+            self._dequeue()[2].errback(DrainingError("this node is stopping"))
+        for number in list(self._in_flight):
+            self._fail_expired(number, float("inf"), "this node is stopping")
+
+    def _schedule_flush(self) -> None:
+        """Propose now, at the end of this reactor turn, or shortly after. Requires a free slot.
+
+        An entry costs three nodes about 0.5 ms of work regardless of its size. Under light load, a
+        message is proposed at the end of the turn if nothing is in flight, and otherwise within
+        `BATCH_DELAY_S`; it would wait as long at the leader anyway. Under heavy load, producers arrive
+        in waves, because those acknowledged together post again together. A batch then waits up to
+        `BATCH_DELAY_S` to reach the size of the previous one, and a second batch is sent concurrently
+        only if it is large.
+        """
+        count, is_wave = len(self._open), self._expected >= WAVE_MIN
+        if count >= PIPELINE_MESSAGES_MIN or self._groups_bytes >= PIPELINE_BYTES_MIN:
+            self._flush()
+        elif not self._in_flight:
+            self._flush_in(BATCH_DELAY_S if is_wave and count < self._expected else 0)
+        elif not is_wave:
+            self._flush_in(BATCH_DELAY_S)
+
+    def _flush_in(self, delay_s: float) -> None:
+        """Schedule a flush within `delay_s`, unless an earlier one is scheduled."""
+        flush_s = self._clock.seconds() + delay_s
+        if self._flushing is not None:
+            if self._flush_s <= flush_s:
+                return
+            self._flushing.cancel()
+        self._flush_s = flush_s
+        self._flushing = self._clock.callLater(delay_s, self._flush)
+
+    def _flush(self) -> None:
+        """Propose queued messages, up to the limit of proposals in flight."""
+        if self._flushing is not None:
+            if self._flushing.active():
+                self._flushing.cancel()
+            self._flushing = None
+        while self._open and self._session is not None and len(self._in_flight) < IN_FLIGHT_MAX:
+            self._seal(self._session)
+        self._send_due()
+        if self._drained is not None and not self.waiting:
+            drained, self._drained = self._drained, None
+            drained.callback(None)
+
+    def _seal(self, session: SessionId) -> None:
+        """Build one proposal from the oldest queued messages, within the limits of an entry."""
+        routes: list[RouteId] = []
+        messages: list[bytes] = []
+        waiters: list[PendingWaiter] = []
+        keys: list[bytes] = []
+        size = 0
+        while self._open and len(messages) < BATCH_MESSAGES_MAX:
+            size += self._open[0][5]
+            is_full = (
+                size > BATCH_BYTES_MAX or len(messages) + self._open[0][6] > BATCH_MESSAGES_MAX
+            )
+            if messages and is_full:
+                break
+            route, stored, accepted, deadline_s, key, _, count = self._dequeue()
+            if key:
+                place = len(messages)
+                keys.append(moved(key, place) if count else keyed(place, key))
+            if isinstance(stored, bytes):
+                routes.append(route)
+                messages.append(stored)
+            else:
+                routes += [route] * count
+                messages += stored
+            waiters.append((accepted, deadline_s, count))
+        self._number += 1
+        accept = Accept(
+            session=session,
+            number=self._number,
+            low=min(self._in_flight, default=self._number),
+            routes=tuple(routes),
+            messages=tuple(messages),
+            keys=b"".join(keys),
+        )
+        self._in_flight[self._number] = Proposal(accept, waiters)
+
+    def _dequeue(self) -> QueuedMessage:
+        """Dequeue the oldest message or group."""
+        offered = self._open.popleft()
+        if offered[6]:
+            self._groups_bytes -= offered[5]
+        return offered
+
+    def _send_due(self) -> None:
+        now = self._clock.seconds()
+        if self._session is None:
+            if self._nonce and now - self._session_sent_s >= RESEND_S:
+                opening = OpenSession(node=self._node, nonce=self._nonce)
+                if self._offer(opening, encode_command(opening)):
+                    self._session_sent_s = now
+            return
+        for batch in self._in_flight.values():
+            again_s = RESEND_S + len(batch.encoded) // SENT_BYTES_A_SECOND
+            if now - batch.offered_s >= again_s and self._offer(batch.command, batch.encoded):
+                batch.offered = True
+                batch.offered_s = now
+
+    def _check_timeouts(self) -> None:
+        """Fail the waiters whose deadline has passed, and resend timed-out proposals."""
+        self._checking = None
+        now = self._clock.seconds()
+        while self._open and self._open[0][3] <= now:
+            self._waiting -= 1
+            detail = f"no quorum within {self._within_s:g} s; the message was not stored"
+            self._dequeue()[2].errback(NoQuorumError(detail, retry_after_s=LATE_S))
+        for number in list(self._in_flight):
+            detail = f"no acknowledgement within {self._within_s:g} s"
+            self._fail_expired(number, now, detail, LATE_S)
+        self._flush()
+        if self._session is None or self.waiting:
+            self._checking = self._clock.callLater(CHECK_S, self._check_timeouts)
+
+    def _fail_expired(
+        self, number: int, until_s: float, detail: str, retry_after_s: int = 1
+    ) -> None:
+        """Fail the waiters of a proposal whose deadline is at or before `until_s`.
+
+        A proposal without waiters is dropped. Its number is never reused, and `low` advances past
+        it.
+        """
+        batch = self._in_flight[number]
+        while batch.heard < len(batch.waiters) and batch.waiters[batch.heard][1] <= until_s:
+            accepted = batch.waiters[batch.heard][0]
+            batch.heard += 1
+            self._waiting -= 1
+            error: NoQuorumError | OutcomeUnknownError = NoQuorumError(
+                f"{detail}; the message was not stored", retry_after_s=retry_after_s
+            )
+            if batch.offered:
+                error = OutcomeUnknownError(
+                    f"{detail}; the message may be stored", retry_after_s=retry_after_s
+                )
+            accepted.errback(error)
+        if batch.heard == len(batch.waiters):
+            del self._in_flight[number]
+        elif batch.heard and not batch.offered:
+            batch.drop_notified()
+
+    def _reopen_session(self) -> None:
+        """Open a new session after another process with this node's name closed the current one."""
+        self._log.warn(
+            "another process of this node's name wrote to the log, and this one begins anew; after a start "
+            "that is the one before (session {session})",
+            session=self._session,
+        )
+        for number in list(self._in_flight):
+            self._fail_expired(number, float("inf"), "this node's session was closed")
+        self._session = None
+        self._nonce = self._new_nonce()
+        self._number = 0
+        self._session_sent_s = float("-inf")
+        if self._checking is None:
+            self._checking = self._clock.callLater(CHECK_S, self._check_timeouts)

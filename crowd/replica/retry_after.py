@@ -1,0 +1,139 @@
+"""Estimation of ``Retry-After`` from the rate at which a backlog drains. No I/O.
+
+The rate is computed from the ledger's settled totals. Every node applies the same entries, so all
+nodes give nearly the same estimate. ``crowd.replica.backpressure`` determines when a backlog is full.
+
+The rate is the higher of the averages over the last `SHORT_S` and the last `LONG_S`. The short
+window reacts quickly when a consumer recovers, and the long one bridges the pauses of a bursty
+consumer. Overestimating costs a producer one more rejection; underestimating makes it wait
+needlessly. Periods with an empty backlog say nothing about the rate and are excluded.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+SHORT_S: Final = 10.0
+LONG_S: Final = 60.0
+STEP_S: Final = 1.0
+"""Sampling interval, which gives about 60 samples. No rate is computed over a shorter period."""
+WAIT_MIN_S: Final = 1
+WAIT_MAX_S: Final = 3_600
+"""Maximum Retry-After. No estimate is meaningful beyond an hour."""
+STALLED_S: Final = 60
+"""Maximum Retry-After while nothing drains. Below it, a backlog stalled for 3 s gives a wait of 3
+s.
+"""
+MARGIN_SHARE: Final = 64
+"""A producer should return when the backlog is 1/64 below its limit, so that slightly earlier
+producers have not refilled it. `MARGIN_S` caps this margin.
+"""
+MARGIN_S: Final = 10.0
+"""Maximum time to drain the margin: once there is room for some messages, waiting on is pointless.
+"""
+SPREAD: Final = 16
+"""Number of groups over which the retries of simultaneously rejected producers are spread."""
+_STRIDE: Final = 5
+"""Coprime with `SPREAD`, so that consecutive producers land far apart and every group is used."""
+
+
+class Sample(msgspec.Struct, frozen=True, gc=False):
+    """The cumulative amount drained at a point in time."""
+
+    at_s: float
+    gone: int
+
+
+class DrainRate:
+    """Estimates the growth rate of a cumulative counter of settled bytes or messages."""
+
+    def __init__(self) -> None:
+        self._samples: deque[Sample] = deque()
+
+    def note(self, now_s: float, gone: int, *, idle: bool = False) -> None:
+        """Record the counter's value at monotonic time `now_s`. May be called at any frequency.
+
+        The history is reset if there is nothing to drain (`idle`), or if the counter decreased,
+        which means that the ledger was replaced.
+        """
+        samples = self._samples
+        if idle or (samples and gone < samples[-1].gone):
+            samples.clear()
+        if len(samples) > 1 and samples[-1].at_s - samples[-2].at_s < STEP_S:
+            samples.pop()
+        samples.append(Sample(now_s, gone))
+        while now_s - samples[0].at_s > LONG_S:
+            samples.popleft()
+
+    @property
+    def rate(self) -> float:
+        """The amount drained per second, or 0 if it is stalled or not yet known."""
+        samples = self._samples
+        if not samples:
+            return 0.0
+        since_s = samples[-1].at_s - SHORT_S
+        recent = next(each for each in samples if each.at_s >= since_s)
+        return max(_slope(samples[0], samples[-1]), _slope(recent, samples[-1]))
+
+    @property
+    def still_s(self) -> float:
+        """Seconds since the counter last increased, up to about `LONG_S`."""
+        samples = self._samples
+        if not samples:
+            return 0.0
+        first = next(each for each in samples if each.gone == samples[-1].gone)
+        return samples[-1].at_s - first.at_s
+
+
+def _slope(first: Sample, last: Sample) -> float:
+    elapsed_s = last.at_s - first.at_s
+    return (last.gone - first.gone) / elapsed_s if elapsed_s >= STEP_S else 0.0
+
+
+class BacklogLevel(msgspec.Struct, frozen=True, gc=False):
+    """A backlog's size (`held`), its limit (`bound`), and the `rate` at which it drains.
+
+    `least` is the smallest amount that makes room, about one message. If the rate is 0, `still_s`
+    is how long the backlog has been stalled.
+    """
+
+    held: int
+    bound: int
+    rate: float
+    least: int = 1
+    still_s: float = LONG_S
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the limit is reached. A limit of 0 means unlimited."""
+        return 0 < self.bound <= self.held
+
+    @property
+    def wait_s(self) -> int:
+        """Estimated seconds until there is room, between `WAIT_MIN_S` and `WAIT_MAX_S`."""
+        if self.rate <= 0:
+            return min(max(math.ceil(self.still_s), WAIT_MIN_S), STALLED_S)
+        margin = max(self.least, min(self.bound / MARGIN_SHARE, self.rate * MARGIN_S))
+        left = max(0, self.held - self.bound) + margin
+        return max(math.ceil(min(left / self.rate, WAIT_MAX_S)), WAIT_MIN_S)
+
+
+def wait_s(levels: Sequence[BacklogLevel]) -> int:
+    """Return the estimated seconds until none of `levels` is full, or 0 if none is full now."""
+    return max((level.wait_s for level in levels if level.is_full), default=0)
+
+
+def with_jitter(wait: int, turn: int) -> int:
+    """Return `wait` with deterministic jitter for the `turn`-th rejected producer.
+
+    The result ranges from `wait` to 1.5 times `wait`, spanning at least one second, so that
+    producers do not all retry at once.
+    """
+    return wait + (turn * _STRIDE % SPREAD) * (max(1, wait // 2) + 1) // SPREAD

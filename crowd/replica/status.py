@@ -1,0 +1,84 @@
+"""A member's status document for ``/api/status`` and ``crowd status``.
+
+The fields are documented in ``docs/internals/admin-api.md``.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from crowd import __version__
+from crowd.ledger.backlog import backlog_of
+from crowd.model.command import PREVIOUS_FORMAT, Index
+
+if TYPE_CHECKING:
+    from crowd.replica.engine import Engine
+
+
+def describe(engine: Engine) -> dict[str, Any]:
+    """Return the engine's state as JSON-compatible values, with hashes in hexadecimal.
+
+    ``digest`` is the ledger's digest at the last index divisible by 4,096, and ``now`` is its
+    digest at the applied index.
+    """
+    raft, journal, ledger = engine.raft, engine.journal, engine.ledger
+    latest = max(ledger.digests, default=Index(0))
+    backlog = backlog_of(ledger)
+    return {
+        "name": engine.member.node,
+        "cluster": engine.member.cluster,
+        "version": __version__,
+        "format": {
+            "log": ledger.format,
+            "members": engine.formats.supported_formats(),
+            "can_go_back": ledger.format <= PREVIOUS_FORMAT,
+            "waiting": engine.formats.waiting,
+        },
+        "role": engine.role,
+        "term": raft.term,
+        "leader": raft.leader,
+        "commit_index": raft.commit_index,
+        "applied_index": raft.applied_index,
+        "durable_index": journal.durable_index,
+        "last_index": journal.last_index,
+        "journal_id": journal.journal_id.hex(),
+        "members": {
+            name: {"address": member.address, "votes": member.votes}
+            for name, member in sorted(ledger.members.items())
+        },
+        "standing": engine.membership.standing.value,
+        "released_index": ledger.released_index,
+        "first_index": journal.first_index,
+        "checkpoints": [checkpoint.index for checkpoint in engine.store.checkpoints],
+        "damaged_entries": engine.repairs.holes,
+        "mended_entries": engine.repairs.repaired_entries,
+        "damaged_checkpoints": list(engine.store.damaged),
+        "letters": len(ledger.letters),
+        "idempotency": {
+            "held": ledger.key_count,
+            **msgspec.to_builtins(msgspec.structs.asdict(ledger.key_limits)),
+            **msgspec.to_builtins(ledger.key_counters),
+        },
+        "lacking_letters": engine.letters.lacking,
+        "scrub": msgspec.to_builtins(journal.maintenance_counters),
+        "snapshots_sent_bytes": engine.snapshots.sent_bytes,
+        "stored_bytes": journal.stored_bytes,
+        "digests": {str(index): digest.hex() for index, digest in ledger.digests.items()},
+        "digest": {"index": latest, "sha256": ledger.digests.get(latest, b"").hex()},
+        "now": {"index": ledger.applied_index, "sha256": ledger.digest().hex()},
+        "position": ledger.tip,
+        "backlog_bytes": backlog.size_bytes,
+        "backlog_messages": backlog.messages,
+        "retry_after_s": engine.proposer.retry_after_s,
+        "producers_waiting": engine.proposer.waiting_count,
+        "peers": {
+            name: {
+                "connected": engine.membership.is_present(name),
+                "votes": engine.membership.is_voter(name),
+                "match_index": raft.acked(name),
+            }
+            for name in sorted(engine.membership.followers)
+        },
+    }

@@ -1,0 +1,1 @@
+"""Durable state of a node: the journal, checkpoints and the dead-letter store."""

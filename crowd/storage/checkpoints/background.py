@@ -1,0 +1,126 @@
+"""Runs jobs and multi-step tasks in a background I/O thread.
+
+A task is a generator and occupies the thread for one step at a time. Other jobs can run between
+steps, and the task can be stopped there. Any unhandled exception is fatal.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+import msgspec
+
+from crowd.model.errors import StorageFailedError
+from crowd.storage.journal.stall_detector import StallDetector
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+    from crowd.model.errors import FatalError
+    from crowd.storage.journal.interfaces import File, Writer
+
+T = TypeVar("T")
+
+
+class _JobResult(msgspec.Struct, Generic[T], frozen=True):
+    value: T
+
+
+def sync(file: File) -> None:
+    """Sync a file, raising StorageFailedError on any error.
+
+    Even ENOSPC is fatal, because the kernel may have dropped the dirty pages (invariant I8).
+    """
+    try:
+        file.sync()
+    except OSError as error:
+        raise StorageFailedError(f"fsync: {error}") from error
+
+
+class BackgroundRunner:
+    """A job runner that treats any exception in a job as fatal.
+
+    `fail` is called once, in the reactor. Once ``closed`` is set, as it is after a failure, no job
+    is submitted and no result is reported.
+    """
+
+    def __init__(self, writer: Writer, fail: Callable[[FatalError], None], *, work: str) -> None:
+        """Wrap `writer`. `work` names the blocked activity in log messages about a stalled disk."""
+        self.disk = self._writer = StallDetector(writer, work, self._end)
+        self._fail = fail
+        self.closed = False
+
+    def do(self, what: str, job: Callable[[], T], done: Callable[[T], None]) -> None:
+        """Run `job` in the thread, then call `done` in the reactor with its result."""
+
+        def wrapped() -> _JobResult[T]:
+            return _JobResult(job())  # distinguishes a returned exception from a raised one
+
+        def report(result: _JobResult[T] | BaseException) -> None:
+            if self.closed:
+                return
+            if isinstance(result, BaseException):
+                fatal = StorageFailedError(f"could not {what}: {str(result) or repr(result)}")
+                fatal.__cause__ = result
+                self._end(fatal)
+            else:
+                done(result.value)
+
+        if not self.closed:
+            self._writer.submit(wrapped, report)
+
+    def _end(self, error: FatalError) -> None:
+        if not self.closed:
+            self.closed = True
+            self._fail(error)
+
+    def soon(self, call: Callable[[], object]) -> None:
+        """Schedule `call` after the current reactor turn."""
+        self._writer.soon(call)
+
+    def run(
+        self, what: str, steps: Generator[None, None, T], done: Callable[[T | None], None]
+    ) -> BackgroundTask[T]:
+        """Run a generator, one step per job, then call `done` with its return value."""
+        return BackgroundTask(self, what, steps, done)
+
+
+class BackgroundTask(Generic[T]):
+    """A running multi-step task. `done` is called once, with the result or None if stopped."""
+
+    def __init__(
+        self,
+        background: BackgroundRunner,
+        what: str,
+        steps: Generator[None, None, T],
+        done: Callable[[T | None], None],
+    ) -> None:
+        self._background, self._what, self._steps, self._done = background, what, steps, done
+        self._stopped = False
+        self._submit_step()
+
+    def stop(self) -> None:
+        """Stop after the current step. If that is the last step, `done` still gets the result."""
+        self._stopped = True
+
+    def _submit_step(self) -> None:
+        self._background.do(self._what, self._step, self._on_step_done)
+
+    def _step(self) -> _JobResult[T] | None:
+        try:
+            next(self._steps)
+        except StopIteration as end:
+            return _JobResult(end.value)
+        return None
+
+    def _on_step_done(self, ended: _JobResult[T] | None) -> None:
+        if ended is not None:
+            self._done(ended.value)
+        elif self._stopped:
+            # Close the generator in the thread, which owns its open files.
+            self._background.do(self._what, self._steps.close, self._closed)
+        else:
+            self._submit_step()
+
+    def _closed(self, _: None) -> None:
+        self._done(None)

@@ -1,0 +1,173 @@
+"""Naming and I/O of checkpoint files.
+
+This module orders the writes and syncs, and the comment at each sync says what depends on it.
+
+A file's suffix encodes its state. It is written as ``.part``, which startup deletes, and is renamed
+only once its contents are durable. An invalid file with a final name was therefore corrupted later.
+The base checkpoint, below which the log may be compacted, has the suffix ``.floor``, so a single
+durable rename both promotes it and obsoletes all older checkpoints.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from crowd.model.errors import DamagedError, MalformedError, NeedsNewerCrowdError, NoSpaceError
+from crowd.storage.checkpoints.background import sync
+from crowd.storage.checkpoints.format import Checkpoint, CheckpointVerifier
+from crowd.storage.journal.preallocation import NO_SPACE
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterable
+
+    from crowd.storage.checkpoints.format import CheckpointEncoder
+    from crowd.storage.journal.interfaces import File, FileSystem
+
+CHECKPOINT: Final = ".checkpoint"
+FLOOR: Final = ".floor"
+RECEIVED: Final = ".install"
+PART: Final = ".part"
+NAME: Final = re.compile(r"([0-9]{16,19})(\.checkpoint|\.floor|\.install)")
+
+SYNC_EVERY_CHUNKS: Final = 16
+"""Sync every 4 MiB, because one large sync at the end would delay the journal's next batch."""
+
+
+class CheckpointFiles:
+    """Operations on the checkpoint files of one directory. Methods may raise OSError."""
+
+    def __init__(
+        self, filesystem: FileSystem, directory: str, cluster: str, chunk_bytes: int
+    ) -> None:
+        self.filesystem = filesystem
+        self.directory = directory
+        self.cluster = cluster
+        self.chunk_bytes = chunk_bytes
+        self._parts = 0
+
+    def path(self, index: int, suffix: str) -> str:
+        """Return the path of a checkpoint's file."""
+        return f"{self.directory}/{index:016d}{suffix}"
+
+    def new_temp_path(self) -> str:
+        """Return a temporary path that is unique within this process. Reactor thread only."""
+        self._parts += 1
+        return f"{self.directory}/{self._parts:016d}{PART}"
+
+    def open(self, checkpoint: Checkpoint) -> tuple[File, str]:
+        """Open a checkpoint under its current suffix, and return the file and its path.
+
+        Safe to call from any thread. Raises FileNotFoundError if the checkpoint does not exist.
+        """
+        # Try every suffix twice, because the file may be renamed concurrently.
+        for suffix in (CHECKPOINT, FLOOR, RECEIVED) * 2:
+            path = self.path(checkpoint.index, suffix)
+            try:
+                return self.filesystem.open(path), path
+            except FileNotFoundError:
+                pass
+        raise FileNotFoundError(f"{self.path(checkpoint.index, CHECKPOINT)}: no such file")
+
+    def read(
+        self, file: File, path: str, *, keep: bool
+    ) -> Generator[None, None, CheckpointVerifier]:
+        """Read and verify a file from disk, yielding after each chunk.
+
+        Raises DamagedError with the file and offset, NeedsNewerCrowdError, and OSError.
+        """
+        # Bypass the page cache, which may hold data that a failed sync never wrote.
+        file.uncache()
+        verifier = CheckpointVerifier(path, self.cluster, keep=keep)
+        offset = 0
+        while data := file.read(self.chunk_bytes, offset):
+            verifier.feed(data)
+            offset += len(data)
+            yield
+        verifier.end()
+        return verifier
+
+    def write(
+        self, path: str, encoding: CheckpointEncoder
+    ) -> Generator[None, None, NoSpaceError | None]:
+        """Write and sync a checkpoint at a temporary path, yielding after each chunk.
+
+        If the disk is full, deletes the file and returns NoSpaceError.
+        """
+        file: File | None = None
+        try:
+            file = self.filesystem.open(path, create=True)
+            # Preallocate the whole file, so that a full disk is detected before any write.
+            file.allocate(encoding.size_bytes)
+            offset = 0
+            for number, chunk in enumerate(encoding, 1):
+                file.write(chunk, offset)
+                offset += len(chunk)
+                yield
+                if number % SYNC_EVERY_CHUNKS == 0:
+                    sync(file)
+                    yield
+            # Sync before the rename, so that a named checkpoint was complete when written.
+            sync(file)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            if file is not None:
+                self.filesystem.remove(path)
+            return NoSpaceError(f"no space for a checkpoint of {encoding.size_bytes} bytes")
+        finally:
+            if file is not None:
+                file.close()
+        return None
+
+    def publish(self, part: str, path: str) -> NoSpaceError | None:
+        """Durably rename a complete file. Raises OSError and StorageFailedError."""
+        try:
+            self.filesystem.rename(part, path)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            self.filesystem.remove(part)
+            return NoSpaceError(f"no space for the name {path}")
+        # Sync before reporting success, because the log may be compacted right after.
+        self.filesystem.sync_directory(self.directory)
+        return None
+
+    def promote_to_base(self, index: int, suffix: str) -> None:
+        """Durably promote a checkpoint to be the base checkpoint. Raises OSError."""
+        self.filesystem.rename(self.path(index, suffix), self.path(index, FLOOR))
+        # Sync before the log is compacted and older checkpoints are deleted. Otherwise a restart
+        # could find an older base, and send followers a checkpoint that the log no longer reaches.
+        self.filesystem.sync_directory(self.directory)
+
+    def remove(self, names: Iterable[str]) -> None:
+        """Delete the named files, ignoring those that do not exist. Raises OSError."""
+        present = set(self.filesystem.names(self.directory))
+        for name in names:
+            if name in present:
+                self.filesystem.remove(f"{self.directory}/{name}")
+        # No sync is needed: a file that reappears after a crash is deleted at startup.
+
+    def names(self, index: int) -> tuple[str, ...]:
+        """Return the possible file names of the installed checkpoint at `index`."""
+        return tuple(f"{index:016d}{suffix}" for suffix in (CHECKPOINT, FLOOR))
+
+
+def verified(
+    files: CheckpointFiles, file: File, path: str, digest: bytes, total: int
+) -> Generator[None, None, Checkpoint | MalformedError]:
+    """Read back a received file and check it against the announced digest and size.
+
+    Returns the checkpoint, or a MalformedError describing the mismatch. Raises OSError.
+    """
+    try:
+        verifier = yield from files.read(file, path, keep=False)
+    except (DamagedError, NeedsNewerCrowdError) as error:
+        return MalformedError(f"received a bad checkpoint: {error}")
+    checkpoint = verifier.end()
+    if (checkpoint.digest, checkpoint.size_bytes) != (digest, total):
+        return MalformedError(
+            f"received checkpoint {checkpoint.digest.hex()} of {checkpoint.size_bytes} bytes; "
+            f"expected {digest.hex()} of {total}"
+        )
+    return checkpoint

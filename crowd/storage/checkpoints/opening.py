@@ -1,0 +1,116 @@
+"""Discovers a directory's checkpoints at startup.
+
+Only each file's header and length are checked here, which blocks the reactor for a few
+milliseconds. The contents are verified on load and by the scrubber.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from crowd.model.errors import StorageFailedError
+from crowd.storage.checkpoints.files import FLOOR, NAME, PART, RECEIVED, CheckpointFiles
+from crowd.storage.checkpoints.format import (
+    CLUSTER_BYTES,
+    DIGEST_BYTES,
+    HEADER_BYTES,
+    Checkpoint,
+    decode_header,
+)
+from crowd.storage.checkpoints.store import CheckpointStore, FoundCheckpoints
+from crowd.storage.journal.sectors import RepairableFileSystem
+
+if TYPE_CHECKING:
+    from crowd.storage.journal.interfaces import FileSystem, Writer
+
+PIECE_BYTES: Final = 256 << 10
+"""I/O chunk size: about half a millisecond of CPU time and a millisecond of disk time."""
+
+
+def open_store(
+    directory: str,
+    *,
+    cluster: str,
+    filesystem: FileSystem,
+    background: Writer,
+    chunk_bytes: int = PIECE_BYTES,
+) -> CheckpointStore:
+    """Open the checkpoints in `directory`, which must exist and be locked by its journal.
+
+    All later I/O runs on `background`, in chunks of at most `chunk_bytes`. Temporary files and
+    obsolete checkpoints are deleted. A checkpoint with an invalid header or length is ignored and
+    listed in the store's ``damaged``.
+
+    Blocks. Raises NeedsNewerCrowdError if a checkpoint has a newer format, and StorageFailedError
+    on an I/O error.
+    """
+    assert len(cluster) < CLUSTER_BYTES, "a cluster's name is a DNS label"
+    filesystem = RepairableFileSystem(filesystem)
+    files = CheckpointFiles(filesystem, directory, cluster, chunk_bytes)
+    try:
+        found = _find(files)
+        # A killed process may have left unsynced names. Make them durable before relying on them.
+        filesystem.sync_directory(directory)
+    except OSError as error:
+        raise StorageFailedError(f"{directory}: could not open checkpoints: {error}") from error
+    return CheckpointStore(files, background, found)
+
+
+def _find(files: CheckpointFiles) -> FoundCheckpoints:
+    found = FoundCheckpoints([], None, None, [], [])
+    kept: dict[int, Checkpoint] = {}
+    received: list[Checkpoint] = []
+    stray = []
+    for name in files.filesystem.names(files.directory):
+        if name.endswith(PART):
+            stray.append(name)
+        if (match := NAME.fullmatch(name)) is None:
+            continue
+        checkpoint = _read(files, name, int(match[1]))
+        if isinstance(checkpoint, str):
+            found.damaged.append(checkpoint)
+            found.condemned.append(name)
+        elif match[2] == RECEIVED:
+            received.append(checkpoint)
+        else:
+            kept[checkpoint.index] = checkpoint
+            if match[2] == FLOOR and (found.floor is None or found.floor.index < checkpoint.index):
+                found.floor = checkpoint
+    found.kept = [kept[index] for index in sorted(kept)]
+    if received:
+        received.sort(key=lambda checkpoint: checkpoint.index)
+        newest = received.pop()
+        # A received checkpoint is obsolete if a local one caught up with it during the transfer.
+        if not found.kept or newest.index > found.kept[-1].index:
+            found.received = msgspec.structs.replace(newest, installed=False)
+        else:
+            received.append(newest)
+    stray += [f"{checkpoint.index:016d}{RECEIVED}" for checkpoint in received]
+    files.remove(stray)
+    return found
+
+
+def _read(files: CheckpointFiles, name: str, index: int) -> Checkpoint | str:
+    """Return a checkpoint file's metadata, or an error message with the location."""
+    path = f"{files.directory}/{name}"
+    file = files.filesystem.open(path)
+    try:
+        size_bytes = file.size()
+        header = decode_header(file.read(HEADER_BYTES, 0))
+        if isinstance(header, str):
+            return f"{header} at {path}, offset 0"
+        if header.cluster != files.cluster:
+            what = f"a checkpoint of cluster {header.cluster!r}; expected {files.cluster!r}"
+            return f"{what} at {path}, offset 0"
+        head = header.head
+        if head.index != index:
+            return f"a checkpoint of index {head.index} at {path}, offset 0"
+        if header.size_bytes != size_bytes:
+            what = f"a checkpoint of {size_bytes} bytes; expected {header.size_bytes}"
+            return f"{what} at {path}, offset {min(size_bytes, header.size_bytes)}"
+        digest = file.read(DIGEST_BYTES, size_bytes - DIGEST_BYTES)
+    finally:
+        file.close()
+    return Checkpoint(head.index, head.term, head.tip, head.log_time_us, size_bytes, digest)

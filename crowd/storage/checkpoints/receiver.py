@@ -1,0 +1,182 @@
+"""Receives a checkpoint from a peer in chunks.
+
+Only a few chunks are buffered in memory. The checkpoint is accepted once it has been read back from
+disk and matches the announced digest and size. ``crowd.storage.snapshot_transfer`` implements the protocol.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from crowd.model.errors import MalformedError, NoSpaceError
+from crowd.storage.checkpoints.background import sync
+from crowd.storage.checkpoints.files import RECEIVED, SYNC_EVERY_CHUNKS, verified
+from crowd.storage.checkpoints.format import SIZE_BYTES_MIN, Checkpoint
+from crowd.storage.journal.preallocation import NO_SPACE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+    from crowd.storage.checkpoints.background import BackgroundRunner, BackgroundTask
+    from crowd.storage.checkpoints.files import CheckpointFiles
+    from crowd.storage.journal.interfaces import File
+
+PENDING_CHUNKS_MAX: Final = 4
+"""Maximum chunks waiting to be written (1 MiB). Matches the sender's window."""
+TOTAL_BYTES_MAX: Final = 4 << 30
+"""Maximum checkpoint size. At a few bytes of ledger per entry, it fits a billion entries."""
+
+Received = Checkpoint | MalformedError | NoSpaceError
+
+
+class CheckpointReceiver:
+    """A checkpoint being received. Created by `CheckpointStore.receive`; reactor thread only.
+
+    ``offset`` is the number of bytes accepted, and thus the offset of the next chunk. ``written``
+    is the number of bytes written, though not necessarily synced.
+    """
+
+    def __init__(
+        self,
+        files: CheckpointFiles,
+        background: BackgroundRunner,
+        digest: bytes,
+        total_bytes: int,
+        on_received: Callable[[Checkpoint], None],
+    ) -> None:
+        if not SIZE_BYTES_MIN <= total_bytes <= TOTAL_BYTES_MAX:
+            raise MalformedError(
+                f"a checkpoint of {total_bytes} bytes is announced; expected "
+                f"{SIZE_BYTES_MIN} to {TOTAL_BYTES_MAX}"
+            )
+        self.digest = digest
+        self.total_bytes = total_bytes
+        self.offset = self.written = 0
+        self._files, self._background, self._on_received = files, background, on_received
+        self._pending = 0
+        self._cancelled = False
+        self._work: BackgroundTask[Received] | None = None
+        # The remaining attributes belong to the background thread.
+        self._path = files.new_temp_path()
+        self._file: File | None = None
+        self._chunks = 0
+
+    @property
+    def complete(self) -> bool:
+        """Whether all bytes have been received."""
+        return self.offset == self.total_bytes
+
+    def add(self, offset: int, data: bytes, done: Callable[[int | NoSpaceError], None]) -> int:
+        """Accept a chunk, unless it is out of order, the buffer is full or the disk is stalled.
+
+        Returns the offset of the next expected chunk. `done` is called with the offset written so
+        far (not synced), or once with NoSpaceError, which cancels the transfer. Raises
+        MalformedError if the chunk extends past the announced size.
+        """
+        holds = self._pending == PENDING_CHUNKS_MAX or self._background.disk.hangs
+        if self._cancelled or offset != self.offset or holds:
+            return self.offset
+        if offset + len(data) > self.total_bytes:
+            raise MalformedError(f"a piece beyond the end of a checkpoint, at {self.total_bytes}")
+        self._pending += 1
+        self.offset += len(data)
+        self._background.do(
+            "write a received checkpoint",
+            partial(self._write, data, offset),
+            partial(self._wrote, self.offset, done),
+        )
+        return self.offset
+
+    def finish(self, done: Callable[[Received], None]) -> None:
+        """Verify the file, durably rename it, and call `done`. Requires `complete`.
+
+        If the file does not match the announcement, or has the wrong cluster or format, it is
+        deleted and `done` receives a MalformedError.
+        """
+        assert self.complete
+        assert self._work is None
+        what = "verify a received checkpoint"
+        self._work = self._background.run(what, self._finish(), partial(self._on_finished, done))
+
+    def cancel(self) -> None:
+        """Abort the transfer and delete the partial file. No callback fires afterwards."""
+        if self._cancelled:
+            return
+        self._cancelled = True
+        if self._work is None:
+            self._discard()
+        else:
+            self._work.stop()  # `_on_finished` then deletes the file
+
+    def _wrote(
+        self, offset: int, done: Callable[[int | NoSpaceError], None], result: NoSpaceError | None
+    ) -> None:
+        self._pending -= 1
+        if self._cancelled:
+            return
+        if result is None:
+            self.written = offset
+        else:
+            self.cancel()
+        done(offset if result is None else result)
+
+    def _on_finished(self, done: Callable[[Received], None], result: Received | None) -> None:
+        if self._cancelled:
+            self._discard()
+            return
+        assert result is not None
+        self._cancelled = True  # makes a later `cancel` a no-op
+        if isinstance(result, Checkpoint):
+            self._on_received(result)
+        else:
+            self._discard()
+        done(result)
+
+    def _discard(self) -> None:
+        self._background.do("remove a received checkpoint", self._remove, lambda _: None)
+
+    # --- Background thread --------------------------------------------------------------------
+
+    def _write(self, data: bytes, offset: int) -> NoSpaceError | None:
+        try:
+            if self._file is None:
+                self._file = self._files.filesystem.open(self._path, create=True)
+                self._file.allocate(self.total_bytes)
+            self._file.write(data, offset)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            return NoSpaceError(f"no space for a checkpoint of {self.total_bytes} bytes")
+        self._chunks += 1
+        if self._chunks % SYNC_EVERY_CHUNKS == 0:
+            sync(self._file)
+        return None
+
+    def _finish(self) -> Generator[None, None, Received]:
+        file = self._file
+        assert file is not None
+        # Sync before the read-back and the rename, so that the data on disk is what gets verified.
+        sync(file)
+        yield
+        result = yield from verified(self._files, file, self._path, self.digest, self.total_bytes)
+        if isinstance(result, MalformedError):
+            return result
+        self._close()
+        path = self._files.path(result.index, RECEIVED)
+        if (no_space := self._files.publish(self._path, path)) is not None:
+            return no_space
+        self._path = path
+        return Checkpoint(
+            result.index, result.term, result.tip, result.log_time_us, result.size_bytes,
+            result.digest, installed=False,
+        )  # fmt: skip
+
+    def _remove(self) -> None:
+        self._close()
+        self._files.remove([self._path.rpartition("/")[2]])
+
+    def _close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+            self._file = None

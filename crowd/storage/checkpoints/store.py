@@ -1,0 +1,414 @@
+"""Checkpoint store: writes, retains, sends, receives and scrubs snapshots of the ledger.
+
+The Raft engine decides when to take a checkpoint and when to compact the log. The store runs in the
+reactor thread. Its file I/O runs in a shared background thread, in short steps so that no task
+occupies that thread for long. ``crowd.storage.checkpoints.retention`` selects which checkpoints to keep,
+including the base checkpoint (`floor`), below which the log may be compacted.
+
+Invariants:
+
+- Every checkpoint in `checkpoints` was complete and durably named when it was first listed.
+- A checkpoint is listed only once the log is durable up to its index, so a restart never finds a
+  ledger that is ahead of the log.
+- `floor` advances only once the change is durable, so no restart uses an older base.
+- `floor` never exceeds the index passed to `released`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.logger import Logger
+
+from crowd.model.errors import DamagedError, NoSpaceError, StorageFailedError
+from crowd.storage.checkpoints.background import BackgroundRunner
+from crowd.storage.checkpoints.files import CHECKPOINT, FLOOR, RECEIVED, CheckpointFiles
+from crowd.storage.checkpoints.format import CapturePoint, Checkpoint, CheckpointEncoder
+from crowd.storage.checkpoints.receiver import CheckpointReceiver
+from crowd.storage.checkpoints.retention import next_base, superfluous
+from crowd.storage.checkpoints.writer import CheckpointWriter
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterable, Sequence
+
+    from crowd.model.errors import FatalError
+    from crowd.storage.journal.format import Entry
+    from crowd.storage.journal.interfaces import File, Writer
+
+READ_BYTES_MAX: Final = 256 << 10
+"""Maximum size of a blocking read in the reactor: one transfer chunk (``crowd.peers.wire``)."""
+
+
+class CheckpointContents(msgspec.Struct, frozen=True):
+    """A checkpoint's contents: the log entry at its index, and the ledger's sections."""
+
+    entry: Entry
+    sections: tuple[bytes, ...]
+
+
+class FoundCheckpoints(msgspec.Struct):
+    """The checkpoints found at startup. ``condemned`` names the corrupt files to delete."""
+
+    kept: list[Checkpoint]
+    floor: Checkpoint | None
+    received: Checkpoint | None
+    damaged: list[str]
+    condemned: list[str]
+
+
+class CheckpointStore:
+    """One node's checkpoints. Create it with `open_store`.
+
+    ``received`` is a checkpoint from a peer that is not installed yet, possibly because of a crash.
+    ``floor`` is the base checkpoint, or None until a checkpoint has been released.
+
+    The engine sets `on_fatal(error)`, which is called if a write or fsync fails. Nothing more is
+    written and the process must exit (invariant I8). It is called once, and never from within a
+    call to the store.
+    """
+
+    _log = Logger()
+
+    def __init__(self, files: CheckpointFiles, writer: Writer, found: FoundCheckpoints) -> None:
+        self._files = files
+        self._background = BackgroundRunner(writer, self._fail, work="a checkpoint")
+        self.disk = self._background.disk
+        self._kept = found.kept
+        self.floor = found.floor
+        self.received = found.received
+        self._damaged = found.damaged
+        self._to_delete = found.condemned
+        self._released = -1
+        self._next_base: Checkpoint | None = None  # promotion to base is in flight
+        self._writing: CheckpointWriter | None = None
+        self._incoming: CheckpointReceiver | None = None
+        self._pins: Counter[bytes] = Counter()
+        self._readers: dict[bytes, File] = {}
+        self._scrubbing = False
+        self._scrubbed_index = -1
+        self.on_fatal: Callable[[FatalError], None] = lambda _: None
+        for place in found.damaged:
+            self._log.error("found damage: {place}", place=place)
+        self._apply_retention()
+
+    # --- State --------------------------------------------------------------------------------
+
+    @property
+    def checkpoints(self) -> tuple[Checkpoint, ...]:
+        """The installed checkpoints, in ascending index order."""
+        return tuple(self._kept)
+
+    @property
+    def newest(self) -> Checkpoint | None:
+        """The newest checkpoint, from which a restart begins."""
+        return self._kept[-1] if self._kept else None
+
+    @property
+    def damaged(self) -> tuple[str, ...]:
+        """Descriptions of the corruption found since startup, with file and offset."""
+        return tuple(self._damaged)
+
+    @property
+    def busy(self) -> bool:
+        """Whether a checkpoint is being written. Only one is written at a time."""
+        return self._writing is not None
+
+    def load(self, checkpoint: Checkpoint) -> CheckpointContents:
+        """Read, verify and return a checkpoint's contents. Blocks for about 2 ms per MiB.
+
+        If the checkpoint is corrupt, it is dropped from the store and DamagedError is raised with
+        the file and offset. Raises StorageFailedError on an I/O error.
+        """
+        try:
+            file, path = self._files.open(checkpoint)
+            try:
+                reading = self._files.read(file, path, keep=True)
+                while True:
+                    next(reading)
+            except StopIteration as end:
+                verifier = end.value
+            finally:
+                file.close()
+        except DamagedError as error:
+            self._mark_corrupt(checkpoint, str(error))
+            raise
+        except OSError as error:
+            raise StorageFailedError(
+                f"could not read the checkpoint at {checkpoint.index}: {error}"
+            ) from error
+        command, *sections = verifier.bodies
+        return CheckpointContents((command, checkpoint.index, checkpoint.term), tuple(sections))
+
+    # --- Writing ------------------------------------------------------------------------------
+
+    def take(
+        self,
+        head: CapturePoint,
+        entry: Entry,
+        sections: Sequence[bytes],
+        *,
+        durable: Callable[[], bool],
+        done: Callable[[Checkpoint | NoSpaceError], None],
+    ) -> None:
+        """Write `sections`, the serialized ledger at `head`, as a checkpoint.
+
+        Must not be called while `busy`. `entry` is the log entry at the checkpoint's index.
+        `durable()` returns whether the log is durable up to that index; it is checked once the file
+        is written and on every `poke`.
+
+        `done` receives the checkpoint once it is durable and listed, or NoSpaceError if the disk is
+        full and nothing changed. It is not called if a received checkpoint is installed first.
+        """
+        assert self._writing is None, "one at a time"
+        assert entry[1:] == (head.index, head.term), "the entry at the checkpoint's index"
+        assert self.newest is None or head.index > self.newest.index
+        files = self._files
+        encoding = CheckpointEncoder(
+            head, files.cluster, entry[0], sections, chunk_bytes=files.chunk_bytes
+        )
+        self._writing = CheckpointWriter(
+            files,
+            self._background,
+            head,
+            encoding,
+            durable=durable,
+            done=partial(self._on_written, done),
+        )
+
+    def poke(self) -> None:
+        """Signal that more of the log is durable, which a written checkpoint may be waiting for."""
+        if self._writing is not None:
+            self._writing.poke()
+
+    def _on_written(
+        self,
+        done: Callable[[Checkpoint | NoSpaceError], None],
+        result: Checkpoint | NoSpaceError,
+    ) -> None:
+        taking, self._writing = self._writing, None
+        assert taking is not None
+        if isinstance(result, Checkpoint):
+            self._kept.append(result)
+            self._purge(spare=taking.name)
+            self._apply_retention()
+            self._advance_base()
+        done(result)
+
+    # --- Base checkpoint ----------------------------------------------------------------------
+
+    def released(self, index: int) -> None:
+        """Allow compaction up to `index`, so that the base checkpoint can advance that far.
+
+        `floor` changes later, once the promotion is durable. It does not advance while pinned.
+        """
+        self._released = max(self._released, index)
+        self._advance_base()
+
+    def _advance_base(self) -> None:
+        if self._next_base is not None or self._pins:
+            return
+        floor = None if self.floor is None else self.floor.index
+        index = next_base([kept.index for kept in self._kept], floor, self._released)
+        if index is None:
+            return
+        self._next_base = next(kept for kept in self._kept if kept.index == index)
+        self._background.do(
+            "make a checkpoint the floor",
+            partial(self._files.promote_to_base, index, CHECKPOINT),
+            partial(self._on_base_moved, self._next_base),
+        )
+
+    def _on_base_moved(self, checkpoint: Checkpoint, _: None) -> None:
+        self._next_base = None
+        if checkpoint in self._kept:  # not found corrupt or superseded in the meantime
+            self.floor = checkpoint
+        self._apply_retention()
+        self._advance_base()
+
+    def _apply_retention(self) -> None:
+        if self._next_base is not None:
+            return  # the checkpoint being promoted must survive; `_on_base_moved` calls this again
+        floor = None if self.floor is None else self.floor.index
+        indices = superfluous([kept.index for kept in self._kept], floor)
+        if not indices:
+            return
+        self._kept = [kept for kept in self._kept if kept.index not in indices]
+        self._remove(name for index in indices for name in self._files.names(index))
+
+    def _remove(self, names: Iterable[str]) -> None:
+        job = partial(self._files.remove, tuple(names))
+        self._background.do("remove a checkpoint", job, lambda _: None)
+
+    # --- Sending ------------------------------------------------------------------------------
+
+    def pin(self, checkpoint: Checkpoint) -> None:
+        """Open a checkpoint for sending, and keep the base and the log from advancing past it.
+
+        Every call needs a matching `unpin`. Raises StorageFailedError if the file cannot be opened.
+        """
+        if checkpoint.digest not in self._readers:
+            try:
+                self._readers[checkpoint.digest], _ = self._files.open(checkpoint)
+            except OSError as error:
+                raise StorageFailedError(f"could not open a checkpoint: {error}") from error
+        self._pins[checkpoint.digest] += 1
+
+    def unpin(self, checkpoint: Checkpoint) -> None:
+        """Release one pin on a checkpoint."""
+        self._pins[checkpoint.digest] -= 1
+        if not self._pins[checkpoint.digest]:
+            del self._pins[checkpoint.digest]
+            self._readers.pop(checkpoint.digest).close()
+            self._advance_base()
+
+    def read(self, checkpoint: Checkpoint, offset: int, size_bytes: int) -> bytes:
+        """Read bytes of a pinned checkpoint. They are verified by the receiver, not here.
+
+        Blocks for one read of at most `READ_BYTES_MAX`. Raises StorageFailedError.
+        """
+        assert size_bytes <= READ_BYTES_MAX
+        try:
+            return self._readers[checkpoint.digest].read(size_bytes, offset)
+        except OSError as error:
+            raise StorageFailedError(f"could not read a checkpoint: {error}") from error
+
+    # --- Receiving ----------------------------------------------------------------------------
+
+    def receive(self, digest: bytes, total_bytes: int) -> CheckpointReceiver:
+        """Start receiving a checkpoint, cancelling any transfer in progress.
+
+        Raises MalformedError if `total_bytes` is not a valid checkpoint size.
+        """
+        incoming = CheckpointReceiver(
+            self._files, self._background, digest, total_bytes, self._on_received
+        )
+        if self._incoming is not None:
+            self._incoming.cancel()
+        self._incoming = incoming
+        return incoming
+
+    def installed(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Record that the ledger and log now start at `received`, and return it as installed.
+
+        It becomes both the newest and the base checkpoint, and all others are deleted. If the
+        process exits before the rename is durable, the next startup finds it as `received` again.
+        """
+        assert checkpoint == self.received
+        if self._writing is not None:
+            self._writing.abandon()
+            self._writing = None
+        old = self._kept
+        self.received = None
+        self.floor = msgspec.structs.replace(checkpoint, installed=True)
+        self._kept = [self.floor]
+        self._released = max(self._released, checkpoint.index)
+        self._background.do(
+            "install a checkpoint",
+            partial(self._files.promote_to_base, checkpoint.index, RECEIVED),
+            lambda _: None,
+        )
+        name = f"{checkpoint.index:016d}{FLOOR}"
+        names = {name for kept in old for name in self._files.names(kept.index)}
+        self._remove(sorted(names - {name}))
+        self._purge(spare=name)
+        return self.floor
+
+    def discard(self) -> None:
+        """Delete the `received` checkpoint without installing it."""
+        if self.received is not None:
+            self._remove([f"{self.received.index:016d}{RECEIVED}"])
+            self.received = None
+
+    def _on_received(self, checkpoint: Checkpoint) -> None:
+        if self.received is not None and self.received.index != checkpoint.index:
+            self.discard()
+        self.received = checkpoint
+        self._incoming = None
+
+    # --- Scrubbing ----------------------------------------------------------------------------
+
+    def scrub(self, done: Callable[[tuple[str, ...]], None]) -> None:
+        """Verify the next checkpoint on disk, in rotation. Only one call may be in flight.
+
+        `done` receives descriptions of any corruption, or an empty tuple. A corrupt checkpoint is
+        dropped from the store, and its file is deleted once another checkpoint exists.
+        """
+        assert not self._scrubbing
+        if not self._kept:
+            self._background.soon(partial(done, ()))
+            return
+        later = [kept for kept in self._kept if kept.index > self._scrubbed_index]
+        checkpoint = (later or self._kept)[0]
+        self._scrubbed_index = checkpoint.index
+        self._scrubbing = True
+        self._background.run(
+            "scrub a checkpoint",
+            self._scrub(checkpoint),
+            partial(self._on_scrubbed, checkpoint, done),
+        )
+
+    def _scrub(self, checkpoint: Checkpoint) -> Generator[None, None, str]:
+        path = self._files.path(checkpoint.index, CHECKPOINT)
+        try:
+            file, path = self._files.open(checkpoint)
+            try:
+                yield from self._files.read(file, path, keep=False)
+            finally:
+                file.close()
+        except DamagedError as error:
+            return str(error)
+        except OSError as error:  # treat an unreadable sector as corruption
+            return f"{error} at {path}"
+        return ""
+
+    def _on_scrubbed(
+        self,
+        checkpoint: Checkpoint,
+        done: Callable[[tuple[str, ...]], None],
+        place: str | None,
+    ) -> None:
+        self._scrubbing = False
+        if not place or checkpoint not in self._kept:
+            done(())  # intact, or already obsolete
+            return
+        self._mark_corrupt(checkpoint, place)
+        done((place,))
+
+    def _mark_corrupt(self, checkpoint: Checkpoint, place: str) -> None:
+        self._log.error("found damage: {place}", place=place)
+        self._damaged.append(place)
+        if checkpoint == self.received:
+            self.discard()
+            return
+        self._kept = [kept for kept in self._kept if kept != checkpoint]
+        if self.floor == checkpoint:
+            self.floor = None  # no base until another checkpoint is released
+        self._to_delete += self._files.names(checkpoint.index)
+        if self._kept:
+            self._purge()
+
+    def _purge(self, spare: str = "") -> None:
+        """Delete the corrupt files, except `spare`: a name that a new, valid file now has."""
+        names = [name for name in self._to_delete if name != spare]
+        self._to_delete = []
+        if names:
+            self._remove(names)
+
+    # --- Shutdown -----------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Close files and suppress further callbacks. The writer's owner closes it afterwards."""
+        if self._incoming is not None:
+            self._incoming.cancel()
+        self._background.closed = True
+        for reader in self._readers.values():
+            reader.close()
+        self._readers.clear()
+        self._pins.clear()
+
+    def _fail(self, error: FatalError) -> None:
+        self._log.critical("the checkpoints failed: {error}", error=error)
+        self.on_fatal(error)

@@ -1,0 +1,98 @@
+"""Writes one checkpoint and publishes it when that is safe.
+
+The file gets its final name only after both its contents and the log entries it covers are durable,
+so a restart never finds a ledger that is ahead of the log. This module runs in the reactor, and the
+file I/O in the background thread.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from crowd.storage.checkpoints.files import CHECKPOINT
+from crowd.storage.checkpoints.format import Checkpoint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.model.errors import NoSpaceError
+    from crowd.storage.checkpoints.background import BackgroundRunner
+    from crowd.storage.checkpoints.files import CheckpointFiles
+    from crowd.storage.checkpoints.format import CapturePoint, CheckpointEncoder
+
+
+class CheckpointWriter:
+    """A checkpoint being written. `done` is called once, unless the write is abandoned."""
+
+    def __init__(
+        self,
+        files: CheckpointFiles,
+        background: BackgroundRunner,
+        head: CapturePoint,
+        encoding: CheckpointEncoder,
+        *,
+        durable: Callable[[], bool],
+        done: Callable[[Checkpoint | NoSpaceError], None],
+    ) -> None:
+        self._files, self._background = files, background
+        self._head, self._encoding = head, encoding
+        self._durable, self._done = durable, done
+        self._part = files.new_temp_path()
+        self._written = self._renaming = self._abandoned = False
+        self._work = background.run(
+            "write a checkpoint", files.write(self._part, encoding), self._wrote
+        )
+
+    @property
+    def name(self) -> str:
+        """The checkpoint's final file name."""
+        return f"{self._head.index:016d}{CHECKPOINT}"
+
+    def poke(self) -> None:
+        """Publish the checkpoint if it is written and its log entries are durable."""
+        if not self._written or self._renaming or not self._durable():
+            return
+        self._renaming = True
+        self._background.do(
+            "name a checkpoint",
+            partial(self._files.publish, self._part, f"{self._files.directory}/{self.name}"),
+            self._on_renamed,
+        )
+
+    def abandon(self) -> None:
+        """Cancel the checkpoint and delete its file. No callback fires afterwards."""
+        self._abandoned = True
+        if self._renaming:
+            return  # `_on_renamed` deletes the file
+        if self._written:
+            self._remove(self._part.rpartition("/")[2])
+        else:
+            self._work.stop()  # `_wrote` then deletes the file
+
+    def _wrote(self, result: NoSpaceError | None) -> None:
+        if self._abandoned:
+            self._remove(self._part.rpartition("/")[2])
+        elif result is not None:
+            self._done(result)
+        else:
+            self._written = True
+            self.poke()
+
+    def _on_renamed(self, result: NoSpaceError | None) -> None:
+        if self._abandoned:
+            self._remove(self.name)
+        elif result is not None:
+            self._done(result)
+        else:
+            head, encoding = self._head, self._encoding
+            self._done(
+                Checkpoint(
+                    head.index, head.term, head.tip, head.log_time_us, encoding.size_bytes,
+                    encoding.digest,
+                )
+            )  # fmt: skip
+
+    def _remove(self, name: str) -> None:
+        job = partial(self._files.remove, (name,))
+        self._background.do("remove a checkpoint", job, lambda _: None)

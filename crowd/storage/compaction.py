@@ -1,0 +1,277 @@
+"""Checkpoint scheduling and log compaction, which limit restart time and disk use (I3, I7).
+
+- A checkpoint holds the ledger as of an applied entry. It becomes valid once that entry and the
+  letters of all entries up to it are durable, and their erasures are complete. Only then can the
+  log drop those entries.
+- The leader proposes a `crowd.model.command.Release` up to a checkpoint below which every message
+  is settled by every consumer and past its retention. A node that starts from that checkpoint is
+  then missing nothing.
+- A few old pending messages do not block a release: ``crowd.replica.relocation`` first copies them to
+  the end of the log.
+- Each node's base checkpoint (its floor) is its newest one at or below the released index. Its log
+  starts there.
+- Log growth normally drives all of this. When disk space is low, producers are rejected and the log
+  stops growing, which would be a deadlock. So in that state every entry triggers a checkpoint, and
+  the leader appends no-op entries until everything settled is released.
+
+Reactor thread only.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from twisted.logger import Logger
+
+from crowd.model.command import Index, Release
+from crowd.model.errors import DamagedEntryError, NoSpaceError
+from crowd.model.message import Position
+from crowd.storage.checkpoints import CapturePoint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.ledger import Ledger
+    from crowd.storage.checkpoints import Checkpoint, CheckpointStore
+    from crowd.storage.journal import Journal
+
+SIZE_FACTOR: Final = 2
+"""The log must grow by this multiple of a checkpoint's size before the next one. Checkpoints then
+stay within a third of all writes, however large a long backlog makes the ledger.
+"""
+IDLE_S: Final = 5.0
+"""After this long without a message on a low disk, log growth is assumed to have stopped."""
+AGAIN_S: Final = 20.0
+ROUNDS_MAX: Final = 3
+"""Interval and number of extra release rounds on a low disk, for nodes whose checkpoints are later.
+"""
+IDLE_RELEASE_S: Final = 10.0
+"""Interval between no-op entries that advance the log and its time while retention runs out."""
+SEGMENTS_PER_STEP: Final = 4
+"""Segments deleted per job of the journal's writer, which delays the next batch by tens of ms."""
+
+
+class CheckpointInterval(NamedTuple):
+    """Log growth that triggers a checkpoint, and so the most that a restart has to reapply.
+
+    Applying 16,384 entries or 64 MiB takes about a second.
+    """
+
+    entries: int = 16_384
+    size_bytes: int = 64 << 20
+
+
+class Compaction:
+    """Takes this node's checkpoints and compacts its log."""
+
+    _log = Logger()
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        journal: Journal,
+        store: CheckpointStore,
+        *,
+        pace: CheckpointInterval,
+        retention_us: int,
+        retention_bytes: int = 0,
+        is_settled: Callable[[int], bool] = lambda _: True,
+    ) -> None:
+        """Retain settled messages for `retention_us`, or until `retention_bytes` follow them.
+
+        A `retention_bytes` of 0 means no size limit. `is_settled` returns whether the disk work
+        required by all entries up to an index is complete.
+        """
+        self._ledger = ledger
+        self._journal = journal
+        self._store = store
+        self._pace = pace
+        self._retention_us = retention_us
+        self._retention_bytes = retention_bytes
+        self._is_settled = is_settled
+        self._grown_entries = 0
+        self._grown_bytes = 0
+        self._forgotten = 0
+        self._now_s = self._idle_since_s = 0.0
+        self._idle_release_s = -IDLE_RELEASE_S
+        self._last_position = -1
+        self._owed = False
+        self._is_refused = False  # the last checkpoint failed for lack of space
+        self._goal: int | None = None  # index that releases must reach on a low disk
+        self._goal_s = 0.0
+        self._rounds = 0
+
+    def restored(self) -> None:
+        """Reset the growth counters after the ledger was restored from a checkpoint."""
+        self._grown_entries = self._grown_bytes = self._forgotten = 0
+
+    def applied(self, size_bytes: int) -> None:
+        """Count an applied entry."""
+        self._grown_entries += 1
+        self._grown_bytes += size_bytes
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the next checkpoint should be taken."""
+        store = self._store
+        newest = store.newest
+        if self._owed and (
+            newest is None
+            or newest.tip < self._ledger.tip
+            or newest.log_time_us <= self._retention_cutoff_us
+        ):
+            return self._grown_entries > 0
+        if store.floor is None and len(store.checkpoints) < 2 and self._ledger.released_index:
+            # The base checkpoint was corrupt. Take another soon, because a release never reaches
+            # the newest checkpoint.
+            return self._grown_entries > 0
+        if newest is not None and self._grown_bytes < SIZE_FACTOR * newest.size_bytes:
+            return False
+        return (
+            self._grown_entries >= self._pace.entries or self._grown_bytes >= self._pace.size_bytes
+        )
+
+    def look(self) -> None:
+        """Take a checkpoint if one is due, and advance any that are waiting for the journal."""
+        self._store.poke()
+        if self.is_due and not self._store.busy and self._ledger.is_whole:
+            self._take_checkpoint()
+
+    def update_disk_pressure(
+        self, now_s: float, *, short: bool, can_relocate: bool = False
+    ) -> None:
+        """Update whether compaction must be forced because the disk is `short` of space.
+
+        It is forced while no messages arrive, all messages are settled (or `can_relocate`), and the
+        log still holds them. It continues until the released index passes the entry at which this
+        node's log was compacted, and for a few more rounds, because other nodes' checkpoints are at
+        different and possibly later entries. `now_s` is monotonic.
+        """
+        ledger = self._ledger
+        self._now_s = now_s
+        if ledger.tip != self._last_position:
+            self._last_position, self._idle_since_s, self._rounds = ledger.tip, now_s, 0
+        floor = self._store.floor
+        if floor is None or floor.tip < ledger.tip:
+            self._goal = None
+        elif self._goal is None:
+            self._goal, self._goal_s = ledger.applied_index, now_s
+        elif short and now_s - self._goal_s >= AGAIN_S and self._rounds < ROUNDS_MAX:
+            self._goal, self._goal_s = ledger.applied_index, now_s
+            self._rounds += 1
+        goal = self._goal
+        self._owed = (
+            short
+            and bool(ledger.consumers)
+            and (ledger.lowest_watermark >= ledger.tip or can_relocate)
+            and now_s - self._idle_since_s >= IDLE_S
+            and (goal is None or ledger.released_index < goal)
+        )
+
+    def _take_checkpoint(self) -> None:
+        ledger, journal = self._ledger, self._journal
+        index = ledger.applied_index
+        try:
+            entry = journal.entry(index)
+        except DamagedEntryError:
+            return  # the next reader triggers a repair; the checkpoint is taken after that
+        self._grown_entries = self._grown_bytes = 0
+        head = CapturePoint(index, entry[2], ledger.tip, ledger.log_time_us)
+        self._store.take(
+            head,
+            entry,
+            ledger.capture(),
+            durable=lambda: journal.durable_index >= index and self._is_settled(index),
+            done=self._on_checkpoint_done,
+        )
+
+    def _on_checkpoint_done(self, result: Checkpoint | NoSpaceError) -> None:
+        self._is_refused = isinstance(result, NoSpaceError)
+        if self._is_refused:
+            self._log.warn("no checkpoint was taken: {error}", error=result)
+        else:
+            self.follow()
+
+    # --- Releases ---
+
+    def release(self) -> Release | None:
+        """Return the `Release` that the leader should propose now, or None.
+
+        The newest checkpoint is excluded: if it turns out to be corrupt, the previous one and the
+        log can rebuild the ledger. The exception is when there is no space for another checkpoint,
+        since nothing else would free any.
+        """
+        ledger = self._ledger
+        lowest = ledger.lowest_watermark
+        for checkpoint in self._candidates():
+            if checkpoint.tip <= lowest and self._is_past_retention(checkpoint):
+                return Release(floor=Index(checkpoint.index)) if ledger.consumers else None
+        pinned = self.pinned()
+        if pinned is not None and self._was_relocated(pinned):
+            return Release(floor=Index(pinned.index))
+        return None
+
+    def pinned(self) -> Checkpoint | None:
+        """Return the next checkpoint to release if only pending messages prevent that, else None."""
+        ledger = self._ledger
+        oldest = next(reversed(self._candidates()), None)
+        if oldest is None or not ledger.consumers or oldest.tip <= ledger.lowest_watermark:
+            return None
+        return oldest if self._is_past_retention(oldest) else None
+
+    def _candidates(self) -> list[Checkpoint]:
+        """Return the checkpoints that are eligible for a release, newest first."""
+        found = self._store.checkpoints
+        usable = reversed(found if self._is_refused else found[:-1])
+        return [each for each in usable if each.index > self._ledger.released_index]
+
+    def _was_relocated(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the pending messages before a checkpoint have copies after it.
+
+        A later checkpoint must record the copies, so that `crowd repair` can name the lost messages
+        if their entry is corrupt.
+        """
+        relocations, newest = self._ledger.relocations, self._store.checkpoints[-1]
+        is_recorded = self._is_refused or newest.index >= relocations.last_index
+        return is_recorded and relocations.covers(Index(checkpoint.index), Position(checkpoint.tip))
+
+    def idle_release(self) -> Release | None:
+        """Return a no-op `Release` that the leader should propose to advance an idle log, or None.
+
+        It releases nothing new, but it triggers a checkpoint, which makes the previous one
+        releasable.
+        """
+        waits = self._now_s - self._idle_release_s < IDLE_RELEASE_S
+        if not self._owed or waits or self._store.busy or self.is_due:
+            return None
+        self._idle_release_s = self._now_s
+        return Release(floor=Index(max(1, self._ledger.released_index)))
+
+    def _is_past_retention(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the messages before a checkpoint are past the retention time or size."""
+        if checkpoint.log_time_us <= self._retention_cutoff_us:
+            return True
+        bound = self._retention_bytes
+        return 0 < bound <= self._ledger.bytes_after(checkpoint.tip)
+
+    @property
+    def _retention_cutoff_us(self) -> int:
+        """The log time up to which the retention period has expired."""
+        return self._ledger.log_time_us - self._retention_us
+
+    def follow(self) -> None:
+        """Advance the base checkpoint to the released index, and delete a few segments below it."""
+        self._store.released(self._ledger.released_index)
+        floor = self._store.floor
+        if floor is None:
+            return
+        if floor.index > self._journal.first_index:
+            self._journal.deleteEntriesTo(
+                floor.index - self._journal.first_index, segments_max=SEGMENTS_PER_STEP
+            )
+        # A ledger restored from a snapshot may not yet have applied the release that made it the
+        # base.
+        forgotten = min(floor.index, self._ledger.released_index)
+        if forgotten > self._forgotten:
+            self._forgotten = forgotten
+            self._ledger.forget(Index(forgotten))

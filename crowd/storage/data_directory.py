@@ -1,0 +1,128 @@
+"""Opening of a node's data directory: journal, checkpoints and letters, checked for consistency.
+
+The ledger is restored from the newest intact checkpoint, so only the log above it has to be read at
+startup. Fixes D4 and D5 (docs/internals/engine-defects.md).
+
+The journal's lock is acquired first, so a directory in use by another process is never modified.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from twisted.logger import Logger
+
+from crowd.model.errors import DamagedError, FatalError
+from crowd.storage.checkpoints import PIECE_BYTES, open_store
+from crowd.storage.journal import open_journal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.storage.checkpoints import Checkpoint, CheckpointContents, CheckpointStore
+    from crowd.storage.journal import Journal
+    from crowd.storage.journal.interfaces import FileSystem, Writer
+    from crowd.storage.letters import LetterStore
+
+_log = Logger()
+
+
+class Storage(NamedTuple):
+    """A node's open stores. `restored` is the checkpoint to start from, if any."""
+
+    journal: Journal
+    store: CheckpointStore
+    letters: LetterStore
+    restored: tuple[Checkpoint, CheckpointContents] | None
+
+
+def open_storage(
+    directory: str,
+    *,
+    cluster: str,
+    node: str,
+    filesystem: FileSystem,
+    writer: Writer,
+    background: Writer,
+    letters: Callable[[], LetterStore],
+    chunk_bytes: int = PIECE_BYTES,
+    **sizes: object,
+) -> Storage:
+    """Open a node's data directory, creating it if necessary. Blocks.
+
+    `writer` is the log's I/O thread and `background` runs low-priority I/O. `letters` opens the
+    letter store. `sizes` are passed to the journal, and `chunk_bytes` to the checkpoint store. A
+    snapshot that was fully received but not installed before the node stopped is installed now.
+
+    Raises the errors of `open_journal` and `letters`. Also raises DamagedError if the log ends
+    before its own checkpoint or starts after every intact one.
+    """
+    opened: list[tuple[CheckpointStore, tuple[Checkpoint, CheckpointContents] | None]] = []
+
+    def covered() -> int:
+        store = open_store(
+            directory, cluster=cluster, filesystem=filesystem, background=background,
+            chunk_bytes=chunk_bytes,
+        )  # fmt: skip
+        found = _newest_intact(store)
+        opened.append((store, found))
+        return found[0].index if found is not None else 0
+
+    journal = open_journal(
+        directory, cluster=cluster, node=node, filesystem=filesystem, writer=writer,
+        background=background, checkpoint_index=covered, **sizes,  # type: ignore[arg-type]
+    )  # fmt: skip
+    ((store, restored),) = opened
+    if store.received is not None and (restored is None or restored[0] != store.received):
+        store.discard()  # obsolete: the log advanced before the snapshot was installed
+    try:
+        _align_log(directory, journal, store, restored)
+        kept = letters()
+    except FatalError:
+        journal.close()
+        raise
+    return Storage(journal, store, kept, restored)
+
+
+def _newest_intact(store: CheckpointStore) -> tuple[Checkpoint, CheckpointContents] | None:
+    """Load and return the newest checkpoint that passes verification."""
+    received = () if store.received is None else (store.received,)
+    for checkpoint in sorted(
+        (*store.checkpoints, *received), key=lambda found: found.index, reverse=True
+    ):
+        try:
+            return checkpoint, store.load(checkpoint)
+        except DamagedError as error:
+            _log.error("a checkpoint is not used: {error}", error=error)
+    return None
+
+
+def _align_log(
+    directory: str,
+    journal: Journal,
+    store: CheckpointStore,
+    restored: tuple[Checkpoint, CheckpointContents] | None,
+) -> None:
+    """Ensure that the log contains the checkpoint's entry, or raise DamagedError."""
+    if restored is None:
+        if journal.first_index > 1:
+            raise DamagedError(
+                f"a log that begins at index {journal.first_index}, and no whole checkpoint",
+                place=f"{directory}: {', '.join(store.damaged) or 'no checkpoint'}",
+            )
+        return
+    checkpoint, loaded = restored
+    index, term = checkpoint.index, checkpoint.term
+    within = journal.first_index <= index <= journal.last_index
+    if within and journal.term_at(index) == term:
+        return
+    if not checkpoint.installed:
+        # The node stopped after receiving the snapshot but before resetting the log.
+        journal.clear()
+        journal.add(*loaded.entry)
+        return
+    raise DamagedError(
+        f"a checkpoint at index {index} of term {term}, and a log from {journal.first_index} "
+        f"to {journal.last_index} without that entry",
+        place=directory,
+    )

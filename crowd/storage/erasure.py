@@ -1,0 +1,259 @@
+"""Background rewriting of this node's log to remove the content of erased messages.
+
+The ledger determines which messages are erased (`crowd.ledger.erasures.Erasure`). A message's bytes
+can be in its own entry, in the entry that dead-lettered it, and in duplicates: a re-proposed batch,
+or a request repeated with the same idempotency key. Duplicates have no position and are never read.
+All of them are overwritten, whichever message they duplicate, because the original's entry may be
+compacted and its key forgotten.
+
+Copies can be anywhere between the message's entry and the `Erase` entry, so a sweep reads that
+entire range in chunks. The ledger itself tracks copies that arrive later. No checkpoint covers an
+`Erase` until its sweep is complete, so a node that stops midway repeats the sweep.
+
+A sweep also erases the search text of every finished replay whose definition it passes.
+
+Reactor thread only.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.logger import Logger
+
+from crowd.config.replays import without_text
+from crowd.model.blank import erase_letters, erase_messages
+from crowd.model.command import (
+    Accept,
+    Define,
+    Index,
+    MakeLetters,
+    OperatorRequest,
+    Relocate,
+    encode_command,
+    read_command,
+    split_entry,
+    stamp,
+)
+from crowd.model.errors import DamagedEntryError
+from crowd.raft.interfaces import REGULAR
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from crowd.ledger import Ledger
+    from crowd.ledger.erasures import Erasure
+    from crowd.model.clock import Clock, Timer
+    from crowd.storage.journal import Journal
+    from crowd.storage.journal.format import Entry
+
+PIECE_BYTES: Final = 256 << 10
+"""Bytes read per reactor turn, which takes about a millisecond."""
+PAUSE_S: Final = 0.01
+"""Pause between chunks. A gigabyte then takes a minute and a tenth of the reactor's time."""
+AGAIN_S: Final = 0.5
+"""Delay before retrying an entry that is corrupt, not yet durable, or in the log's last batch."""
+DAMAGED_S: Final = 60.0
+"""Time to wait for a corrupt entry to be repaired from a peer before skipping it."""
+_TAG_OFFSET: Final = len(REGULAR) + len(stamp(0)) + 1
+_WITH_MESSAGES: Final = (3, 13, 24)
+"""First tag byte of the commands that contain messages: `Accept`, `MakeLetters` and `Relocate`. CBOR
+starts every tag from 24 on with the same byte.
+"""
+_OPERATOR_REQUEST: Final = 20
+"""Tag of an operator's request, which may define a replay."""
+
+
+class _Sweep:
+    """One pass over the log, for one or more erasures."""
+
+    def __init__(self, erasures: Sequence[Erasure], first_index: int) -> None:
+        self._positions = frozenset().union(*(each.positions for each in erasures))
+        self._places: dict[int, set[int]] = {}
+        for erasure in erasures:
+            for index, offsets in erasure.places.items():
+                self._places.setdefault(index, set()).update(offsets)
+        self.is_of_texts = all(each.is_of_texts for each in erasures)
+        self._kinds = (
+            (_OPERATOR_REQUEST,) if self.is_of_texts else (_OPERATOR_REQUEST, *_WITH_MESSAGES)
+        )
+        self._released_below = max(each.released_below for each in erasures)
+        self.next_index = min(each.first_index for each in erasures)
+        if self._released_below:
+            self.next_index = first_index
+        self.last_index = max(each.last_index for each in erasures)
+
+    def blank(self, entry: Entry, ledger: Ledger) -> Entry | None:
+        """Return `entry` with erased content overwritten, or None if it is unchanged."""
+        command, index, term = entry
+        if len(command) <= _TAG_OFFSET or command[_TAG_OFFSET] not in self._kinds:
+            return None
+        log_time_us, body = split_entry(command, len(REGULAR))
+        value = read_command(body)
+        if isinstance(value, Accept):
+            value = erase_messages(value, self._offsets_in(value, index, ledger))
+        elif isinstance(value, Relocate):
+            erased = {at for at, each in enumerate(value.positions) if each in self._positions}
+            value = erase_messages(value, erased | self._places.get(index, set()))
+        elif isinstance(value, MakeLetters):
+            value = erase_letters(
+                value,
+                lambda position: index < self._released_below or position in self._positions,
+            )
+        elif isinstance(value, OperatorRequest) and isinstance(value.command, Define):
+            consumers = tuple(
+                without_text(each) if ledger.consumer_id(each.name) is None else each
+                for each in value.command.consumers
+            )
+            value = OperatorRequest(
+                value.order, msgspec.structs.replace(value.command, consumers=consumers)
+            )
+        blank = REGULAR + stamp(log_time_us) + encode_command(value)
+        assert len(blank) == len(command)
+        return None if blank == command else (blank, index, term)
+
+    def _offsets_in(self, batch: Accept, index: int, ledger: Ledger) -> set[int]:
+        if index < self._released_below:
+            return set(range(len(batch.messages)))
+        own = self._places.get(index, set())
+        here, offsets = Index(index), range(len(batch.messages))
+        if ledger.position_from(Index(index + 1), 0) - ledger.position_from(here, 0) == len(
+            offsets
+        ):
+            return own
+        return own | {offset for offset in offsets if not ledger.is_stored(here, offset)}
+
+
+class LogEraser:
+    """Queue of pending erasures, and the sweep that applies them to this node's log."""
+
+    _log = Logger()
+
+    def __init__(
+        self,
+        clock: Clock,
+        journal: Journal,
+        ledger: Ledger,
+        damaged: Callable[[DamagedEntryError], object],
+        done: Callable[[], object],
+    ) -> None:
+        """`damaged` is called for each unreadable entry, and `done` after each sweep."""
+        self._clock = clock
+        self._journal = journal
+        self._ledger = ledger
+        self._damaged = damaged
+        self._done = done
+        self._due: list[Erasure] = []
+        self._sweep: _Sweep | None = None
+        self._timer: Timer | None = None
+        self._is_rewriting = False
+        self._damaged_since_s: float | None = None
+        self._unreadable: set[int] = set()
+
+    @property
+    def entries_left(self) -> int:
+        """The approximate number of entries left to scan."""
+        sweep = self._sweep
+        left = 0 if sweep is None else sweep.last_index - sweep.next_index + 1
+        return left + sum(each.last_index - each.first_index + 1 for each in self._due)
+
+    @property
+    def unreadable_entries(self) -> int:
+        """The number of skipped corrupt entries that are in the log and may hold erased content."""
+        return sum(index >= self._journal.first_index for index in self._unreadable)
+
+    def done_through(self, index: int) -> bool:
+        """Return whether every erasure requested by entries up to `index` is complete."""
+        sweep = self._sweep
+        is_done = sweep is None or sweep.last_index > index
+        return is_done and all(each.last_index > index for each in self._due)
+
+    def have(self, erasures: Sequence[Erasure]) -> None:
+        """Queue more erasures."""
+        if erasures:
+            self._due += erasures
+            self._schedule(0.0)
+
+    def drop_pending(self) -> None:
+        """Drop all pending erasures because the log was replaced."""
+        self._due, self._sweep = [], None
+
+    def close(self) -> None:
+        """Cancel the next scheduled step."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _schedule(self, delay_s: float) -> None:
+        # One rewrite at a time: each completion advances the sweep, so two at once would skip an entry.
+        if self._timer is None and not self._is_rewriting:
+            self._timer = self._clock.callLater(delay_s, self._step)
+
+    def _step(self) -> None:
+        self._timer = None
+        if self._sweep is None:
+            if not self._due:
+                return
+            # Search texts get separate sweeps, so that they do not widen the range in which
+            # messages are erased.
+            texts = [each for each in self._due if each.is_of_texts]
+            messages = [each for each in self._due if not each.is_of_texts]
+            chosen, self._due = (messages, texts) if messages else (texts[:1], texts[1:])
+            self._sweep = _Sweep(chosen, self._journal.first_index)
+        if self._process_chunk(self._sweep):
+            return
+        if not self._sweep.is_of_texts:
+            self._log.info(
+                "erased what was to be erased, up to entry {index}", index=self._sweep.last_index
+            )
+        self._sweep = None
+        self._done()
+        self._schedule(0.0)
+
+    def _process_chunk(self, sweep: _Sweep) -> bool:
+        """Process the next chunk and schedule the next step. Return False if the sweep is done."""
+        sweep.next_index = max(sweep.next_index, self._journal.first_index)
+        if sweep.next_index > sweep.last_index:
+            return False
+        if sweep.next_index > self._journal.durable_index:
+            self._schedule(AGAIN_S)
+            return True
+        try:
+            entries = self._journal.entries(sweep.next_index, PIECE_BYTES)
+        except DamagedEntryError as error:
+            self._await_repair(sweep, error)
+            return True
+        self._damaged_since_s = None
+        for entry in entries:
+            if entry[1] > min(sweep.last_index, self._journal.durable_index):
+                break
+            self._unreadable.discard(entry[1])
+            blank = sweep.blank(entry, self._ledger)
+            if blank is not None:
+                self._is_rewriting = True
+                self._journal.replace(blank, lambda is_whole: self._on_replaced(sweep, is_whole))
+                return True
+            sweep.next_index = entry[1] + 1
+        self._schedule(PAUSE_S)
+        return True
+
+    def _on_replaced(self, sweep: _Sweep, is_whole: bool) -> None:  # noqa: FBT001  callback
+        self._is_rewriting = False
+        sweep.next_index += is_whole  # harmless if a snapshot has replaced the sweep
+        self._schedule(0.0 if is_whole else AGAIN_S)
+
+    def _await_repair(self, sweep: _Sweep, error: DamagedEntryError) -> None:
+        """Request repair of a corrupt entry, and skip it if it is still corrupt after `DAMAGED_S`."""
+        self._damaged(error)
+        now_s = self._clock.seconds()
+        if self._damaged_since_s is None:
+            self._damaged_since_s = now_s
+        elif now_s - self._damaged_since_s >= DAMAGED_S:
+            self._log.warn(
+                "entry {index} is damaged, and may hold what was to be erased", index=error.index
+            )
+            self._damaged_since_s = None
+            self._unreadable.add(error.index)
+            sweep.next_index += 1
+        self._schedule(AGAIN_S)

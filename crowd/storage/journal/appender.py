@@ -1,0 +1,386 @@
+"""Write path of the journal: batches, segments and the metadata file.
+
+Runs in the writer thread. This module orders the writes and syncs, and the comment at each sync
+says what depends on it. ``crowd.storage.journal.journal`` schedules the writes and reports durability.
+
+The log is append-only, apart from in-place repairs. Each batch is durable before the next one
+starts, so a power failure can tear only the last batch. A truncation is also a record. It precedes
+the entries that replace the truncated ones, so they cannot be durable without it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.logger import Logger
+
+from crowd.model.errors import DamagedError, NoSpaceError, StorageFailedError
+from crowd.storage.journal.format import (
+    SEGMENT_HEADER_BYTES,
+    LogTruncation,
+    RecordKind,
+    SegmentHeader,
+    encode_batch,
+    encode_segment_header,
+)
+from crowd.storage.journal.metadata_file import FILE_NAME as MEMORY
+from crowd.storage.journal.metadata_file import create_metadata
+from crowd.storage.journal.preallocation import (
+    BULK_BYTES,
+    NEW_SUFFIX,
+    NO_SPACE,
+    PreallocatedSegment,
+)
+
+if TYPE_CHECKING:
+    from array import array
+    from collections.abc import Callable
+
+    from crowd.storage.journal.format import Entry
+    from crowd.storage.journal.interfaces import File
+    from crowd.storage.journal.metadata_file import MetadataFile
+    from crowd.storage.journal.rewrite import Rewrite
+    from crowd.storage.journal.sectors import RepairableFileSystem
+
+SUFFIX: Final = ".segment"
+
+_log = Logger()
+
+
+class Batch(msgspec.Struct, frozen=True):
+    """The contents of one write: an optional truncation, then entries.
+
+    A batch with neither is a confirmation: it proves that the previous batch was durable.
+    """
+
+    cut: LogTruncation | None
+    entries: list[Entry]
+    commit_index: int
+
+
+class NewSegment(msgspec.Struct, frozen=True):
+    """The file name and header of a newly created segment."""
+
+    name: str
+    header: SegmentHeader
+
+
+class AppendedBatch(msgspec.Struct, frozen=True):
+    """The location of a durable batch: its byte range, and each record's offset within it.
+
+    ``begun`` lists the segments created since the previous result; the batch is in the newest
+    segment. ``prepare`` requests a call to `Appender.prepare` once nothing more urgent is waiting.
+    """
+
+    begun: tuple[NewSegment, ...]
+    start: int
+    end: int
+    offsets: array[int]
+    took_s: float
+    prepare: bool
+
+
+class Tail(msgspec.Struct):
+    """The append position in the active segment. ``batch`` is the next batch's number."""
+
+    number: int
+    salt: int
+    used_bytes: int
+    batch: int
+    next_index: int
+
+
+def segment_name(number: int) -> str:
+    """Return a segment's file name, zero-padded so that names sort numerically."""
+    return f"{number:016d}{SUFFIX}"
+
+
+class Appender:
+    """Appends batches to the active segment and starts a new segment when it is full.
+
+    After any error other than NoSpaceError, every call fails (invariant I8).
+    """
+
+    def __init__(
+        self,
+        filesystem: RepairableFileSystem,
+        directory: str,
+        metadata_file: MetadataFile,
+        tail: Tail,
+        file: File | None,
+        *,
+        segment_bytes: int,
+        seconds: Callable[[], float],
+        draw: Callable[[int], bytes],
+    ) -> None:
+        self._filesystem = filesystem
+        self._directory = directory
+        self._metadata_file = metadata_file
+        self.renewed = 0
+        """Number of times the active segment was recreated because its file was unlinked or moved.
+        """
+        self._tail = tail
+        self._file = file
+        self._segment_bytes = segment_bytes
+        self._seconds = seconds
+        self._random_bytes = draw
+        self._new_segments: list[NewSegment] = []
+        self._is_truncated = False  # a failed write was rolled back, and the rollback is not synced
+        self._preallocated = PreallocatedSegment(filesystem, directory)
+        self.failed = False
+
+    def append(self, batch: Batch) -> AppendedBatch:
+        """Write a batch and sync it.
+
+        Raises NoSpaceError if the disk is full; nothing has changed and the call may be retried.
+        Raises StorageFailedError on any other error, after which the state on disk is unknown.
+        """
+        self._check()
+        began_s = self._seconds()
+        try:
+            self._check_open_files()
+            return self._append(batch, began_s)
+        except OSError as error:
+            raise self._fail("append to the log", error) from error
+
+    def look(self) -> None:
+        """Check that the journal's files were not deleted or moved while the node is running.
+
+        The active segment and the metadata file are recreated from the open file and the cached
+        metadata. Raises DamagedError if a sealed segment is missing or the active one was
+        truncated, and StorageFailedError on an I/O error.
+        """
+        self._check()
+        try:
+            with suppress(NoSpaceError):
+                self._check_open_files()
+            there = set(self._filesystem.names(self._directory))
+        except OSError as error:
+            raise self._fail("look at the log's files", error) from error
+        metadata = self._metadata_file.memory
+        for number in range(metadata.first_segment, self._tail.number):
+            if segment_name(number) not in there:
+                self.failed = True
+                raise DamagedError(
+                    "a segment was removed while the node ran; if it was moved, put it back",
+                    place=f"{self._directory}/{segment_name(number)}",
+                )
+
+    def _check_open_files(self) -> None:
+        """Recreate open files that were unlinked, and detect a truncated active segment."""
+        path = f"{self._directory}/{MEMORY}"
+        if not self._metadata_file.is_at(path):
+            _log.error("{path} was removed while the node runs: written again", path=path)
+            old = self._metadata_file
+            self._metadata_file = create_metadata(self._filesystem, self._directory, old.memory)
+            old.close()
+        file, used_bytes = self._file, self._tail.used_bytes
+        if file is None:
+            return
+        path = f"{self._directory}/{segment_name(self._tail.number)}"
+        if file.size() < used_bytes:
+            self.failed = True
+            raise DamagedError(
+                f"somebody cut it to {file.size()} bytes while the node ran", place=path
+            )
+        if file.is_at(path):
+            return
+        _log.error("{path} was removed while the node runs: written again", path=path)
+        copy = self._filesystem.open(path + NEW_SUFFIX, create=True)
+        try:
+            copy.write(file.read(used_bytes, 0), 0)
+            copy.allocate(file.size())
+        except OSError as error:
+            copy.close()
+            if error.errno not in NO_SPACE:
+                raise
+            # The open file is the only copy. Acknowledge nothing more until a retry succeeds.
+            self._filesystem.remove(path + NEW_SUFFIX)
+            raise NoSpaceError(f"no space to write {path} again") from error
+        # Sync the data before the rename, and the directory before any further acknowledgement.
+        copy.sync()
+        self._filesystem.rename(path + NEW_SUFFIX, path)
+        self._filesystem.sync_directory(self._directory)
+        self._file = copy
+        self.renewed += 1
+        file.close()
+
+    def prepare(self, *, wholly: bool = False) -> None:
+        """Zero-fill one chunk of the next segment's file, or all of it if `wholly` is set.
+
+        Raises StorageFailedError.
+        """
+        self._check()
+        try:
+            self._preallocated.reserve(self._segment_bytes)
+            if self._is_zeroing or wholly:
+                self._preallocated.prepare(self._segment_bytes)
+            while wholly and self._preallocated.is_wanted(self._segment_bytes):
+                self._preallocated.prepare(self._segment_bytes)
+        except OSError as error:
+            raise self._fail("prepare a segment", error) from error
+
+    @property
+    def reserved(self) -> bool:
+        """Whether disk space is reserved for the next segment. Safe to read from the reactor."""
+        return self._preallocated.reserved
+
+    def reserve(self) -> None:
+        """Reserve disk space for the next segment, if available. Raises StorageFailedError."""
+        self._check()
+        try:
+            self._preallocated.reserve(self._segment_bytes)
+        except OSError as error:
+            raise self._fail("keep room for a segment", error) from error
+
+    def update_metadata(self, **changes: object) -> None:
+        """Durably update fields of the metadata file. Raises StorageFailedError."""
+        self._check()
+        try:
+            self._metadata_file.write(
+                msgspec.structs.replace(self._metadata_file.memory, **changes)
+            )
+        except OSError as error:
+            # ENOSPC is fatal too: both slots were allocated when the file was created.
+            raise self._fail("write term and vote", error) from error
+
+    def remove_segments(self, numbers: range) -> None:
+        """Delete the oldest segments to free their space. Raises StorageFailedError."""
+        # Record the new first segment durably first, or a missing file would count as corruption.
+        self.update_metadata(first_segment=numbers.stop)
+        try:
+            for number in numbers:
+                self._filesystem.remove(f"{self._directory}/{segment_name(number)}")
+            # No sync is needed: a file that reappears after a crash is deleted at startup.
+        except OSError as error:
+            raise self._fail("remove old segments", error) from error
+
+    def rewrite(self, rewrite: Rewrite) -> bool:
+        """Overwrite part of an earlier batch in place, and return whether that succeeded.
+
+        Raises StorageFailedError on any I/O error other than a full disk.
+        """
+        self._check()
+        try:
+            return rewrite.do(self._filesystem, self._directory)
+        except OSError as error:
+            raise self._fail("mend the log", error) from error
+
+    def close(self) -> None:
+        """Close the files."""
+        self._preallocated.close()
+        if self._file is not None:
+            self._file.close()
+        self._metadata_file.close()
+
+    def _append(self, batch: Batch, began_s: float) -> AppendedBatch:
+        tail = self._tail
+        cut = batch.cut
+        if cut is not None and cut.kind is RecordKind.CUT and cut.index >= tail.next_index - 1:
+            cut = None  # the truncated entries never reached the disk
+        next_index = index_after_truncation(cut, tail.next_index)
+        assert not batch.entries or batch.entries[0][1] == next_index, "a gap in the log"
+        data, offsets = self._encode(batch, cut)
+        if self._file is None or tail.used_bytes + len(data) > self._segment_bytes:
+            self._start_segment(len(data))
+            data, offsets = self._encode(batch, cut)  # the new segment has a new salt
+        assert self._file is not None
+        start = tail.used_bytes
+        try:
+            self._file.write(data, start)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            # Roll back so that the retry starts clean. No sync is needed while this is the last
+            # segment: if these bytes reappear after a crash, they are an unacknowledged torn tail.
+            self._file.truncate(start)
+            self._is_truncated = True
+            raise NoSpaceError(f"no space for a batch of {len(data)} bytes") from error
+        # The batch may be acknowledged only after this sync returns (invariant I1). Any error is
+        # fatal, even ENOSPC, because the kernel may have dropped the dirty pages (invariant I8).
+        self._file.sync()
+        self._is_truncated = False
+        tail.used_bytes = start + len(data)
+        tail.batch += 1
+        tail.next_index = next_index + len(batch.entries)
+        begun, self._new_segments = tuple(self._new_segments), []
+        took_s = self._seconds() - began_s
+        # Reserve the next segment's space immediately, in case the disk fills up. Delay
+        # zero-filling until this segment is half full, so that a burst of batches does not wait for
+        # it.
+        prepare = self._preallocated.needs_reservation or (
+            self._is_zeroing
+            and len(data) < BULK_BYTES
+            and self._preallocated.is_wanted(self._segment_bytes)
+        )
+        return AppendedBatch(begun, start, tail.used_bytes, offsets, took_s, prepare)
+
+    @property
+    def _is_zeroing(self) -> bool:
+        return self._tail.used_bytes > self._segment_bytes // 2
+
+    def _encode(self, batch: Batch, cut: LogTruncation | None) -> tuple[bytes, array[int]]:
+        tail = self._tail
+        return encode_batch(tail.salt, tail.batch, batch.commit_index, cut, batch.entries)
+
+    def _start_segment(self, batch_bytes: int) -> None:
+        if self._file is not None and self._is_truncated:
+            # Make the rollback durable first. Once a later segment exists, rolled-back bytes that
+            # reappear after a crash would count as corruption.
+            self._file.sync()
+            self._is_truncated = False
+        tail = self._tail
+        number = tail.number + 1
+        salt = int.from_bytes(self._random_bytes(4), "little")
+        metadata = self._metadata_file.memory
+        header = SegmentHeader(salt, number, tail.batch, tail.next_index, metadata.journal_id)
+        path = f"{self._directory}/{segment_name(number)}"
+        # A batch never spans segments, so an oversized batch gets a larger segment.
+        size_bytes = max(self._segment_bytes, SEGMENT_HEADER_BYTES + batch_bytes)
+        file = self._make_file(path, size_bytes, encode_segment_header(header))
+        # Make the name durable before acknowledging any batch in the segment, or a crash could lose
+        # the whole file.
+        self._filesystem.sync_directory(self._directory)
+        # Durable before a batch in this segment is acknowledged, so that the file's loss is
+        # detected. A crash just before this leaves an empty, unrecorded segment, which recovery
+        # accepts.
+        self.update_metadata(last_segment=number)
+        if self._file is not None:
+            # The old segment is synced, so free its unused space. If a crash undoes this, the
+            # trailing zeros also mark the end of the segment.
+            self._file.truncate(tail.used_bytes)
+            self._file.close()
+        self._file = file
+        tail.number, tail.salt, tail.used_bytes = number, salt, SEGMENT_HEADER_BYTES
+        self._new_segments.append(NewSegment(segment_name(number), header))
+
+    def _make_file(self, path: str, size_bytes: int, header: bytes) -> File:
+        try:
+            file = self._preallocated.take(size_bytes, header)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            raise NoSpaceError(f"no space for a segment of {size_bytes} bytes") from error
+        # Sync the header and length before the rename. Every named segment then has a header, so a
+        # bad header always means corruption and never a crash.
+        file.sync()
+        self._filesystem.rename(self._preallocated.path, path)
+        self._preallocated.taken()
+        return file
+
+    def _check(self) -> None:
+        if self.failed:
+            raise StorageFailedError("the journal failed before; nothing is written any more")
+
+    def _fail(self, what: str, error: OSError) -> StorageFailedError:
+        self.failed = True
+        return StorageFailedError(f"{self._directory}: could not {what}: {error}")
+
+
+def index_after_truncation(cut: LogTruncation | None, next_index: int) -> int:
+    """Return the index of the next entry after applying an optional truncation or reset."""
+    if cut is None:
+        return next_index
+    return cut.index if cut.kind is RecordKind.RESET else cut.index + 1

@@ -1,0 +1,149 @@
+"""Entry lookup across the in-memory cache and the segment files.
+
+This module also records the location of each written batch. ``crowd.storage.journal.journal``
+determines which indices are in the log. Reactor thread only.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from crowd.model.errors import DamagedEntryError
+from crowd.model.timings import LatencyHistogram
+from crowd.storage.journal.entry_cache import LogTailCache
+from crowd.storage.journal.format import SEGMENT_HEADER_BYTES, RecordKind
+from crowd.storage.journal.segment_summary import SegmentSummary
+from crowd.storage.journal.segment_table import Segment
+
+if TYPE_CHECKING:
+    from crowd.storage.journal.appender import AppendedBatch, Batch
+    from crowd.storage.journal.format import Entry
+    from crowd.storage.journal.reader import EntryExtent, Reader
+    from crowd.storage.journal.segment_table import SegmentTable
+
+
+class JournalCounters(msgspec.Struct):
+    """Write metrics since startup. Write times include the fdatasync."""
+
+    batches: int = 0
+    entries: int = 0
+    written_bytes: int = 0
+    write_s: float = 0.0
+    writes: LatencyHistogram = msgspec.field(default_factory=LatencyHistogram)
+
+
+class EntryStore:
+    """Entries by index. `recent` caches the tail of the log; older entries are read from disk."""
+
+    def __init__(self, places: SegmentTable, reader: Reader, cache_bytes: int) -> None:
+        self._places = places
+        self._reader = reader
+        self.recent = LogTailCache(cache_bytes)
+        self.counters = JournalCounters()
+        self._replacement: Entry | None = None  # being overwritten, so not safe to read from disk
+
+    @property
+    def first_index(self) -> int:
+        """The index of the first entry on disk."""
+        return self._places.first_index
+
+    @property
+    def stored_bytes(self) -> int:
+        """The bytes written to all segments, excluding preallocated space."""
+        return sum(segment.used_bytes for segment in self._places.segments)
+
+    def entry(self, index: int) -> Entry:
+        """Return the entry at `index`. Raises the same errors as `Reader.entries`."""
+        if self._replacement is not None and self._replacement[1] == index:
+            return self._replacement
+        return self.recent.get(index) or self._reader.entries(index, index, 0)[0]
+
+    def replacing(self, entry: Entry) -> None:
+        """Serve `entry` for its index while its record is overwritten, until `replaced` is called."""
+        self._replacement = entry
+
+    def replaced(self, entry: Entry, *, is_whole: bool) -> None:
+        """End the override set by `replacing`, and update the cache if the write succeeded."""
+        self._replacement = None
+        if is_whole:
+            self.recent.replace(entry)
+
+    def uncache(self, index: int) -> None:
+        """Make the next read of this entry go to the disk, retrying any unreadable blocks."""
+        self._reader.uncache(index)
+
+    def entries(self, from_index: int, last_index: int, bytes_max: int) -> list[Entry]:
+        """Return consecutive entries: at least one, and at most `bytes_max` beyond the first.
+
+        `last_index` is the last index of the log. The result stops before a corrupt entry. Raises
+        the same errors as `Reader.entries`.
+        """
+        found = [self.entry(from_index)]
+        index = from_index + 1
+        recent_index = self.recent.first_index(last_index + 1)
+        while index < recent_index and bytes_max > 0:
+            try:
+                more = self._reader.entries(index, recent_index - 1, bytes_max)
+            except DamagedEntryError:
+                return found  # the error is raised when the corrupt entry is requested first
+            for entry in more:
+                bytes_max -= len(entry[0])
+                if bytes_max < 0:
+                    return found
+                found.append(entry)
+            index += len(more)
+        if index >= recent_index:
+            recent = self.recent.entries
+            for place in range(index - recent_index, len(recent)):
+                bytes_max -= len(recent[place][0])
+                if bytes_max < 0:
+                    break
+                found.append(recent[place])
+        return found
+
+    def stretch(self, index: int, last_index: int, bytes_max: int) -> EntryExtent:
+        """Return the location of consecutive entries on disk. See `Reader.stretch`."""
+        return self._reader.stretch(index, last_index, bytes_max)
+
+    def take(self, batch: Batch, appended: AppendedBatch) -> None:
+        """Record a durable batch: its new segments, truncation and entries, in that order."""
+        segment_table = self._places
+        for begun in appended.begun:
+            segment_table.add_segment(
+                Segment(
+                    begun.header, begun.name, SegmentSummary(begun.header, SEGMENT_HEADER_BYTES)
+                )
+            )
+        if batch.cut is not None:
+            if batch.cut.kind is RecordKind.RESET:
+                segment_table.reset(batch.cut.index)
+            else:
+                segment_table.cut(batch.cut.index)
+        segment_table.extend(len(batch.entries), appended.end)
+        summary = segment_table.segments[-1].summary
+        assert summary is not None, "the last segment has no index file"
+        summary.take(
+            appended.start, appended.end, batch.commit_index, batch.cut, appended.offsets,
+            batch.entries,
+        )  # fmt: skip
+        counters = self.counters
+        counters.batches += 1
+        counters.entries += len(batch.entries)
+        counters.written_bytes += appended.end - appended.start
+        counters.write_s += appended.took_s
+        counters.writes.note(appended.took_s)
+
+    def drop_below(self, index: int, segments_max: int) -> range:
+        """Drop the oldest segments whose entries are all below `index`; return their numbers."""
+        dropped = self._places.drop_below(index, segments_max)
+        if not dropped:
+            return range(0)
+        self._reader.forget(dropped)
+        self.recent.drop_below(self._places.first_index)
+        return range(dropped[0].number, dropped[-1].number + 1)
+
+    def close(self) -> None:
+        """Close the segment files that are open for reading."""
+        self._reader.close()

@@ -1,0 +1,77 @@
+"""Raft hard state: the current term, vote and bootstrap record, and their durable values.
+
+A change starts a write immediately, and another write follows if the state changed in the meantime.
+At most one write is in flight. ``crowd.storage.journal.metadata_file`` implements the file.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from crowd.storage.journal.metadata_file import BOOTSTRAP_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.storage.journal.metadata_file import JournalMetadata
+
+    Change = Callable[[dict[str, object], Callable[[], object]], None]
+
+
+class HardState:
+    """A node's hard state. ``stored`` is the (term, vote) that both slots on disk hold.
+
+    `change(fields, callback)` must persist fields of the metadata file and then invoke the
+    callback, never synchronously and never after a failure. `stored_anew` is called after each
+    completed write.
+    """
+
+    def __init__(
+        self, metadata: JournalMetadata, change: Change, stored_anew: Callable[[], object]
+    ) -> None:
+        self.term, self.vote = self.stored = (metadata.term, metadata.vote)
+        self.founding = metadata.founding
+        self._change = change
+        self._on_stored = stored_anew
+        self._wanted: tuple[bytes, Callable[[], object]] | None = None
+        self._writing = False
+
+    @property
+    def pending(self) -> bool:
+        """Whether the latest term and vote are not yet durable."""
+        return self.stored != (self.term, self.vote)
+
+    def set(self, term: int, vote: str | None) -> None:
+        """Set the term and vote, and start persisting them."""
+        self.term, self.vote = term, vote
+        self._store()
+
+    def remember(self, founding: bytes, done: Callable[[], object]) -> None:
+        """Start persisting a bootstrap record, and call `done` once it is durable."""
+        assert len(founding) <= BOOTSTRAP_BYTES_MAX
+        assert self._wanted is None, "one founding record at a time"
+        self._wanted = (founding, done)
+        self._store()
+
+    def _store(self) -> None:
+        if self._writing or not (self.pending or self._wanted):
+            return
+        self._writing = True
+        promise, wanted = (self.term, self.vote), self._wanted
+        fields: dict[str, object] = {"term": promise[0], "vote": promise[1]}
+        if wanted is not None:
+            fields["founding"] = wanted[0]
+        self._change(fields, partial(self._stored, promise, wanted))
+
+    def _stored(
+        self, promise: tuple[int, str | None], wanted: tuple[bytes, Callable[[], object]] | None
+    ) -> None:
+        self._writing = False
+        self.stored = promise
+        if wanted is not None:
+            self.founding, done = wanted
+            self._wanted = None
+            done()
+        self._store()
+        self._on_stored()

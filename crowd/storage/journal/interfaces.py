@@ -1,0 +1,110 @@
+"""Interfaces for the journal's dependencies: a file system and an I/O thread.
+
+The real implementations (``crowd.storage.journal.filesystem``, ``crowd.storage.journal.io_thread``) and the
+test fakes pass the same contract tests.
+
+Durability model: a file's data is durable once its `sync` returns, and its name once
+`sync_directory` returns for its directory. An earlier crash may keep, lose or garble any part of an
+unsynced write, but never changes bytes outside that write's range (SQLite calls this powersafe
+overwrite).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+
+class Lock(Protocol):
+    """A file lock held by this process."""
+
+    def close(self) -> None:
+        """Release the lock."""
+
+
+class File(Protocol):
+    """An open file. Any method may raise OSError. Threads may read while one thread writes."""
+
+    def read(self, size_bytes: int, offset: int) -> bytes:
+        """Read `size_bytes` at `offset`. The result is shorter only at the end of the file."""
+
+    def write(self, data: bytes, offset: int) -> None:
+        """Write all of `data` at `offset`, extending the file as needed. Does not sync.
+
+        After an error, any part of `data` may have been written.
+        """
+
+    def allocate(self, size_bytes: int) -> None:
+        """Extend the file with zeros to at least this length, and reserve the disk space."""
+
+    def truncate(self, size_bytes: int) -> None:
+        """Truncate the file to this length. Does not sync."""
+
+    def sync(self) -> None:
+        """Make the file's data and length durable."""
+
+    def uncache(self) -> None:
+        """Evict synced data from the page cache, so that the next read goes to the disk."""
+
+    def size(self) -> int:
+        """Return the file's length in bytes."""
+
+    def is_at(self, path: str) -> bool:
+        """Return whether `path` still refers to this file, which may have been moved or deleted."""
+
+    def close(self) -> None:
+        """Close the file. Does not sync."""
+
+
+class FileSystem(Protocol):
+    """File system operations on absolute paths. Any method may raise OSError."""
+
+    def make_directory(self, path: str) -> None:
+        """Durably create the directory and any missing parents, unless it already exists."""
+
+    def names(self, path: str) -> list[str]:
+        """Return the names of a directory's files, sorted."""
+
+    def open(self, path: str, *, create: bool = False) -> File:
+        """Open a file for reading and writing. With `create`, it is created or truncated.
+
+        Without `create`, raises FileNotFoundError if the file does not exist.
+        """
+
+    def rename(self, old: str, new: str) -> None:
+        """Rename a file, replacing any existing target. Does not sync."""
+
+    def remove(self, path: str) -> None:
+        """Delete a file. Does not sync. Raises FileNotFoundError if it does not exist."""
+
+    def sync_directory(self, path: str) -> None:
+        """Make the directory's entries durable."""
+
+    def lock(self, path: str) -> Lock:
+        """Lock the file at `path` and write this process's ID to it.
+
+        If it is already locked, raises DirectoryError naming the process that holds the lock.
+        """
+
+    def free_bytes(self, path: str) -> int:
+        """Return the space available to this process on the file system that holds `path`."""
+
+
+class Writer(Protocol):
+    """A single thread that runs jobs in submission order."""
+
+    def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
+        """Run `job` in the thread, then call `done` in the reactor with its result or exception.
+
+        `done` is never called from within `submit`.
+        """
+
+    def soon(self, call: Callable[[], object]) -> None:
+        """Schedule `call` after the current reactor turn, so that the turn's entries are batched."""
+
+    def close(self) -> None:
+        """Wait for submitted jobs and stop the thread. Submitting another job raises an error."""

@@ -1,0 +1,570 @@
+"""The Raft log, term and vote, behind pysyncobj's journal interface.
+
+This module tracks the log's contents and durability, and schedules writes.
+``crowd.storage.journal.appender`` performs them. Everything here runs in the reactor thread.
+
+An append only adds to lists in memory. Entries appended during one reactor turn, or while a write
+is in flight, form one batch: one write and one fdatasync in the writer thread (group commit). When
+the sync returns, `durable_index` advances and the engine is notified.
+
+Invariants:
+
+- ``durable_index <= last_index``. An entry is durable if it is on disk and has not been truncated
+  since. If the log is truncated during a write, only the surviving entries become durable.
+- All entries above `durable_index` are in memory, as are the newest durable ones, up to
+  ``cache_bytes``. Older entries are read from disk and verified on every read.
+- Durability is never reported early: `on_durable` is called only when a write completes.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final, overload
+
+from twisted.logger import Logger
+
+from crowd.model.errors import FatalError, NoSpaceError, StorageFailedError
+from crowd.storage.journal.appender import AppendedBatch, Batch
+from crowd.storage.journal.entry_cache import ENTRY_OVERHEAD_BYTES
+from crowd.storage.journal.entry_slice import EntryView
+from crowd.storage.journal.entry_store import EntryStore
+from crowd.storage.journal.format import COMMAND_BYTES_MAX
+from crowd.storage.journal.hard_state import HardState
+from crowd.storage.journal.maintenance import SegmentMaintenance
+from crowd.storage.journal.offsets import OffsetCache
+from crowd.storage.journal.reader import Reader
+from crowd.storage.journal.stall_detector import StallDetector
+from crowd.storage.journal.write_buffer import JournalWriteBuffer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.storage.journal.appender import Appender
+    from crowd.storage.journal.format import Entry
+    from crowd.storage.journal.interfaces import FileSystem, Lock, Writer
+    from crowd.storage.journal.maintenance import ScrubResult
+    from crowd.storage.journal.metadata_file import JournalMetadata
+    from crowd.storage.journal.reader import EntryExtent
+    from crowd.storage.journal.recovery import RecoveredJournal
+
+_NO_LIMIT: Final = 1 << 63
+
+
+def _ignore(*_: object) -> None:
+    pass
+
+
+class Journal:
+    """One node's Raft log. Create it with `open_journal`.
+
+    ``first_index``, ``last_index`` and ``last_term`` include entries that are not yet durable. An
+    empty log has ``last_index == first_index - 1`` and ``last_term == 0``. ``full`` is true while
+    the disk is full: entries accumulate in memory (see `pending_bytes`) and none becomes durable
+    until a `retry` succeeds. ``vote_pending`` is true until the latest term and vote are durable.
+    ``disk`` reports whether the writer thread is stalled.
+
+    The engine sets two callbacks, neither of which is invoked from within a call to the journal:
+
+    - `on_durable()`: `durable_index` advanced, or a term, vote or bootstrap record became durable.
+    - `on_fatal(error)`: a write or fsync failed. Nothing more becomes durable and the process must
+      exit (invariant I8). Called once.
+    """
+
+    _log = Logger()
+
+    def __init__(  # noqa: PLR0913  constructed only by open_journal
+        self,
+        found: RecoveredJournal,
+        metadata: JournalMetadata,
+        appender: Appender,
+        writer: Writer,
+        background: Writer,
+        lock: Lock,
+        filesystem: FileSystem,
+        directory: str,
+        *,
+        cache_bytes: int,
+    ) -> None:
+        self.disk = writer = StallDetector(writer, "the log", self._fail)
+        self._background = background = StallDetector(
+            background, "the upkeep of the log", self._fail
+        )
+        self._appender, self._writer, self._lock = appender, writer, lock
+        offsets = OffsetCache(filesystem, directory)
+        reader = Reader(filesystem, directory, found.places, offsets)
+        self._entry_store = EntryStore(found.places, reader, cache_bytes)
+        self._maintenance = SegmentMaintenance(
+            filesystem, directory, found.places, offsets, reader, appender, writer, background,
+            self._fail,
+        )  # fmt: skip
+        self._maintenance.last_start = found.last_start
+        self.maintenance_counters = self._maintenance.counters
+        self._tail_cache, self._terms = self._entry_store.recent, found.terms
+        self.counters = self._entry_store.counters
+        self.journal_id = metadata.journal_id
+        self.first_index = found.places.first_index
+        self.last_index = self.durable_index = found.places.last_index
+        self.last_term = found.terms.last
+        self._first: Entry | None = None
+        self._last: Entry | None = None
+        self._write_buffer = JournalWriteBuffer()  # changes not yet submitted to the writer
+        self._cleared = False
+        self._scheduled = False
+        # The batch being written, and the highest index that survived truncations during that
+        # write.
+        self._in_flight: Batch | None = None
+        self._flight_limit = _NO_LIMIT
+        self._commit_index = max(1, found.commit_index)
+        self._written_commit_index = found.commit_index
+        self._confirmed = found.confirmed
+        self._preallocating = self._checking_files = False
+        self._renewed = 0
+        self._hard_state = HardState(metadata, self._update_metadata, self._on_metadata_updated)
+        self.vote_pending = False
+        self.full = False
+        self.on_durable: Callable[[], None] = _ignore
+        self.on_fatal: Callable[[FatalError], None] = _ignore
+        self._failed = self._closed = False
+        self._maintenance.write_indexes()
+
+    @property
+    def pending_bytes(self) -> int:
+        """The size of the commands not yet submitted to the writer, for backpressure."""
+        return self._write_buffer.size_bytes
+
+    @property
+    def stored_bytes(self) -> int:
+        """The log's size on disk, excluding preallocated space."""
+        return self._entry_store.stored_bytes
+
+    @property
+    def reserved(self) -> bool:
+        """Whether space is reserved for the next segment, as headroom for a full disk."""
+        return self._appender.reserved
+
+    @property
+    def founding(self) -> bytes:
+        """The bootstrap record last stored by `remember`; initially empty."""
+        return self._hard_state.founding
+
+    # --- Reading the log ----------------------------------------------------------------------
+
+    def __len__(self) -> int:
+        return self.last_index - self.first_index + 1
+
+    @overload
+    def __getitem__(self, place: int) -> Entry: ...
+    @overload
+    def __getitem__(self, place: slice) -> EntryView: ...
+    def __getitem__(self, place: int | slice) -> Entry | EntryView:
+        """Return the entry at an offset from the first entry, or a lazy view for a slice.
+
+        Raises IndexError if the offset is out of range, and the same errors as `entry`. `[-1]` and
+        `[0]` are cached (0.1 µs) because pysyncobj reads them several times per message.
+        """
+        if place == -1 and self._last is not None:
+            return self._last
+        if place == 0 and self._first is not None:
+            return self._first
+        if isinstance(place, slice):
+            start, stop, step = place.indices(len(self))
+            assert step == 1, "entries are taken in their order"
+            return EntryView(self.entry, self.first_index + start, max(0, stop - start))
+        size = len(self)
+        if not -size <= place < size:
+            raise IndexError(f"no entry at place {place} of {size}")
+        entry = self.entry(self.first_index + (place if place >= 0 else size + place))
+        if place in (-1, size - 1):
+            self._last = entry
+        if place == 0:
+            self._first = entry
+        return entry
+
+    def entry(self, index: int) -> Entry:
+        """Return (command, index, term) of the entry at `index`.
+
+        Raises IndexError if it is not in the log, DamagedEntryError if its bytes on the disk
+        do not match their checksum, StorageFailedError if they cannot be read.
+        """
+        if not self.first_index <= index <= self.last_index:
+            raise IndexError(f"no entry {index} in {self.first_index}..{self.last_index}")
+        return self._entry_store.entry(index)
+
+    def entries(self, from_index: int, bytes_max: int) -> list[Entry]:
+        """Return consecutive entries: at least one, and at most `bytes_max` beyond the first.
+
+        The result stops before a corrupt entry, and is empty if `from_index` is ``last_index + 1``.
+        Raises the same errors as `entry`.
+        """
+        if from_index == self.last_index + 1:
+            return []
+        if not self.first_index <= from_index <= self.last_index:
+            raise IndexError(f"no entry {from_index} in {self.first_index}..{self.last_index}")
+        return self._entry_store.entries(from_index, self.last_index, bytes_max)
+
+    def stretch(self, index: int, last_index: int, bytes_max: int) -> EntryExtent:
+        """Return the file location of durable entries from `index`, for another process to read.
+
+        The range covers at least one entry, and at most `bytes_max` beyond it. No entries are read.
+        Raises the same errors as `entry`.
+        """
+        return self._entry_store.stretch(index, min(last_index, self.durable_index), bytes_max)
+
+    def term_at(self, index: int) -> int:
+        """Return the term of the entry at `index`. Raises IndexError if it is not in the log."""
+        if not self.first_index <= index <= self.last_index:
+            raise IndexError(f"no entry {index} in {self.first_index}..{self.last_index}")
+        return self._terms.at(index)
+
+    # --- Changing the log ---------------------------------------------------------------------
+
+    def add(self, command: bytes, idx: int, term: int) -> None:
+        """Append an entry without waiting for it to become durable. Takes about 1 µs.
+
+        Raises ValueError if `idx` does not follow the last index (any index is allowed after
+        `clear`), if `term` is lower than the last term, or if `command` exceeds
+        `COMMAND_BYTES_MAX`.
+        """
+        size_bytes = len(command)
+        if (
+            idx != self.last_index + 1
+            or term < self.last_term
+            or size_bytes > COMMAND_BYTES_MAX
+            or self._cleared
+        ):
+            self._restart_at(size_bytes, idx, term)
+        if term != self.last_term or idx == self.first_index:
+            self._terms.add(idx, term)
+            self.last_term = term
+        entry = (command, idx, term)
+        self.last_index = idx
+        self._last = entry
+        buffered, recent = self._write_buffer, self._tail_cache
+        buffered.entries.append(entry)
+        buffered.size_bytes += size_bytes
+        recent.entries.append(entry)
+        recent.size_bytes += size_bytes + ENTRY_OVERHEAD_BYTES
+        if self._in_flight is None and not self._scheduled:
+            self._schedule()
+
+    def clear(self) -> None:
+        """Empty the log. The next `add` may have any index.
+
+        The reset is written in the same batch as that next entry, so a crash leaves either the old
+        log or the start of the new one (pysyncobj defect D5).
+        """
+        self._forget_above(-1)
+        self._write_buffer.clear()
+        self._cleared = True
+        self.first_index = self.last_index + 1
+        self.durable_index = self._flight_limit = 0
+
+    def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803  pysyncobj's names
+        """Truncate the log from the entry at offset `entryFrom` onwards (the first entry is 0).
+
+        Readers see the change immediately. On disk it is recorded ahead of the next entries.
+        """
+        last_kept = self.first_index + entryFrom - 1
+        if last_kept >= self.last_index:
+            return
+        assert last_kept >= self.first_index - 1
+        self._forget_above(last_kept)
+        self._write_buffer.truncate_above(last_kept)
+        self.last_index = last_kept
+        self.durable_index = min(self.durable_index, last_kept)
+        self._flight_limit = min(self._flight_limit, last_kept)
+        self._schedule()
+
+    def deleteEntriesTo(  # noqa: N802  pysyncobj's name
+        self,
+        entryTo: int,  # noqa: N803
+        *,
+        segments_max: int = 1 << 30,
+    ) -> None:
+        """Compact the log by deleting entries before offset `entryTo` (the first entry is 0).
+
+        Only whole segments are deleted, at most `segments_max`, so the log may keep more than
+        requested; see `first_index`. Entries that are not yet durable are always kept.
+        """
+        keep_from = min(self.first_index + entryTo, self.durable_index)
+        numbers = self._entry_store.drop_below(keep_from, segments_max)
+        if not numbers:
+            return
+        self.first_index = self._entry_store.first_index
+        self._terms.drop_below(self.first_index)
+        self._first = None
+        self._submit_other(
+            partial(self._appender.remove_segments, numbers),
+            partial(self._maintenance.dropped, numbers),
+        )
+
+    # --- Commit index, term and vote ----------------------------------------------------------
+
+    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803  pysyncobj's
+        """Set the commit index. It is persisted with the next batch, within a second."""
+        self._commit_index = raftCommitIndex
+
+    def getRaftCommitIndex(self) -> int:  # noqa: N802  pysyncobj's name
+        """Return the commit index. After a restart it is a lower bound within the durable log."""
+        return self._commit_index
+
+    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
+        """Start persisting the term and vote. `vote_pending` is true until they are durable."""
+        self._hard_state.set(term, votedForNodeId)
+        self.vote_pending = self._hard_state.pending
+
+    def getCurrentTerm(self) -> int:  # noqa: N802  pysyncobj's name
+        """Return the latest term, even if it is not yet durable."""
+        return self._hard_state.term
+
+    def getVotedForNodeId(self) -> str | None:  # noqa: N802  pysyncobj's name
+        """Return the latest vote, even if it is not yet durable."""
+        return self._hard_state.vote
+
+    def vote_durable(self, term: int, vote: str | None) -> bool:
+        """Return whether exactly this term and vote are on disk."""
+        return self._hard_state.stored == (term, vote)
+
+    def remember(self, data: bytes, done: Callable[[], object]) -> None:
+        """Persist the engine's bootstrap record, then set `founding` and call `done`.
+
+        `data` is limited to `BOOTSTRAP_BYTES_MAX`. Only one call may be in flight.
+        """
+        self._hard_state.remember(data, done)
+
+    # --- Scrubbing and repair -----------------------------------------------------------------
+
+    def scrub(self, done: Callable[[ScrubResult], object]) -> None:
+        """Verify the next chunk of the sealed segments and pass the result to `done`.
+
+        The background thread reads about `PIECE_BYTES`, and at least one record. After the last
+        segment, a new pass starts. Corrupt headers and index files are rewritten automatically;
+        corrupt entries need `repair`. Only one call may be in flight, and the caller sets the pace.
+        """
+        self._maintenance.scrub(done)
+
+    def uncache(self, index: int) -> None:
+        """Make the next read of an unreadable entry retry the disk."""
+        self._entry_store.uncache(index)
+
+    def repair(self, entry: Entry, done: Callable[[bool], object]) -> None:
+        """Overwrite a corrupt record with a copy of its entry fetched from a peer.
+
+        Calls `done(True)` once the record is durable and reads back correctly. Calls `done(False)`
+        if the entry is not in the durable log with this term, does not fit, or is in the last
+        batch. In the last case, retry later: even an idle log gets another batch within a second.
+        Raises StorageFailedError if the segment cannot be read.
+        """
+        index = entry[1]
+        if not self.first_index <= index <= self.durable_index or self._failed or self._closed:
+            self._writer.soon(partial(done, False))
+            return
+        self._maintenance.repair(entry, self._terms.at(index), done)
+
+    def replace(self, entry: Entry, done: Callable[[bool], object]) -> None:
+        """Overwrite an intact entry with another of the same length.
+
+        Readers see the new entry immediately. `done` is called as in `repair`.
+        """
+        index = entry[1]
+        if not self.first_index <= index <= self.durable_index or self._failed or self._closed:
+            self._writer.soon(partial(done, False))
+            return
+        self._entry_store.replacing(entry)
+
+        def replaced(is_whole: bool) -> None:  # noqa: FBT001  writer callback
+            self._first = self._last = None
+            self._entry_store.replaced(entry, is_whole=is_whole)
+            done(is_whole)
+
+        self._maintenance.repair(entry, self._terms.at(index), replaced, is_good=True)
+
+    # --- Timers and shutdown ------------------------------------------------------------------
+
+    def look(self) -> None:
+        """Check for stalled I/O threads and missing log files. Call every `LOOK_S` seconds."""
+        self.disk.look()
+        self._background.look()
+        if not self._checking_files:
+            self._checking_files = True
+            self._submit_other(self._appender.look, self._on_files_checked)
+
+    def flush(self) -> None:
+        """Start writing the buffered changes, unless a write is in flight.
+
+        This happens automatically in the next reactor turn. A caller with nothing more to append
+        can call it to save that turn.
+        """
+        if self._in_flight is not None or self.full or self._failed or self._closed:
+            return
+        if self._write_buffer:
+            self._submit(self._write_buffer.take(self._commit_index))
+
+    def retry(self) -> None:
+        """Retry a write that failed because the disk was full."""
+        if self.full:
+            self.full = False
+            self.flush()
+
+    def onOneSecondTimer(self) -> None:  # noqa: N802  pysyncobj's name
+        """Retry work that ran out of space and, if idle, write a confirmation batch.
+
+        The retries cover buffered entries, index files and the next segment's reservation.
+
+        A confirmation is an empty batch that proves the previous batch was durable, so that
+        corruption there is not mistaken for a torn write. It also persists the commit index for the
+        next restart.
+        """
+        self.retry()
+        self.flush()
+        self._maintenance.write_indexes(again=True)
+        if not (self.reserved or self._preallocating or self._failed or self._closed):
+            self._preallocating = True
+            self._submit_other(self._appender.reserve, self._on_preallocated)
+        idle = self._in_flight is None and not (self.full or self._failed or self._closed)
+        if idle and not (self._confirmed and self._written_commit_index == self._commit_index):
+            self._submit(Batch(None, [], self._commit_index))
+
+    def close(self) -> None:
+        """Flush, wait for the writer thread, and release the directory lock.
+
+        Blocks for one or two writes. Entries buffered behind an in-flight write are dropped; they
+        were never acknowledged. No callback fires afterwards. Raises StorageFailedError if the
+        journal failed without `on_fatal` being called; the lock is released regardless.
+        """
+        if self._closed:
+            return
+        self.flush()
+        self._closed = True
+        # The commit index refers to the log in memory. If part of that log is unwritten, the disk
+        # may hold different, uncommitted entries at the same indices.
+        is_whole = self._in_flight is None and not self._write_buffer
+        commit_index = self._commit_index if is_whole else self._written_commit_index
+        try:
+            self._maintenance.close()
+            self._writer.close()
+            if not self._failed:
+                self._appender.append(Batch(None, [], commit_index))
+        except NoSpaceError as error:
+            # The log is valid without the confirmation; its last batch is just unconfirmed.
+            self._log.warn("closed without confirming the last batch: {error}", error=error)
+        finally:
+            self._entry_store.close()
+            self._appender.close()
+            self._lock.close()
+
+    def _destroy(self) -> None:
+        """Close the journal. pysyncobj calls this name."""
+        self.close()
+
+    # --- Internals ----------------------------------------------------------------------------
+
+    def _restart_at(self, size_bytes: int, index: int, term: int) -> None:
+        """Start a cleared log at `index`, or raise ValueError for an invalid entry."""
+        if size_bytes > COMMAND_BYTES_MAX:
+            raise ValueError(f"a command of {size_bytes} bytes; expected {COMMAND_BYTES_MAX}")
+        if term < self.last_term:
+            raise ValueError(f"entry {index} of term {term} after term {self.last_term}")
+        if not self._cleared:
+            raise ValueError(f"entry {index} after entry {self.last_index}")
+        self._cleared = False
+        self.first_index = index
+        self._write_buffer.reset_to(index)
+
+    def _forget_above(self, last_kept: int) -> None:
+        """Drop the cached entries and terms above `last_kept`."""
+        self._tail_cache.cut(last_kept)
+        self._terms.cut(last_kept)
+        self.last_term = self._terms.last
+        self._first = self._last = None
+
+    def _schedule(self) -> None:
+        if not self._scheduled and self._in_flight is None:
+            self._scheduled = True
+            self._writer.soon(self._flush_soon)
+
+    def _flush_soon(self) -> None:
+        self._scheduled = False
+        self.flush()
+
+    def _submit(self, batch: Batch) -> None:
+        self._in_flight, self._flight_limit = batch, _NO_LIMIT
+        self._writer.submit(partial(self._appender.append, batch), partial(self._appended, batch))
+
+    def _appended(self, batch: Batch, result: AppendedBatch | BaseException) -> None:
+        self._in_flight = None
+        if self._closed:
+            return
+        if isinstance(result, NoSpaceError):
+            self._write_buffer.put_back(batch, self._flight_limit)
+            self.full = True
+            self._log.error("no space: {error}; nothing more becomes durable", error=result)
+            return
+        if isinstance(result, BaseException):
+            self._fail(result)
+            return
+        self._reopen_if_recreated()
+        self._entry_store.take(batch, result)
+        self._maintenance.last_start = result.start
+        before = self.durable_index
+        if batch.entries:
+            # Entries truncated during the write are on disk but no longer in the log.
+            self.durable_index = max(before, min(batch.entries[-1][1], self._flight_limit))
+        self._confirmed = batch.cut is None and not batch.entries
+        self._written_commit_index = batch.commit_index
+        self._tail_cache.evict(self.durable_index)
+        self.flush()  # first, so that the next write overlaps with the engine's callback
+        if result.prepare and not self._preallocating:
+            self._preallocating = True
+            self._submit_other(self._appender.prepare, self._on_preallocated)
+        if result.begun:
+            self._maintenance.write_indexes()
+        if self.durable_index > before:
+            self.on_durable()
+
+    def _on_files_checked(self) -> None:
+        self._checking_files = False
+        self._reopen_if_recreated()
+
+    def _reopen_if_recreated(self) -> None:
+        """Reopen the segments if the active one was recreated, since the old file is now stale."""
+        if self._renewed != self._appender.renewed:
+            self._renewed = self._appender.renewed
+            self._entry_store.close()  # files are reopened on the next read
+
+    def _on_preallocated(self) -> None:
+        self._preallocating = False
+
+    def _update_metadata(self, fields: dict[str, object], then: Callable[[], object]) -> None:
+        self._submit_other(partial(self._appender.update_metadata, **fields), then)
+
+    def _on_metadata_updated(self) -> None:
+        self.vote_pending = self._hard_state.pending
+        self.on_durable()
+
+    def _submit_other(self, job: Callable[[], None], then: Callable[[], object]) -> None:
+        """Run `job` in the writer thread and, if it succeeds, `then` in the reactor."""
+        if self._failed or self._closed:
+            return
+
+        def done(result: BaseException | None) -> None:
+            if self._closed:
+                return
+            if result is not None:
+                self._fail(result)
+            else:
+                then()
+
+        self._writer.submit(job, done)
+
+    def _fail(self, error: BaseException) -> None:
+        if self._failed:
+            return
+        self._failed = True
+        self._maintenance.stop()
+        if not isinstance(error, FatalError):
+            fatal = StorageFailedError(f"the journal's writer failed: {error!r}")
+            fatal.__cause__ = error
+            error = fatal
+        self._log.critical("the journal failed: {error}", error=error)
+        self.on_fatal(error)

@@ -1,0 +1,253 @@
+"""Scheduling of segment maintenance: index files, scrubbing and in-place repair.
+
+This module runs in the reactor. Index files and scrubbing use the background thread. Repairs use
+the writer thread, the only thread that modifies segments.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+from twisted.logger import Logger
+
+from crowd.model.errors import DamagedError, NoSpaceError
+from crowd.storage.journal.format import encode_record
+from crowd.storage.journal.index_file import index_name, remove_if_exists, write_index
+from crowd.storage.journal.rewrite import Rewrite
+from crowd.storage.journal.scrub import CorruptRange, Scrubber, ScrubFindings, ScrubTarget
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.storage.journal.appender import Appender
+    from crowd.storage.journal.format import Entry
+    from crowd.storage.journal.interfaces import FileSystem, Writer
+    from crowd.storage.journal.offsets import OffsetCache
+    from crowd.storage.journal.reader import Reader
+    from crowd.storage.journal.segment_table import Segment, SegmentTable
+
+
+class ScrubResult(msgspec.Struct, frozen=True):
+    """The result of scrubbing one chunk. ``flaws`` lists corruption not repairable locally."""
+
+    read_bytes: int
+    flaws: tuple[CorruptRange, ...]
+
+
+class MaintenanceCounters(msgspec.Struct):
+    """Maintenance metrics since startup. A pass covers every sealed segment once.
+
+    ``mended`` counts repaired entries, headers and index files.
+    """
+
+    scrubbed_bytes: int = 0
+    passes: int = 0
+    flaws: int = 0
+    mended: int = 0
+
+
+class SegmentMaintenance:
+    """Schedules maintenance jobs and passes fatal errors to `fail`. Reactor thread only."""
+
+    _log = Logger()
+
+    def __init__(  # noqa: PLR0913, PLR0917  one argument per collaborator
+        self,
+        filesystem: FileSystem,
+        directory: str,
+        places: SegmentTable,
+        offsets: OffsetCache,
+        reader: Reader,
+        appender: Appender,
+        writer: Writer,
+        background: Writer,
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        self._filesystem, self._directory = filesystem, directory
+        self._places, self._offsets, self._reader = places, offsets, reader
+        self._appender, self._writer, self._background = appender, writer, background
+        self._fail = fail
+        self._scrubber = Scrubber(filesystem, directory)
+        self._scrub_number = 0
+        self._scrubbing = False
+        self._indexing = False
+        self._refused = False
+        self._closed = False
+        self.last_start = 0
+        """Offset of the log's last batch. Nothing at or after it may be overwritten."""
+        self.counters = MaintenanceCounters()
+        offsets.on_rebuilt = self.write_indexes
+
+    # --- Index files --------------------------------------------------------------------------
+
+    def write_indexes(self, *, again: bool = False) -> None:
+        """Start writing the missing index files, one at a time.
+
+        After the disk was found full, this does nothing until it is called with `again`.
+        """
+        self._refused = self._refused and not again
+        if self._indexing or self._refused or self._closed:
+            return
+        for segment in self._places.segments[:-1]:
+            if segment.summary is not None:
+                self._indexing = True
+                job = partial(write_index, self._filesystem, self._directory, segment.summary)
+                self._background.submit(job, partial(self._indexed, segment))
+                return
+
+    def dropped(self, numbers: range) -> None:
+        """Delete the index files of deleted segments, and stop scrubbing those segments.
+
+        This runs in the background thread, so it is ordered after any index write in flight.
+        """
+        if not self._closed:
+            self._background.submit(partial(self._remove, numbers), self._on_removed)
+
+    def _remove(self, numbers: range) -> None:
+        self._scrubber.forget(numbers)
+        for number in numbers:
+            remove_if_exists(self._filesystem, f"{self._directory}/{index_name(number)}")
+
+    def _on_removed(self, result: BaseException | None) -> None:
+        if result is not None:
+            self._fail(result)
+
+    def _indexed(self, segment: Segment, result: BaseException | None) -> None:
+        self._indexing = False
+        if isinstance(result, NoSpaceError):
+            self._refused = True
+            self._log.warn("{error}; a start will read the segment", error=result)
+            return
+        if result is not None:
+            self._fail(result)
+            return
+        summary, segment.summary = segment.summary, None
+        if summary is not None and summary.offsets is not None:
+            self._offsets.keep(segment.number, summary.offsets)
+        self.write_indexes()
+
+    # --- Scrubbing ----------------------------------------------------------------------------
+
+    def scrub(self, done: Callable[[ScrubResult], object]) -> None:
+        """Verify the next chunk, then call `done` in the reactor, never synchronously."""
+        finished = self._places.segments[:-1]
+        assert not self._scrubbing, "one piece at a time"
+        if not finished or self._closed:
+            self._writer.soon(partial(done, ScrubResult(0, ())))
+            return
+        segment = next((one for one in finished if one.number >= self._scrub_number), None)
+        if segment is None:
+            self.counters.passes += 1
+            segment = finished[0]
+        self._scrubbing = True
+        self._scrub_number = segment.number
+        target = ScrubTarget(segment.name, segment.header, segment.summary)
+        self._background.submit(
+            partial(self._scrubber.step, target), partial(self._on_scrubbed, segment, done)
+        )
+
+    def _on_scrubbed(
+        self,
+        segment: Segment,
+        done: Callable[[ScrubResult], object],
+        result: ScrubFindings | BaseException,
+    ) -> None:
+        self._scrubbing = False
+        if self._closed:
+            return
+        if isinstance(result, BaseException):
+            self._fail(result)
+            return
+        if result.finished:
+            self._scrub_number = segment.number + 1
+        flaws = tuple(self._clip_to_live(segment, corruption) for corruption in result.flaws)
+        if segment not in self._places.segments:
+            flaws = ()
+        counters = self.counters
+        counters.scrubbed_bytes += result.read_bytes
+        counters.flaws += len(flaws) + len(result.rewrites) + result.index_repaired
+        counters.mended += result.index_repaired
+        for corruption in flaws:
+            self._log.error(
+                "damaged: {place}, entries {first} to {last}",
+                place=corruption.place, first=corruption.first_index, last=corruption.last_index,
+            )  # fmt: skip
+        report = ScrubResult(result.read_bytes, flaws)
+        if not result.rewrites:
+            done(report)
+            return
+        for rewrite in result.rewrites:
+            is_last = rewrite is result.rewrites[-1]
+            self._rewrite(
+                rewrite, partial(self._on_header_repaired, done if is_last else None, report)
+            )
+
+    def _clip_to_live(self, segment: Segment, corruption: CorruptRange) -> CorruptRange:
+        """Restrict a corrupt range to the entries that are still live in this segment."""
+        first = max(corruption.first_index, segment.base)
+        last = max(first - 1, min(corruption.last_index, segment.last_index))
+        return CorruptRange(corruption.place, first, last)
+
+    def _on_header_repaired(
+        self,
+        done: Callable[[ScrubResult], object] | None,
+        report: ScrubResult,
+        good: bool,  # noqa: FBT001
+    ) -> None:
+        if not good:
+            self._log.warn("{directory}: a header is still bad", directory=self._directory)
+        if done is not None:
+            done(report)
+
+    # --- Repair -------------------------------------------------------------------------------
+
+    def repair(
+        self, entry: Entry, term: int, done: Callable[[bool], object], *, is_good: bool = False
+    ) -> None:
+        """Overwrite an entry's record in place, and call `done` with whether that succeeded.
+
+        `term` is the log's term at that index, which the entry must match. `is_good` means that the
+        existing record is intact and needs a redo file.
+        """
+        index = entry[1]
+        try:
+            segment, start, next_start = self._reader.place(index)
+        except (DamagedError, IndexError):
+            segment = None
+        is_last = segment is not None and segment is self._places.segments[-1]
+        if segment is None or entry[2] != term or (is_last and start >= self.last_start):
+            self._writer.soon(partial(done, False))
+            return
+        data = encode_record(segment.salt, entry)
+        rewrite = Rewrite(
+            segment.name, segment.salt, start, data, next_start, is_copied=True, uses_redo=is_good
+        )
+        self._rewrite(rewrite, done)
+
+    def _rewrite(self, rewrite: Rewrite, done: Callable[[bool], object]) -> None:
+        def written(result: bool | BaseException) -> None:  # noqa: FBT001  writer callback
+            if self._closed:
+                return
+            if isinstance(result, BaseException):
+                self._fail(result)
+                return
+            if result and not rewrite.uses_redo:
+                self.counters.mended += 1
+                self._log.info(
+                    "mended {name} at offset {offset}", name=rewrite.name, offset=rewrite.start
+                )
+            done(result)
+
+        self._writer.submit(partial(self._appender.rewrite, rewrite), written)
+
+    def stop(self) -> None:
+        """Start no more jobs and report no more results, as after a failure (invariant I8)."""
+        self._closed = True
+
+    def close(self) -> None:
+        """Stop and wait for the background thread. No results are reported afterwards."""
+        self.stop()
+        self._background.close()
+        self._scrubber.close()

@@ -1,0 +1,230 @@
+"""Journal startup: lock the directory, verify the log and clean up after a crash.
+
+This deliberately blocks the reactor, so that nothing is served before the journal is verified.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.logger import Logger
+
+from crowd.model.errors import DamagedError, DirectoryError, StorageFailedError
+from crowd.storage.journal import redo
+from crowd.storage.journal.appender import SUFFIX, Appender, Batch, segment_name
+from crowd.storage.journal.format import SEGMENT_HEADER_BYTES, SegmentHeader, encode_segment_header
+from crowd.storage.journal.journal import Journal
+from crowd.storage.journal.metadata_file import (
+    FILE_NAME,
+    JournalMetadata,
+    MetadataFile,
+    create_metadata,
+    open_metadata,
+)
+from crowd.storage.journal.preallocation import NO_SPACE
+from crowd.storage.journal.recovery import RecoveredJournal, recover
+from crowd.storage.journal.sectors import RepairableFileSystem
+from crowd.storage.journal.segment_summary import SegmentSummary
+from crowd.storage.journal.segment_table import Segment
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.storage.journal.interfaces import File, FileSystem, Writer
+
+SEGMENT_BYTES: Final = 64 << 20
+"""Takes about a second to write. A 20 GiB backlog needs 320 files."""
+CACHE_BYTES: Final = 8 << 20
+"""About a second of entries at full load, enough for followers and consumers that keep up."""
+JOURNAL_ID_BYTES: Final = 16
+LOCK_NAME: Final = "lock"
+FIRST_ENTRY: Final = (b"\x01", 1, 0)
+"""The no-op entry with which pysyncobj starts every log."""
+
+_log = Logger()
+
+
+def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
+    directory: str,
+    *,
+    cluster: str,
+    node: str,
+    filesystem: FileSystem,
+    writer: Writer,
+    background: Writer | None = None,
+    checkpoint_index: Callable[[], int] = lambda: 0,
+    segment_bytes: int = SEGMENT_BYTES,
+    cache_bytes: int = CACHE_BYTES,
+    seconds: Callable[[], float] = time.perf_counter,
+    draw: Callable[[int], bytes] = secrets.token_bytes,
+) -> Journal:
+    """Open the journal in `directory`, creating it if necessary. Blocks.
+
+    Every segment is verified, except those with a valid index file and no entry above
+    `checkpoint_index()`. That function is called once the directory is locked, and returns 0 if
+    there is no checkpoint. Every entry of the returned journal is durable, including any that a
+    killed process left unsynced.
+
+    `background` runs slow jobs (scrubbing and index files) and defaults to `writer`. The journal
+    closes both. `seconds` is a monotonic clock for metrics, and `draw` returns random bytes.
+
+    Raises DirectoryError if the directory is in use or belongs to another node or cluster. Raises
+    DamagedError, with the file, offset and index, for any corruption other than a torn last batch;
+    the log is then left unchanged. Raises StorageFailedError on an I/O error.
+    """
+    filesystem = RepairableFileSystem(filesystem)
+    try:
+        filesystem.make_directory(directory)
+        lock = filesystem.lock(f"{directory}/{LOCK_NAME}")
+    except PermissionError as error:
+        detail = f"user {os.geteuid()} may not write there; expected a folder of its own"
+        raise DirectoryError(f"{directory}: {detail} (`node.directory`)") from error
+    except OSError as error:
+        raise DirectoryError(f"{directory}: cannot be used: {error}") from error
+    try:
+        metadata_file = _open_metadata(filesystem, directory, cluster, node, draw)
+        if name := redo.finish(filesystem, directory):
+            _log.info(
+                "{directory}: finished what was being erased in {name}",
+                directory=directory,
+                name=name,
+            )
+        found = recover(filesystem, directory, metadata_file.memory, checkpoint_index())
+        file = _clean_up_after_crash(filesystem, directory, found)
+        if found.terms.last > metadata_file.memory.term:
+            # An entry became durable before its term did. No vote was sent in that term, because a
+            # vote is sent only once it is durable.
+            later = {"term": found.terms.last, "vote": None}
+            metadata_file.write(msgspec.structs.replace(metadata_file.memory, **later))
+        appender = Appender(
+            filesystem, directory, metadata_file, found.tail, file,
+            segment_bytes=segment_bytes, seconds=seconds, draw=draw,
+        )  # fmt: skip
+        if found.tail.batch == 1:
+            _write_first_entry(found, appender)
+        # The previous run's reserve was deleted along with the other temporary files.
+        appender.reserve()
+    except OSError as error:
+        lock.close()
+        raise StorageFailedError(f"{directory}: could not open the journal: {error}") from error
+    except BaseException:
+        lock.close()
+        raise
+    return Journal(
+        found, metadata_file.memory, appender, writer, background or writer, lock, filesystem,
+        directory, cache_bytes=cache_bytes,
+    )  # fmt: skip
+
+
+def _open_metadata(
+    filesystem: FileSystem,
+    directory: str,
+    cluster: str,
+    node: str,
+    random_bytes: Callable[[int], bytes],
+) -> MetadataFile:
+    try:
+        metadata_file, repaired = open_metadata(filesystem, directory)
+    except FileNotFoundError:
+        return _new_metadata(
+            filesystem, directory, JournalMetadata(random_bytes(JOURNAL_ID_BYTES), cluster, node)
+        )
+    if repaired:
+        _log.warn("{directory}: one copy of term and vote was bad; mended", directory=directory)
+    metadata = metadata_file.memory
+    if (metadata.cluster, metadata.node) != (cluster, node):
+        metadata_file.close()
+        raise DirectoryError(
+            f"{directory}: found the journal of node {metadata.node!r} of cluster "
+            f"{metadata.cluster!r}; expected node {node!r} of cluster {cluster!r}"
+        )
+    return metadata_file
+
+
+def _new_metadata(
+    filesystem: FileSystem, directory: str, metadata: JournalMetadata
+) -> MetadataFile:
+    """Create the metadata file of a new journal. It must exist before any segment does."""
+    if any(name.endswith(SUFFIX) for name in filesystem.names(directory)):
+        raise DamagedError(
+            "a log without its term and vote", place=f"{directory}/{FILE_NAME}, offset 0"
+        )
+    return create_metadata(filesystem, directory, metadata)
+
+
+def _clean_up_after_crash(
+    filesystem: RepairableFileSystem, directory: str, found: RecoveredJournal
+) -> File | None:
+    """Clean up after a crash, and return the last segment's file, ready for appending."""
+    for name in found.stray:
+        filesystem.remove(f"{directory}/{name}")
+    for header in found.bad_headers:
+        _repair_header(filesystem, directory, header)
+    # A killed process may not have synced the last segment's name, and that segment's entries are
+    # about to be reported as durable.
+    filesystem.sync_directory(directory)
+    if not found.places.segments:
+        return None
+    segment = found.places.segments[-1]
+    file = filesystem.open(f"{directory}/{segment.name}")
+    if found.torn_bytes:
+        size_bytes = file.size()
+        file.truncate(segment.used_bytes)
+        try:
+            file.allocate(size_bytes)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            # Not fatal: the next append detects a full disk itself.
+            _log.warn("{name}: no space to keep for it: {error}", name=segment.name, error=error)
+        # Sync the truncation before appending. Otherwise a crash could leave part of the old batch
+        # after a new one, which recovery might report as corruption.
+        file.sync()
+        _log.warn(
+            "{directory}: cut a torn write of {name} at offset {offset}, after index {index}",
+            directory=directory,
+            name=segment.name,
+            offset=segment.used_bytes,
+            index=found.tail.next_index - 1,
+        )
+    return file
+
+
+def _repair_header(filesystem: RepairableFileSystem, directory: str, header: SegmentHeader) -> None:
+    """Durably restore a segment's header from the copy in its index file.
+
+    An unreadable block is skipped, because its entries must first be fetched from a peer.
+    """
+    name = segment_name(header.number)
+    file = filesystem.open(f"{directory}/{name}")
+    try:
+        if not file.is_readable(SEGMENT_HEADER_BYTES, 0):
+            return
+        file.write(encode_segment_header(header), 0)
+        file.sync()
+    finally:
+        file.close()
+    _log.warn("{directory}: mended the header of {name}", directory=directory, name=name)
+
+
+def _write_first_entry(found: RecoveredJournal, appender: Appender) -> None:
+    """Write the first entry of a new log, or of a log whose creation was interrupted."""
+    segment_table = found.places
+    if not segment_table.segments:
+        appender.prepare(wholly=True)  # delays no request yet; later ones are filled in chunks
+    appended = appender.append(Batch(None, [FIRST_ENTRY], 1))
+    for begun in appended.begun:
+        segment_table.add_segment(
+            Segment(begun.header, begun.name, SegmentSummary(begun.header, SEGMENT_HEADER_BYTES))
+        )
+    summary = segment_table.segments[-1].summary
+    assert summary is not None
+    summary.take(appended.start, appended.end, 1, None, appended.offsets, [FIRST_ENTRY])
+    segment_table.extend(1, appended.end)
+    found.last_start = appended.start
+    found.terms.add(1, 0)
+    found.confirmed = False

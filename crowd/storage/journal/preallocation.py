@@ -1,0 +1,136 @@
+"""Preallocation of the next segment's file. Runs in the writer thread.
+
+Writing to blocks that were allocated but never written also updates file system metadata. On ext4
+that makes a batch's fdatasync 50% slower, or worse if other nodes share the disk
+(``tests/unit/storage/journal/measure.py``). So the file is zero-filled in advance, one chunk after
+each batch: a few batches wait about a millisecond, and none waits for the whole file. Nothing is
+zero-filled after a large batch, where the metadata cost is negligible and the zeros would double
+the bytes written.
+
+The space is reserved long before it is zero-filled. On a full disk, this reserve lets the node
+write the entries that allow space to be freed.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from crowd.storage.journal.interfaces import File, FileSystem
+
+NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+NEW_SUFFIX: Final = ".new"
+"""Suffix of temporary files. Any that a crash leaves behind are deleted at startup."""
+PIECE_BYTES: Final = 512 << 10
+"""Chunk size for zero-filling: about a millisecond of disk time."""
+_ZEROS: Final = bytes(PIECE_BYTES)
+BULK_BYTES: Final = 256 << 10
+"""After a batch of at least this size, zero-filling costs more than it saves."""
+
+
+class PreallocatedSegment:
+    """The next segment's preallocated file, which has a temporary name until it is used.
+
+    Methods raise OSError. Running out of space deletes the file, unless its space was already
+    reserved.
+    """
+
+    def __init__(self, filesystem: FileSystem, directory: str) -> None:
+        self._filesystem = filesystem
+        self.path = f"{directory}/spare{NEW_SUFFIX}"
+        self._file: File | None = None
+        self._written_bytes = 0
+        self._refused = False
+        self._reserved_bytes = 0
+
+    @property
+    def reserved(self) -> bool:
+        """Whether disk space is reserved for the next segment."""
+        return self._reserved_bytes > 0
+
+    @property
+    def needs_reservation(self) -> bool:
+        """Whether no reservation has been attempted since the last file was used."""
+        return not (self.reserved or self._refused)
+
+    def is_wanted(self, size_bytes: int) -> bool:
+        """Return whether more zero-filling is due for a file of this size."""
+        return self._written_bytes < size_bytes and not self._refused
+
+    def reserve(self, size_bytes: int) -> None:
+        """Reserve `size_bytes` of disk space, if available.
+
+        The reservation is not synced, because it only matters while this process runs.
+        """
+        if self.reserved:
+            return
+        try:
+            self._open().allocate(size_bytes)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            self.discard()
+            self._refused = True
+            return
+        self._reserved_bytes, self._refused = size_bytes, False
+
+    def prepare(self, size_bytes: int) -> None:
+        """Write and sync the next chunk of zeros. On a full disk, stop zero-filling this file."""
+        if not self.is_wanted(size_bytes):
+            return
+        try:
+            file = self._open()
+            chunk_bytes = min(PIECE_BYTES, size_bytes - self._written_bytes)
+            file.write(_ZEROS[:chunk_bytes], self._written_bytes)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            if not self.reserved:
+                self.discard()
+            self._refused = True
+            return
+        self._written_bytes += chunk_bytes
+        # Sync each chunk, because one large sync at the end would delay the next batch.
+        file.sync()
+
+    def take(self, size_bytes: int, header: bytes) -> File:
+        """Return the file, zero-filled or not, extended to `size_bytes` and with `header` written.
+
+        The file is not synced. The caller must rename it and then call `taken`.
+        """
+        try:
+            file = self._open()
+            if size_bytes > self._reserved_bytes:
+                file.allocate(size_bytes)
+            file.write(header, 0)
+        except OSError as error:
+            # Keep an existing reservation, even if it is too small for this segment.
+            if error.errno in NO_SPACE and not self.reserved:
+                self.discard()
+            raise
+        return file
+
+    def taken(self) -> None:
+        """Reset the state after the caller has renamed the file."""
+        self._file, self._written_bytes, self._reserved_bytes = None, 0, 0
+        self._refused = False
+
+    def discard(self) -> None:
+        """Remove the file, if there is one."""
+        file = self._file
+        self.taken()
+        if file is not None:
+            file.close()
+            self._filesystem.remove(self.path)
+
+    def close(self) -> None:
+        """Close the file. The next startup deletes it."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def _open(self) -> File:
+        if self._file is None:
+            self._file = self._filesystem.open(self.path, create=True)
+        return self._file

@@ -1,0 +1,384 @@
+"""Crash recovery: reads the journal and distinguishes a torn tail from corruption.
+
+This module does not modify any file.
+
+A batch is started only after the previous one is durable. So only the last batch can be torn, and
+it can be truncated because it was never acknowledged. An invalid batch that is followed by a later
+batch's header was once durable: it is corrupt, and the journal is rejected. The same applies to
+anything else that a crash cannot cause: an invalid segment header, a missing segment, or an index
+or batch number out of sequence. Alagappan et al., "Protocol-Aware Recovery for Consensus-Based
+Storage", FAST '18, explains why the distinction matters.
+
+Corruption in the last batch is indistinguishable from a torn write. For that reason,
+`Journal.onOneSecondTimer` appends an empty batch within a second.
+"""
+
+from __future__ import annotations
+
+import re
+from array import array
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from crowd.model.errors import DamagedError
+from crowd.storage.journal.appender import SUFFIX, Tail, index_after_truncation, segment_name
+from crowd.storage.journal.format import (
+    BATCH_HEADER_BYTES,
+    BATCH_MAGIC,
+    SEGMENT_HEADER_BYTES,
+    BatchHeader,
+    LogTruncation,
+    RecordKind,
+    SegmentHeader,
+    check_record,
+    decode_batch_header,
+    decode_segment_header,
+)
+from crowd.storage.journal.index_file import (
+    INDEX_SUFFIX,
+    encode_index,
+    load_index,
+    open_index,
+    read_head,
+)
+from crowd.storage.journal.preallocation import NEW_SUFFIX
+from crowd.storage.journal.segment_summary import SegmentSummary
+from crowd.storage.journal.segment_table import Segment, SegmentTable, Terms
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from crowd.storage.journal.interfaces import File, FileSystem
+    from crowd.storage.journal.metadata_file import JournalMetadata
+
+_CHUNK_BYTES: Final = 1 << 20
+"""Chunk size for scanning the part of a segment after its last valid batch."""
+_SEGMENT_NAME: Final = re.compile(r"[0-9]{16}" + re.escape(SUFFIX))
+_INDEX_NAME: Final = re.compile(r"[0-9]{16}" + re.escape(INDEX_SUFFIX))
+_ZEROS: Final = bytes(_CHUNK_BYTES)
+
+
+class RecoveredJournal(msgspec.Struct):
+    """The state recovered from a journal's files.
+
+    ``torn_bytes`` is the length of the last segment's torn tail, which must be truncated.
+    ``bad_headers`` holds the index files' copies of corrupt segment headers, which must be written
+    back. ``last_start`` is the offset of the last segment's last batch.
+    """
+
+    places: SegmentTable
+    terms: Terms
+    tail: Tail
+    commit_index: int = 0
+    confirmed: bool = False
+    last_start: int = 0
+    torn_bytes: int = 0
+    stray: tuple[str, ...] = ()
+    bad_headers: list[SegmentHeader] = []
+    unread: int = 0
+
+
+class FoundBatch(msgspec.Struct, frozen=True):
+    """A verified batch: its byte range, and the (kind, index, term, offset) of each record."""
+
+    start: int
+    end: int
+    header: BatchHeader
+    records: list[tuple[int, int, int, int]]
+
+
+def recover(
+    filesystem: FileSystem, directory: str, metadata: JournalMetadata, checkpoint_index: int = 0
+) -> RecoveredJournal:
+    """Read and verify the segments, and return the recovered state.
+
+    A segment is skipped if it has a valid index file and no entry above `checkpoint_index`. Startup
+    does not need those entries; the scrubber verifies them later, as does every read.
+
+    Raises DamagedError, with the file, offset and index, and OSError.
+    """
+    names, stray = list_segments(filesystem, directory, metadata)
+    found = RecoveredJournal(SegmentTable(), Terms(), Tail(0, 0, 0, 1, 1), stray=stray)
+    for number, name in enumerate(names, metadata.first_segment):
+        reading = _SegmentRecovery(
+            filesystem, directory, metadata, found, number, is_last=name == names[-1]
+        )
+        file = filesystem.open(reading.path)
+        try:
+            if reading.is_last:
+                # A killed process may have left writes in the page cache, so sync them first. A
+                # failed sync may have left pages that are marked clean but never reached the disk,
+                # so evict the cache before reading.
+                file.sync()
+                file.uncache()
+            reading.read(file, checkpoint_index)
+        finally:
+            file.close()
+    found.commit_index = min(found.commit_index, found.tail.next_index - 1)
+    return found
+
+
+def list_segments(
+    filesystem: FileSystem, directory: str, metadata: JournalMetadata
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the names of the log's segments, and of stray files left by a crash.
+
+    Raises DamagedError if a segment is missing.
+    """
+    names = filesystem.names(directory)
+    present = {int(name[:16]) for name in names if _SEGMENT_NAME.fullmatch(name)}
+    # One unrecorded segment may exist if it was created just before a crash.
+    expected = range(metadata.first_segment, max(metadata.last_segment, *present, 0) + 1)
+    for number in expected:
+        if number not in present:
+            raise DamagedError(
+                "a segment is missing", place=f"{directory}/{segment_name(number)}, offset 0"
+            )
+    stray = [segment_name(number) for number in sorted(present) if number not in expected]
+    stray += [
+        name
+        for name in names
+        if name.endswith(NEW_SUFFIX)
+        # The active segment must not have an index file, since it is still growing.
+        or (_INDEX_NAME.fullmatch(name) and int(name[:16]) not in expected[:-1])
+    ]
+    return tuple(segment_name(number) for number in expected), tuple(stray)
+
+
+class _SegmentRecovery:
+    """Recovers one segment and merges it into the state recovered from earlier segments."""
+
+    def __init__(
+        self,
+        filesystem: FileSystem,
+        directory: str,
+        metadata: JournalMetadata,
+        found: RecoveredJournal,
+        number: int,
+        *,
+        is_last: bool,
+    ) -> None:
+        self.path = f"{directory}/{segment_name(number)}"
+        self.is_last = is_last
+        self._filesystem = filesystem
+        self._directory = directory
+        self._number = number
+        self._is_first = not found.places.segments
+        self._metadata = metadata
+        self._found = found
+
+    def read(self, file: File, checkpoint_index: int) -> None:
+        """Recover the segment, from its index file alone if allowed. Raises DamagedError."""
+        head = None if self.is_last else self._head()
+        header = self._header(file, head)
+        if head is not None and head.header == header and head.last_index <= checkpoint_index:
+            self._found.unread += 1
+            self._found.confirmed = False
+            self._apply(head, None)
+            return
+        scan = SegmentScan(self.path, header)
+        self._found.torn_bytes = scan.read(file, is_last=self.is_last)
+        self._found.confirmed, self._found.last_start = scan.confirmed, scan.last_start
+        summary = scan.summary
+        kept = None if head is not None and self._is_indexed(summary) else summary
+        self._apply(summary, kept)
+
+    def _head(self) -> SegmentSummary | None:
+        file = open_index(self._filesystem, self._directory, self._number)
+        if file is None:
+            return None
+        try:
+            return read_head(file)
+        finally:
+            file.close()
+
+    def _is_indexed(self, summary: SegmentSummary) -> bool:
+        """Return whether the segment's index file matches the summary from the scan."""
+        found = load_index(self._filesystem, self._directory, summary.header)
+        return found is not None and encode_index(found) == encode_index(summary)
+
+    def _header(self, file: File, head: SegmentSummary | None) -> SegmentHeader:
+        header = decode_segment_header(file.read(SEGMENT_HEADER_BYTES, 0))
+        if isinstance(header, str):
+            # The index file has a copy of the header, with its own checksum.
+            if head is None:
+                raise self._damage_error(header)
+            header = head.header
+            self._found.bad_headers.append(header)
+        tail = self._found.tail
+        if self._is_first:
+            tail.batch, tail.next_index = header.first_batch, header.next_index
+        if (header.number, header.journal_id) != (self._number, self._metadata.journal_id):
+            raise self._damage_error("a segment of another journal, or with another's name")
+        if (header.first_batch, header.next_index) != (tail.batch, tail.next_index):
+            raise self._damage_error(
+                f"batches {tail.batch} to {header.first_batch - 1}, up to index "
+                f"{header.next_index - 1}, are missing before this"
+            )
+        return header
+
+    def _apply(self, summary: SegmentSummary, kept: SegmentSummary | None) -> None:
+        """Add a segment's entries, and apply its truncations to earlier segments."""
+        found, tail, header = self._found, self._found.tail, summary.header
+        segment_table, terms = found.places, found.terms
+        segment_table.add_segment(Segment(header, segment_name(self._number), kept))
+        if summary.reset:
+            segment_table.reset(summary.base)
+            terms.cut(-1)
+        elif summary.base < header.next_index:
+            segment_table.cut(summary.base - 1)
+            terms.cut(summary.base - 1)
+        for first, term in summary.terms.runs:
+            if term < terms.last:
+                raise self._damage_error(f"entry {first} of term {term} is misplaced")
+            terms.add(first, term)
+        segment_table.extend(summary.count, summary.used_bytes)
+        tail.number, tail.salt, tail.used_bytes = self._number, header.salt, summary.used_bytes
+        tail.batch, tail.next_index = summary.end_batch, summary.last_index + 1
+        found.commit_index = max(found.commit_index, summary.commit_index)
+
+    def _damage_error(self, what: str) -> DamagedError:
+        next_index = self._found.tail.next_index
+        place = f"{self.path}, offset 0, where index {next_index} belongs"
+        return DamagedError(what, place=place)
+
+
+class SegmentScan:
+    """Verifies a segment's batches and builds its ``summary``.
+
+    ``confirmed`` is true if the last batch is empty, which proves that the previous one was
+    durable. ``last_start`` is the offset of the last batch.
+    """
+
+    def __init__(self, path: str, header: SegmentHeader) -> None:
+        self._path = path
+        self._offset = SEGMENT_HEADER_BYTES
+        self.summary = SegmentSummary(header, SEGMENT_HEADER_BYTES)
+        self.confirmed = False
+        self.last_start = 0
+
+    def read(self, file: File, *, is_last: bool) -> int:
+        """Scan the segment and return the length of its torn tail. Raises DamagedError."""
+        summary = self.summary
+        salt = summary.header.salt
+        for batch in batches(file, salt, summary.end_batch):
+            self._offset = self.last_start = batch.start
+            self._read_batch(batch)
+            self._offset = batch.end
+        torn_bytes = rest(file, salt, summary.used_bytes, summary.end_batch)
+        if torn_bytes is None:
+            raise self._damage_error("a batch does not match its checksum, and later ones follow")
+        if torn_bytes and not is_last:
+            raise self._damage_error("a batch does not match its checksum, and a segment follows")
+        return torn_bytes
+
+    def _read_batch(self, batch: FoundBatch) -> None:
+        summary = self.summary
+        records = batch.records
+        cut = None
+        if records and records[0][0] != RecordKind.ENTRY:
+            kind, index, _, _ = records[0]
+            if kind not in (RecordKind.CUT, RecordKind.RESET) or (
+                kind == RecordKind.CUT and index > summary.last_index
+            ):
+                raise self._damage_error(f"a record of kind {kind} is misplaced")
+            cut = LogTruncation(RecordKind(kind), index)
+            records = records[1:]
+        offsets = array("I")
+        next_index, last_term = (
+            index_after_truncation(cut, summary.last_index + 1),
+            summary.terms.last,
+        )
+        if cut is not None:
+            last_term = 0  # the preceding term is only known once the summaries are merged
+        for kind, index, term, start in records:
+            if kind != RecordKind.ENTRY:
+                raise self._damage_error(f"a record of kind {kind} is misplaced")
+            if index != next_index or term < last_term:
+                raise self._damage_error(f"entry {index} of term {term} is misplaced")
+            offsets.append(start - batch.start)
+            next_index, last_term = index + 1, term
+        summary.take(
+            batch.start, batch.end, batch.header.commit_index, cut, offsets,
+            [(None, index, term) for _, index, term, _ in records],
+        )  # fmt: skip
+        self.confirmed = not batch.records
+
+    def _damage_error(self, what: str) -> DamagedError:
+        place = (
+            f"{self._path}, offset {self._offset}, "
+            f"where index {self.summary.last_index + 1} belongs"
+        )
+        return DamagedError(what, place=place)
+
+
+def scan_segment(filesystem: FileSystem, directory: str, header: SegmentHeader) -> SegmentSummary:
+    """Scan a sealed segment and return its summary. Raises DamagedError and OSError."""
+    path = f"{directory}/{segment_name(header.number)}"
+    scan = SegmentScan(path, header)
+    file = filesystem.open(path)
+    try:
+        scan.read(file, is_last=False)
+    finally:
+        file.close()
+    return scan.summary
+
+
+def batches(file: File, salt: int, number: int) -> Iterator[FoundBatch]:
+    """Yield a segment's batches, numbered from `number`, and stop at the first invalid one."""
+    start = SEGMENT_HEADER_BYTES
+    while True:
+        data = file.read(BATCH_HEADER_BYTES, start)
+        header = decode_batch_header(data, salt)
+        if header is None or header.number != number:
+            return
+        body_start = start + BATCH_HEADER_BYTES
+        body = file.read(header.body_bytes, body_start)
+        records = _records(body, header, salt, body_start)
+        if records is None:
+            return
+        yield FoundBatch(start, body_start + len(body), header, records)
+        start = body_start + len(body)
+        number += 1
+
+
+def _records(
+    body: bytes, header: BatchHeader, salt: int, body_start: int
+) -> list[tuple[int, int, int, int]] | None:
+    """Return a batch's records, or None if any is corrupt or they do not fill the body exactly."""
+    records = []
+    end = 0
+    for _ in range(header.records):
+        start = end
+        found = check_record(body, salt, start)
+        if found is None:
+            return None
+        kind, index, term, end = found
+        records.append((kind, index, term, body_start + start))
+    return records if end == len(body) == header.body_bytes else None
+
+
+def rest(file: File, salt: int, start: int, number: int) -> int | None:
+    """Classify the bytes from `start`, the end of the valid batches, to the end of the segment.
+
+    `number` is the batch number expected at `start`. Returns 0 if all bytes are zero, and None if
+    they contain the header of a later batch, which proves that batch `number` was durable and is
+    corrupt. Otherwise the bytes are a torn tail, and their length is returned.
+    """
+    overlap = BATCH_HEADER_BYTES - 1  # to find a header that spans two chunks
+    blank = True
+    offset = start
+    while chunk := file.read(_CHUNK_BYTES, offset):
+        if chunk != _ZEROS[: len(chunk)]:
+            blank = False
+            place = chunk.find(BATCH_MAGIC)
+            while place >= 0:
+                header = decode_batch_header(chunk, salt, place)
+                if header is not None and header.number > number:
+                    return None
+                place = chunk.find(BATCH_MAGIC, place + 1)
+        if len(chunk) < _CHUNK_BYTES:
+            break
+        offset += _CHUNK_BYTES - overlap
+    return 0 if blank else file.size() - start

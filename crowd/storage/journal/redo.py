@@ -1,0 +1,90 @@
+"""Redo file that makes overwriting an intact record crash-safe.
+
+A repair overwrites a record that is already corrupt, but erasure overwrites an intact one. A torn
+overwrite would destroy that record, permanently in a single-node cluster. So the new bytes are
+saved in the redo file first, and startup replays that file before it reads the log.
+
+The order is: write and sync the redo file, rename it, sync the directory, overwrite and sync the
+segment, delete the redo file. If the file reappears after a crash, replaying it is harmless because
+the segment has only been appended to since.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Final
+
+from google_crc32c import extend as crc32c
+
+from crowd.storage.journal.preallocation import NEW_SUFFIX, NO_SPACE
+
+if TYPE_CHECKING:
+    from crowd.storage.journal.sectors import RepairableFileSystem
+
+FILE_NAME: Final = "redo"
+_MAGIC: Final = b"\x89crowdR\n"
+_HEAD: Final = struct.Struct("<8sIHQ")  # magic, checksum of the rest, name length, offset
+_CRC_END: Final = 12
+
+
+def note(
+    filesystem: RepairableFileSystem, directory: str, name: str, start: int, data: bytes
+) -> bool:
+    """Durably record that `data` is about to be written at offset `start` of segment `name`.
+
+    Returns False if the disk is full. Raises OSError.
+    """
+    path = f"{directory}/{FILE_NAME}"
+    encoded = name.encode()
+    rest = _HEAD.pack(_MAGIC, 0, len(encoded), start)[_CRC_END:] + encoded + data
+    file = filesystem.open(path + NEW_SUFFIX, create=True)
+    try:
+        file.write(_MAGIC + crc32c(0, rest).to_bytes(4, "little") + rest, 0)
+        file.sync()
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+        filesystem.remove(path + NEW_SUFFIX)
+        return False
+    finally:
+        file.close()
+    filesystem.rename(path + NEW_SUFFIX, path)
+    filesystem.sync_directory(directory)
+    return True
+
+
+def forget(filesystem: RepairableFileSystem, directory: str) -> None:
+    """Delete the redo file once the overwrite is durable."""
+    filesystem.remove(f"{directory}/{FILE_NAME}")
+
+
+def finish(filesystem: RepairableFileSystem, directory: str) -> str | None:
+    """Replay and delete any redo file; return the name of the segment written, or None.
+
+    Raises OSError.
+    """
+    if FILE_NAME not in filesystem.names(directory):
+        return None
+    file = filesystem.open(f"{directory}/{FILE_NAME}")
+    try:
+        stored = file.read(file.size(), 0)
+    finally:
+        file.close()
+    done = None
+    if len(stored) > _HEAD.size and crc32c(0, stored[_CRC_END:]) == _HEAD.unpack_from(stored)[1]:
+        _, _, length, start = _HEAD.unpack_from(stored)
+        name = stored[_HEAD.size : _HEAD.size + length].decode()
+        if name in filesystem.names(directory):
+            _write(filesystem, f"{directory}/{name}", stored[_HEAD.size + length :], start)
+            done = name
+    forget(filesystem, directory)
+    return done
+
+
+def _write(filesystem: RepairableFileSystem, path: str, data: bytes, start: int) -> None:
+    file = filesystem.open(path)
+    try:
+        file.write(data, start)
+        file.sync()
+    finally:
+        file.close()

@@ -1,0 +1,324 @@
+"""Scrubber that verifies sealed segments chunk by chunk. Runs in the background thread.
+
+The scrubber checks every checksum from a segment's header to its end. It resumes after a corruption
+by using the index file's offsets to find the next record, or the batch header to find the next
+batch. If both are corrupt at the same location, it reports a wider range than was affected.
+
+A corrupt header is reconstructed from the surrounding data. A corrupt entry must be fetched from a
+peer.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from crowd.model.errors import DamagedError, NoSpaceError
+from crowd.storage.journal.format import (
+    BATCH_HEADER_BYTES,
+    BATCH_MAGIC,
+    RECORD_HEADER_BYTES,
+    SEGMENT_HEADER_BYTES,
+    BatchHeader,
+    RecordKind,
+    check_record,
+    decode_batch_header,
+    encode_batch_header,
+    encode_segment_header,
+    record_bytes,
+)
+from crowd.storage.journal.index_file import load_index, write_index
+from crowd.storage.journal.recovery import scan_segment
+from crowd.storage.journal.rewrite import Rewrite
+
+if TYPE_CHECKING:
+    from array import array
+
+    from crowd.storage.journal.format import SegmentHeader
+    from crowd.storage.journal.interfaces import File, FileSystem
+    from crowd.storage.journal.segment_summary import SegmentSummary
+
+PIECE_BYTES: Final = 512 << 10
+"""Size of one read. Verifying it takes about 4 ms, competing with the reactor for the GIL."""
+
+
+class CorruptRange(msgspec.Struct, frozen=True):
+    """A corrupt location and the entries stored there, `first_index` to `last_index`.
+
+    The range is empty (``last_index == first_index - 1``) if no live entry is known to be affected.
+    """
+
+    place: str
+    first_index: int
+    last_index: int
+
+
+class ScrubTarget(msgspec.Struct, frozen=True):
+    """A sealed segment to scrub, with its summary if that is in memory."""
+
+    name: str
+    header: SegmentHeader
+    summary: SegmentSummary | None
+
+
+class ScrubFindings(msgspec.Struct):
+    """The findings for one chunk. ``finished`` is true for a segment's last chunk."""
+
+    read_bytes: int = 0
+    flaws: list[CorruptRange] = []
+    rewrites: list[Rewrite] = []
+    finished: bool = False
+    index_repaired: bool = False
+
+
+class Scrubber:
+    """Scrubs one segment at a time, advancing by one chunk per `step`."""
+
+    def __init__(self, filesystem: FileSystem, directory: str) -> None:
+        self._filesystem = filesystem
+        self._directory = directory
+        self._cursor: _ScrubCursor | None = None
+
+    def step(self, target: ScrubTarget) -> ScrubFindings:
+        """Verify the next chunk of `target`, from the start if it is a new target.
+
+        A segment that no longer exists is reported as finished and intact. Raises OSError.
+        """
+        result = ScrubFindings()
+        cursor = self._cursor
+        if cursor is None or cursor.header != target.header:
+            self.close()
+            try:
+                cursor = self._begin(target, result)
+            except FileNotFoundError:
+                cursor = None
+            if cursor is None:
+                result.finished = True
+                return result
+            self._cursor = cursor
+        cursor.step(result)
+        if result.finished:
+            self.close()
+        return result
+
+    def forget(self, numbers: range) -> None:
+        """Close the current segment if it was deleted, since an open file still occupies space."""
+        if self._cursor is not None and self._cursor.header.number in numbers:
+            self.close()
+
+    def close(self) -> None:
+        """Close the file."""
+        if self._cursor is not None:
+            self._cursor.file.close()
+            self._cursor = None
+
+    def _begin(self, target: ScrubTarget, result: ScrubFindings) -> _ScrubCursor | None:
+        path = f"{self._directory}/{target.name}"
+        summary = target.summary
+        file = self._filesystem.open(path)
+        try:
+            # Verify the disk, not the page cache.
+            file.uncache()
+            if summary is None:
+                summary = self._index(target, result)
+        except BaseException:
+            file.close()
+            raise
+        if summary is None:
+            file.close()
+            return None
+        return _ScrubCursor(file, path, target.name, summary)
+
+    def _index(self, target: ScrubTarget, result: ScrubFindings) -> SegmentSummary | None:
+        """Load the summary from the index file, rebuilding the file if it is invalid."""
+        summary = load_index(self._filesystem, self._directory, target.header, uncached=True)
+        if summary is not None:
+            return summary
+        try:
+            summary = scan_segment(self._filesystem, self._directory, target.header)
+            write_index(self._filesystem, self._directory, summary)
+            result.index_repaired = True
+        except NoSpaceError:
+            pass  # the next pass retries
+        except DamagedError as error:
+            # The segment and its index file are both corrupt, so the affected entries are unknown.
+            first = target.header.next_index
+            result.flaws.append(CorruptRange(error.place, first, first - 1))
+        return summary
+
+
+class _ScrubCursor:
+    """The scrubber's cursor within one segment.
+
+    ``_body_end`` is None after a corrupt batch header. That batch ends at the next header found.
+    """
+
+    def __init__(self, file: File, path: str, name: str, summary: SegmentSummary) -> None:
+        assert summary.offsets is not None
+        self.file = file
+        self.header = summary.header
+        self._path = path
+        self._name = name
+        self._summary = summary
+        self._offsets: array[int] = summary.offsets
+        self._salt = summary.header.salt
+        self._at = SEGMENT_HEADER_BYTES
+        self._batch = summary.header.first_batch
+        self._body_end: int | None = SEGMENT_HEADER_BYTES
+        # State for corrupt batch headers: the current batch's offset and record count, the headers
+        # reconstructed for a run of such batches, and whether their records are intact.
+        self._bad_start = 0
+        self._records = 0
+        self._guessed: list[Rewrite] = []
+        self._clean = True
+        self._checked_header = False
+
+    def step(self, result: ScrubFindings) -> None:
+        """Verify the next chunk and add the findings to `result`."""
+        used_bytes = self._summary.used_bytes
+        if not self._checked_header:
+            self._check_segment_header(result)
+        start = self._at
+        size_bytes = min(PIECE_BYTES, used_bytes - start)
+        data = self._read(start, size_bytes)
+        while self._at < used_bytes:
+            missing_bytes = self._verify_next(data, start, result)
+            if missing_bytes:
+                if self._at > start:
+                    break
+                # The record is larger than a chunk.
+                data = self._read(start, len(data) + missing_bytes)
+        result.read_bytes += len(data)
+        if self._at >= used_bytes:
+            self._end_bad_batches(used_bytes, self._summary.end_batch, result)
+            result.finished = True
+
+    def _read(self, start: int, size_bytes: int) -> bytes:
+        # Pad a truncated file with zeros, which never decode as a record or header.
+        return self.file.read(size_bytes, start).ljust(size_bytes, b"\0")
+
+    def _check_segment_header(self, result: ScrubFindings) -> None:
+        self._checked_header = True
+        data = encode_segment_header(self.header)
+        if self.file.read(len(data), 0) != data:
+            result.rewrites.append(self._rewrite(0, data))
+
+    def _verify_next(self, data: bytes, base: int, result: ScrubFindings) -> int:
+        """Verify the next header or record. Return the number of bytes missing from `data`, or 0."""
+        at = self._at
+        here = at - base
+        if self._body_end is None or at == self._body_end:
+            left = self._summary.used_bytes - at
+            missing = min(left, BATCH_HEADER_BYTES) - (len(data) - here)
+            if missing > 0:
+                return missing
+            header = decode_batch_header(data, self._salt, here)
+            if header is not None and self._is_next(header, at):
+                self._end_bad_batches(at, header.number, result)
+                self._at += BATCH_HEADER_BYTES
+                self._batch = header.number + 1
+                self._body_end = self._at + header.body_bytes
+                return 0
+            if self._body_end is not None:
+                self._clean = True  # earlier batches do not affect this reconstruction
+                self._begin_bad_batch(at)
+                return 0
+        return self._verify_record(data, base, result)
+
+    def _is_next(self, header: BatchHeader, at: int) -> bool:
+        if at + BATCH_HEADER_BYTES + header.body_bytes > self._summary.used_bytes:
+            return False
+        if self._body_end is None:
+            return header.number >= self._batch  # tolerate gaps after multiple corruptions
+        return header.number == self._batch
+
+    def _verify_record(self, data: bytes, base: int, result: ScrubFindings) -> int:
+        at = self._at
+        here = at - base
+        place = bisect_left(self._offsets, at)
+        known = place < len(self._offsets) and self._offsets[place] == at
+        following = place + known
+        limit = self._summary.used_bytes if self._body_end is None else self._body_end
+        if following < len(self._offsets):
+            limit = min(limit, self._offsets[following])
+        header = data[here : here + RECORD_HEADER_BYTES]
+        need = min(record_bytes(header), limit - at)
+        if need > len(data) - here:
+            return need - (len(data) - here)
+        found = check_record(data, self._salt, here)
+        if found is not None and base + found[3] <= limit:
+            kind, index, _, end = found
+            if not known or (kind == RecordKind.ENTRY and index == self._summary.base + place):
+                self._at = base + end
+                self._records += 1
+                return 0
+        if not known and self._clean and self._body_end is None and self._is_gap(limit - at):
+            # The gap is exactly the size of empty batches, so assume another corrupt header.
+            self._end_bad_batch(at)
+            self._begin_bad_batch(at)
+            return 0
+        self._clean = False
+        index = self._summary.base + place
+        last = index if known else index - 1
+        result.flaws.append(CorruptRange(self._describe_offset(at), index, last))
+        self._at = self._resume_offset(data, base, limit)
+        return 0
+
+    def _is_gap(self, gap_bytes: int) -> bool:
+        """Return whether a gap is the size of some batch headers, plus at most one truncation."""
+        return gap_bytes >= BATCH_HEADER_BYTES and gap_bytes % BATCH_HEADER_BYTES in (
+            0,
+            RECORD_HEADER_BYTES,
+        )
+
+    def _resume_offset(self, data: bytes, base: int, limit: int) -> int:
+        """Return the offset at which to resume: the next known record, or the end of the batch.
+
+        If the end of the batch is unknown, search for the next valid batch header.
+        """
+        if self._body_end is not None:
+            return limit
+        at = self._at - base
+        while (at := data.find(BATCH_MAGIC, at + 1, limit - base)) >= 0:
+            header = decode_batch_header(data, self._salt, at)
+            if header is not None and header.number >= self._batch:
+                return base + at
+        return limit
+
+    def _begin_bad_batch(self, at: int) -> None:
+        self._bad_start, self._records = at, 0
+        self._batch += 1
+        self._body_end = None
+        self._at = at + BATCH_HEADER_BYTES
+
+    def _end_bad_batch(self, end: int) -> None:
+        """Reconstruct the corrupt header of the batch that ends at `end`."""
+        body_bytes = end - self._bad_start - BATCH_HEADER_BYTES
+        if body_bytes < 0:  # too short to have been a batch
+            self._clean = False
+            return
+        header = BatchHeader(self._batch - 1, 0, body_bytes, self._records)
+        data = encode_batch_header(self._salt, header)
+        self._guessed.append(self._rewrite(self._bad_start, data))
+
+    def _end_bad_batches(self, end: int, next_batch: int, result: ScrubFindings) -> None:
+        """Queue the reconstructed headers for writing if their numbers lead up to `next_batch`."""
+        if self._body_end is not None:
+            return
+        self._end_bad_batch(end)
+        if self._clean and self._batch == next_batch:
+            result.rewrites += self._guessed
+        else:
+            first = self._summary.base
+            result.flaws.append(
+                CorruptRange(self._describe_offset(self._bad_start), first, first - 1)
+            )
+        self._guessed = []
+
+    def _rewrite(self, start: int, data: bytes) -> Rewrite:
+        return Rewrite(self._name, self._salt, start, data, start + len(data))
+
+    def _describe_offset(self, offset: int) -> str:
+        return f"{self._path}, offset {offset}"

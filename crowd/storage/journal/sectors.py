@@ -1,0 +1,147 @@
+"""File system wrapper that presents unreadable sectors as ordinary corruption.
+
+An unreadable block reads as filler bytes that fail every checksum. The mechanisms that handle a
+flipped bit (redundant copies, scrubbing, repair from a peer) therefore handle bad sectors too.
+Rewriting a bad sector makes the disk remap it.
+
+Linux reads a whole block even to write part of it, so `RepairableFile.overwrite` replaces an
+unreadable block entirely and discards its other contents. Use it only when a peer has a copy: the
+error may have been a transient failure of a cable, controller or network.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, Final
+
+from twisted.logger import Logger
+
+if TYPE_CHECKING:
+    from crowd.storage.journal.interfaces import File, FileSystem, Lock
+
+UNREADABLE: Final = (errno.EIO, errno.ENODATA, errno.EBADMSG)
+"""Errors that Linux returns for a bad sector, and checksumming file systems for a bad block."""
+BLOCK_BYTES: Final = 4096
+BLOCKS_MAX: Final = 10_000
+"""Maximum unreadable blocks tracked (40 MiB). Beyond that, a read error stops the node."""
+_FILLER: Final = b"\xee"
+
+
+class RepairableFileSystem:
+    """A `FileSystem` whose files remain readable despite bad sectors."""
+
+    _log = Logger()
+
+    def __init__(self, filesystem: FileSystem) -> None:
+        self._filesystem = filesystem
+        self._bad: dict[str, set[int]] = {}
+        self.make_directory = filesystem.make_directory
+        self.names = filesystem.names
+        self.sync_directory = filesystem.sync_directory
+        self.free_bytes = filesystem.free_bytes
+
+    def open(self, path: str, *, create: bool = False) -> RepairableFile:
+        """Open a file. See `FileSystem.open`."""
+        if create:
+            self._bad.pop(path, None)
+        return RepairableFile(self, self._filesystem.open(path, create=create), path)
+
+    def rename(self, old: str, new: str) -> None:
+        """Rename a file and clear the bad blocks recorded for both names."""
+        self._filesystem.rename(old, new)
+        self.forget(old)
+        self.forget(new)
+
+    def remove(self, path: str) -> None:
+        """Delete a file and clear its recorded bad blocks."""
+        self._filesystem.remove(path)
+        self.forget(path)
+
+    def lock(self, path: str) -> Lock:
+        """Acquire a lock file. See `FileSystem.lock`."""
+        return self._filesystem.lock(path)
+
+    def bad(self, path: str) -> frozenset[int]:
+        """Return the blocks of a file that are known to be unreadable."""
+        return frozenset(self._bad.get(path, ()))
+
+    def note(self, path: str, block: int, error: OSError) -> None:
+        """Record an unreadable block, because each further attempt could block for seconds.
+
+        Raises `error` if `BLOCKS_MAX` blocks are already recorded.
+        """
+        blocks = self._bad.setdefault(path, set())
+        if block in blocks:
+            return
+        if sum(map(len, list(self._bad.values()))) >= BLOCKS_MAX:
+            raise error
+        blocks.add(block)
+        self._log.error(
+            "the disk cannot read {path}, offset {offset}: {error}; taken as damaged",
+            path=path, offset=block * BLOCK_BYTES, error=error,
+        )  # fmt: skip
+
+    def forget(self, path: str) -> None:
+        """Clear a file's recorded bad blocks, so that the next read retries them."""
+        self._bad.pop(path, None)
+
+
+class RepairableFile:
+    """A `File` that returns filler bytes for unreadable blocks."""
+
+    def __init__(self, system: RepairableFileSystem, file: File, path: str) -> None:
+        self._system, self._file, self._path = system, file, path
+        self.allocate, self.truncate = file.allocate, file.truncate
+        self.write, self.sync, self.size, self.close = file.write, file.sync, file.size, file.close
+        self.is_at = file.is_at
+
+    def read(self, size_bytes: int, offset: int) -> bytes:
+        """Read at `offset`, substituting filler bytes for unreadable blocks."""
+        if not self._system.bad(self._path):
+            try:
+                return self._file.read(size_bytes, offset)
+            except OSError as error:
+                if error.errno not in UNREADABLE:
+                    raise
+        return self._read_blocks(size_bytes, offset)
+
+    def is_readable(self, size_bytes: int, offset: int) -> bool:
+        """Return whether the range is free of known bad blocks."""
+        blocks = range(offset // BLOCK_BYTES, -(-(offset + size_bytes) // BLOCK_BYTES))
+        return self._system.bad(self._path).isdisjoint(blocks)
+
+    def overwrite(self, data: bytes, offset: int) -> None:
+        """Write `data` at `offset`, padded with filler to cover any unreadable block entirely."""
+        start, end = offset - offset % BLOCK_BYTES, offset + len(data)
+        before = self._read_blocks(offset - start, start)
+        after = self._read_blocks(-end % BLOCK_BYTES, end)
+        if not self.is_readable(1, end):
+            data += after
+        if not self.is_readable(1, start):
+            data, offset = before + data, start
+        self._file.write(data, offset)
+
+    def uncache(self) -> None:
+        """Make the next read go to the disk, and retry any unreadable blocks."""
+        self._system.forget(self._path)
+        self._file.uncache()
+
+    def _read_blocks(self, size_bytes: int, offset: int) -> bytes:
+        end = min(offset + size_bytes, self._file.size())
+        parts = []
+        while offset < end:
+            block = offset // BLOCK_BYTES
+            count = min(end, (block + 1) * BLOCK_BYTES) - offset
+            parts.append(self._read_block(block, count, offset))
+            offset += count
+        return b"".join(parts)
+
+    def _read_block(self, block: int, size_bytes: int, offset: int) -> bytes:
+        if block not in self._system.bad(self._path):
+            try:
+                return self._file.read(size_bytes, offset)
+            except OSError as error:
+                if error.errno not in UNREADABLE:
+                    raise
+                self._system.note(self._path, block, error)
+        return _FILLER * size_bytes

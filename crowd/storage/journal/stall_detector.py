@@ -1,0 +1,105 @@
+"""Stall detector and error guard for one disk I/O thread. Reactor thread only.
+
+A stalled job is logged and exposed through `StallDetector.hangs`; the owner decides how to react. The
+detector counts polls rather than seconds, so suspending and resuming the process adds only one
+poll.
+
+An exception in a completion callback is fatal (invariant I8). Nothing else would notice it, and the
+node would keep running without working storage.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from twisted.logger import Logger
+
+from crowd.model.errors import FatalError, StorageFailedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.storage.journal.interfaces import Writer
+
+T = TypeVar("T")
+
+LOOK_S: Final = 0.5
+"""Interval at which the owner must call `StallDetector.look`."""
+STALLED_CHECKS_MAX: Final = 3
+"""Polls after which a job counts as stalled, having run for over a second. Most jobs take
+milliseconds, and even the largest write (8 MiB) is that slow only on a failing disk.
+"""
+
+
+class StallDetector:
+    """A `Writer` wrapper that detects stalls. `work` names the thread in log messages.
+
+    `fail` is called if a completion callback raises an exception.
+    """
+
+    _log = Logger()
+
+    def __init__(self, writer: Writer, work: str, fail: Callable[[FatalError], object]) -> None:
+        self._writer = writer
+        self._fail = fail
+        self._work = work
+        self._in_flight = 0
+        self._checks = 0
+
+    @property
+    def hangs(self) -> bool:
+        """Whether the current job has been running for more than a second."""
+        return self._checks >= STALLED_CHECKS_MAX
+
+    @property
+    def words(self) -> str:
+        """A description of the stall for `/readyz`, or an empty string if there is none."""
+        return f"the disk has not answered for {self._checks * LOOK_S:.0f} s" if self.hangs else ""
+
+    def look(self) -> None:
+        """Count one `LOOK_S` interval, and log an error when a job becomes stalled."""
+        if not self._in_flight:
+            return
+        self._checks += 1
+        if self._checks == STALLED_CHECKS_MAX:
+            self._log.error(
+                "{words}: {work} waits for it; look at the disk, or replace it",
+                words=self.words, work=self._work,
+            )  # fmt: skip
+
+    def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
+        """Run `job` in the I/O thread. See `Writer.submit`."""
+        self._in_flight += 1
+        self._writer.submit(job, partial(self._done, done))
+
+    def soon(self, call: Callable[[], object]) -> None:
+        """Schedule `call` after the current reactor turn."""
+        self._writer.soon(partial(self._run_guarded, call))
+
+    def close(self) -> None:
+        """Wait for submitted jobs and stop the thread.
+
+        Raises StorageFailedError if the thread is stalled, since the wait might never end.
+        """
+        if self.hangs:
+            raise StorageFailedError(f"{self.words}; the node ends without waiting for it")
+        self._writer.close()
+
+    def _done(self, done: Callable[[T | BaseException], None], result: T | BaseException) -> None:
+        self._in_flight -= 1
+        if self.hangs:
+            self._log.warn("the disk answers again: {work} goes on", work=self._work)
+        self._checks = 0
+        self._run_guarded(partial(done, result))
+
+    def _run_guarded(self, call: Callable[[], object]) -> None:
+        try:
+            call()
+        except FatalError as error:
+            self._fail(error)
+        except Exception as error:  # noqa: BLE001  any error leaves the state unreliable
+            self._log.failure("what the disk reported of {work} could not be used", work=self._work)
+            self._fail(
+                FatalError(f"what the disk reported of {self._work} could not be used: {error!r}")
+            )

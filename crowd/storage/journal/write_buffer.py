@@ -1,0 +1,88 @@
+"""Buffer for log changes that have not been submitted to the writer thread. No I/O.
+
+The buffer is drained one batch at a time. A truncation precedes the entries appended after it.
+Entries that are truncated while still buffered never reach the disk.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.storage.journal.appender import Batch
+from crowd.storage.journal.format import LogTruncation, RecordKind
+
+if TYPE_CHECKING:
+    from crowd.storage.journal.format import Entry
+
+BATCH_BYTES_MAX: Final = 8 << 20
+"""Maximum command bytes in a batch of several entries: tens of milliseconds of disk time."""
+
+
+class JournalWriteBuffer:
+    """An optional pending truncation, followed by pending entries.
+
+    ``size_bytes`` is the total size of the entries' commands.
+    """
+
+    __slots__ = ("cut", "entries", "size_bytes")
+
+    def __init__(self) -> None:
+        self.cut: LogTruncation | None = None
+        self.entries: list[Entry] = []
+        self.size_bytes = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.entries) or self.cut is not None
+
+    def truncate_above(self, last_kept: int) -> None:
+        """Drop buffered entries above `last_kept`, and queue a truncation record if needed."""
+        self._drop_above(last_kept)
+        if self.entries or (self.cut is not None and self.cut.kind is RecordKind.RESET):
+            return  # all truncated entries were still in the buffer
+        if self.cut is None or last_kept < self.cut.index:
+            self.cut = LogTruncation(RecordKind.CUT, last_kept)
+
+    def clear(self) -> None:
+        """Drop all buffered entries and any pending truncation."""
+        self.cut, self.entries, self.size_bytes = None, [], 0
+
+    def reset_to(self, next_index: int) -> None:
+        """Queue a reset of the log to `next_index`, to be written with that entry (defect D5)."""
+        assert not self.entries
+        self.cut = LogTruncation(RecordKind.RESET, next_index)
+
+    def take(self, commit_index: int) -> Batch:
+        """Remove and return the next batch: at least one entry, and up to `BATCH_BYTES_MAX`."""
+        cut, self.cut = self.cut, None
+        entries = self.entries
+        if self.size_bytes <= BATCH_BYTES_MAX:
+            self.entries, self.size_bytes = [], 0
+            return Batch(cut, entries, commit_index)
+        count = size_bytes = 0
+        while count < len(entries) and (
+            count == 0 or size_bytes + len(entries[count][0]) <= BATCH_BYTES_MAX
+        ):
+            size_bytes += len(entries[count][0])
+            count += 1
+        self.entries = entries[count:]
+        self.size_bytes -= size_bytes
+        return Batch(cut, entries[:count], commit_index)
+
+    def put_back(self, batch: Batch, last_kept: int) -> None:
+        """Requeue a batch whose write was rolled back, without its entries above `last_kept`."""
+        if self.cut is not None and self.cut.kind is RecordKind.RESET:
+            return  # a later reset supersedes the batch
+        kept = [entry for entry in batch.entries if entry[1] <= last_kept]
+        self.entries[:0] = kept
+        self.size_bytes += sum(len(entry[0]) for entry in kept)
+        before, after = batch.cut, self.cut
+        # Keep whichever truncation removes more.
+        if after is None or (
+            before is not None and (before.kind is RecordKind.RESET or before.index < after.index)
+        ):
+            self.cut = before
+
+    def _drop_above(self, last_kept: int) -> None:
+        entries = self.entries
+        while entries and entries[-1][1] > last_kept:
+            self.size_bytes -= len(entries.pop()[0])

@@ -1,0 +1,251 @@
+"""Fetches missing dead letter payloads from peers, and serves their requests.
+
+A letter's number and hash identify its payload, so any peer can supply it. A peer without the
+payload sends an empty response. If no peer has it because a later entry removed the letter, this
+node stops trying once it applies that entry.
+
+Reactor thread only. Times are in seconds on the injected clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from twisted.logger import Logger
+
+from crowd.model.errors import PeerRejectedError
+from crowd.peers.wire import FetchLetter, LetterFetched
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from crowd.model.clock import Clock
+    from crowd.peers.wire import PeerMessage
+    from crowd.storage.letters.interfaces import LetterLedger
+    from crowd.storage.letters.store import LetterStore
+
+ASKED_AT_ONCE: Final = 64
+"""Maximum requests in flight. Pipelining saves small letters a round trip each."""
+REQUESTED_BYTES_MAX: Final = 4 << 20
+"""No new request is sent once this many bytes are in flight: a peer connection's capacity."""
+REQUEST_TIMEOUT_S: Final = 3.0
+"""Response timeout: a second for the largest letter at 20 MiB/s, plus the peer's other work."""
+REST_S: Final = 1.0
+"""Delay before retrying a letter that no peer had."""
+SERVED_BYTES_MAX: Final = 32 << 20
+"""Maximum bytes being read for peers. Further requests are dropped, and the peer retries."""
+
+
+class _LetterRequest:
+    """A request in flight: the peer, send time, payload size, and peers already tried."""
+
+    __slots__ = ("missed", "name", "since_s", "size")
+
+    def __init__(self, name: str, since_s: float, size: int, missed: set[str]) -> None:
+        self.name, self.since_s, self.size, self.missed = name, since_s, size, missed
+
+
+class LetterFetcher:
+    """Tracks missing letters and the requests for them. `peers()` returns the connected peers."""
+
+    _log = Logger()
+
+    def __init__(
+        self,
+        clock: Clock,
+        store: LetterStore,
+        ledger: LetterLedger,
+        send: Callable[[str, PeerMessage], bool],
+        peers: Callable[[], Sequence[str]],
+    ) -> None:
+        self._clock = clock
+        self._store = store
+        self._ledger = ledger
+        self._send = send
+        self._peers = peers
+        self._missing: set[int] = set()
+        self._due: deque[tuple[int, set[str]]] = deque()
+        self._requests: dict[int, _LetterRequest] = {}
+        self._requested_bytes = 0
+        self._backing_off: deque[tuple[float, int]] = deque()
+        self._prioritized: set[int] = set()
+        self._turn = 0
+        self._served_bytes = 0
+        self.fetched = 0
+        """Number of letters fetched from peers since startup."""
+
+    # --- Missing letters ------------------------------------------------------------------------
+
+    @property
+    def lacking(self) -> int:
+        """The number of letters known to be missing from both the local store and the log."""
+        return len(self._missing)
+
+    def is_missing(self, number: int) -> bool:
+        """Return whether a letter is known to be missing."""
+        return number in self._missing
+
+    def lack(self, numbers: Iterable[int]) -> None:
+        """Mark letters as missing and start fetching them."""
+        new = [number for number in numbers if number not in self._missing]
+        self._missing.update(new)
+        self._due.extend((number, set()) for number in new)
+        self.look()
+
+    def first(self, number: int) -> None:
+        """Move a missing letter to the front of the queue because a reader is waiting for it."""
+        if number in self._missing and number not in self._prioritized:
+            self._prioritized.add(number)
+            self._due.appendleft((number, set()))
+            self.look()
+
+    def have(self, numbers: Iterable[int]) -> None:
+        """Stop fetching letters that are now stored durably or were removed from the ledger."""
+        for number in numbers:
+            self._missing.discard(number)
+            self._prioritized.discard(number)
+            self._answered(number)
+
+    def forget(self) -> None:
+        """Reset the fetch state after the ledger was replaced."""
+        self._missing.clear()
+        self._due.clear()
+        self._requests.clear()
+        self._backing_off.clear()
+        self._prioritized.clear()
+        self._requested_bytes = 0
+
+    # --- Requesting -----------------------------------------------------------------------------
+
+    def look(self) -> None:
+        """Expire timed-out requests and send due ones, within the limits. Call periodically."""
+        now_s = self._clock.seconds()
+        late = [
+            n for n, asked in self._requests.items() if now_s - asked.since_s >= REQUEST_TIMEOUT_S
+        ]
+        for number in late:
+            self._try_another_peer(number)
+        while self._backing_off and self._backing_off[0][0] <= now_s:
+            self._due.append((self._backing_off.popleft()[1], set()))
+        peers = self._peers()
+        while self._due and peers and self._has_room():
+            number, missed = self._due.popleft()
+            if number in self._requests or not self._is_needed(number):
+                continue
+            if not self._request(number, missed, peers, now_s):
+                return
+
+    def _has_room(self) -> bool:
+        return (
+            len(self._requests) < ASKED_AT_ONCE
+            and self._requested_bytes < REQUESTED_BYTES_MAX
+            and not self._store.holds
+            and not self._store.disk.hangs
+        )
+
+    def _is_needed(self, number: int) -> bool:
+        return (
+            number in self._missing
+            and number in self._ledger.letters
+            and not self._store.is_pending(number)
+        )
+
+    def _request(self, number: int, missed: set[str], peers: Sequence[str], now_s: float) -> bool:
+        """Request a letter from a peer not yet tried. Return False if the send failed."""
+        left = [name for name in peers if name not in missed]
+        if not left:
+            self._backing_off.append((now_s + REST_S, number))
+            return True
+        self._turn += 1
+        name = left[self._turn % len(left)]
+        letter = self._ledger.letters[number]
+        if not self._send(name, FetchLetter(number=number, sha256=letter.sha256)):
+            self._due.appendleft((number, missed))
+            return False
+        self._requests[number] = _LetterRequest(name, now_s, letter.size, missed)
+        self._requested_bytes += letter.size
+        return True
+
+    def _answered(self, number: int) -> _LetterRequest | None:
+        asked = self._requests.pop(number, None)
+        if asked is not None:
+            self._requested_bytes -= asked.size
+        return asked
+
+    def _try_another_peer(self, number: int) -> None:
+        """Requeue a request for another peer after an empty, invalid or missing response."""
+        asked = self._answered(number)
+        if asked is not None:
+            self._due.appendleft((number, asked.missed | {asked.name}))
+
+    def left(self, name: str) -> None:
+        """Redirect a disconnected peer's outstanding requests to other peers."""
+        for number in [n for n, asked in self._requests.items() if asked.name == name]:
+            self._try_another_peer(number)
+        self.look()
+
+    def on_fetched(self, name: str, message: LetterFetched) -> None:
+        """Handle a peer's response. An unsolicited response is ignored.
+
+        Raises PeerRejectedError if the payload's size differs from the size in the ledger.
+        """
+        number = message.number
+        asked = self._requests.get(number)
+        if asked is None or asked.name != name:
+            return
+        if not message.message:
+            self._try_another_peer(number)
+            self.look()
+            return
+        letter = self._ledger.letters.get(number)
+        if letter is None:
+            self._answered(number)
+            return
+        if len(message.message) != letter.size:
+            raise PeerRejectedError(
+                f"its letter {number} has {len(message.message)} bytes, here it has {letter.size}"
+            )
+
+        def checked(good: bool) -> None:  # noqa: FBT001  callback signature
+            self._on_verified(name, message, good=good)
+
+        self._store.check(message.message, letter.sha256, checked)
+
+    def _on_verified(self, name: str, message: LetterFetched, *, good: bool) -> None:
+        number = message.number
+        if number in self._requests and not good:
+            self._log.error("{peer} sent a letter {number} that is none", peer=name, number=number)
+            self._try_another_peer(number)
+        elif number in self._requests:
+            self._answered(number)
+            if self._is_needed(number):
+                self.fetched += 1
+                self._store.change([(number, message.message)], ())
+        self.look()
+
+    # --- Serving peers --------------------------------------------------------------------------
+
+    def asked(self, name: str, message: FetchLetter) -> None:
+        """Respond to a peer's request with the payload, or with empty bytes if it is missing."""
+        number = message.number
+        letter = self._ledger.letters.get(number)
+        if letter is None or letter.sha256 != message.sha256 or number in self._missing:
+            self._send(name, LetterFetched(number=number, message=b""))
+            return
+        cached = self._store.cached(number)
+        if cached is not None:
+            self._send(name, LetterFetched(number=number, message=cached))
+            return
+        if self._served_bytes and self._served_bytes + letter.size > SERVED_BYTES_MAX:
+            return
+        size = letter.size
+
+        def read(found: bytes | None) -> None:
+            self._served_bytes -= size
+            self._send(name, LetterFetched(number=number, message=found or b""))
+            if found is None and number in self._ledger.letters:
+                self.lack([number])
+
+        if self._store.read(number, letter.sha256, read):
+            self._served_bytes += size

@@ -1,0 +1,125 @@
+"""Reconciles the stored dead letter payloads with the ledger, and scrubs them.
+
+`LetterReconciler` finds missing and orphaned payloads by walking both sides in ascending letter number, a page
+at a time. It runs after startup, after a snapshot is installed, and after corruption. At other
+times, applying ledger changes keeps the two in sync.
+
+`LetterReconciler` compares only the stored hashes. `LetterScrubber` continuously reads and hashes the payloads
+themselves. Reactor thread only.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from crowd.storage.letters.interfaces import LetterLedger
+    from crowd.storage.letters.store import LetterStore
+
+ROWS_AT_ONCE: Final = 128
+"""Stored letters compared per reactor turn. A ledger lookup takes about ten microseconds."""
+LETTERS_PER_STEP: Final = 1024
+"""Maximum ledger letters compared per turn when few are stored: about a millisecond."""
+
+
+class LetterReconciler:
+    """Compares the store with the ledger, and deletes orphaned payloads.
+
+    `lacking` is called with the numbers of letters that are missing or have the wrong hash.
+    """
+
+    def __init__(
+        self,
+        store: LetterStore,
+        ledger: LetterLedger,
+        lacking: Callable[[Iterable[int]], object],
+    ) -> None:
+        self._store = store
+        self._ledger = ledger
+        self._on_missing = lacking
+        self._run = 0
+        self._numbers: list[int] = []
+        self._cursor = 0
+        self.is_done = False
+        """Whether every letter in the ledger has been checked since `begin`."""
+
+    def begin(self) -> None:
+        """Start from the first letter, superseding any run in progress."""
+        self._run += 1
+        # Sorting a million letters takes 10 ms, negligible next to restoring the ledger.
+        self._numbers = sorted(self._ledger.letters)
+        self._cursor = 0
+        self.is_done = not self._numbers
+        self._request_rows(0)
+
+    def _request_rows(self, after: int) -> None:
+        self._store.rows(after, ROWS_AT_ONCE, partial(self._compare, self._run))
+
+    def _compare(self, run: int, rows: list[tuple[int, bytes]]) -> None:
+        """Compare the next range of numbers, as far as both sides have been listed."""
+        if run != self._run:
+            return
+        upto = rows[-1][0] if len(rows) == ROWS_AT_ONCE else None
+        end = len(self._numbers) if upto is None else bisect_right(self._numbers, upto)
+        if end - self._cursor > LETTERS_PER_STEP:
+            end = self._cursor + LETTERS_PER_STEP
+            upto = self._numbers[end - 1]
+        expected, self._cursor = self._numbers[self._cursor : end], end
+        stored = dict(rows if upto is None else [row for row in rows if row[0] <= upto])
+        self._find(expected, stored)
+        if upto is None:
+            self._numbers, self.is_done = [], True
+        else:
+            self._request_rows(upto)
+
+    def _find(self, expected: list[int], stored: dict[int, bytes]) -> None:
+        letters, store = self._ledger.letters, self._store
+        missing = [
+            number
+            for number in expected
+            # The ledger may have changed since `begin`; new letters are stored as they apply.
+            if number in letters
+            and not store.is_pending(number)
+            and stored.get(number) != letters[number].sha256
+        ]
+        superfluous = [
+            number for number in stored if number not in letters and not store.is_pending(number)
+        ]
+        if missing:
+            self._on_missing(missing)
+        if superfluous:
+            store.change((), superfluous)
+
+
+class LetterScrubber:
+    """Verifies stored payloads in rotation, and passes corrupt letters' numbers to `lacking`."""
+
+    def __init__(
+        self,
+        store: LetterStore,
+        ledger: LetterLedger,
+        lacking: Callable[[Iterable[int]], object],
+    ) -> None:
+        self._store = store
+        self._ledger = ledger
+        self._on_missing = lacking
+        self._after = 0
+        self._busy = False
+
+    def step(self) -> None:
+        """Verify the next few letters, unless the previous step is still running."""
+        if not self._busy and self._ledger.letters:
+            self._busy = True
+            self._store.verify(self._after, self._on_verified)
+
+    def _on_verified(self, last: int, bad: list[int]) -> None:
+        self._busy = False
+        self._after = last
+        letters, store = self._ledger.letters, self._store
+        found = [n for n in bad if n in letters and not store.is_pending(n)]
+        if found:
+            self._on_missing(found)

@@ -1,0 +1,339 @@
+"""Write buffer and read cache for dead letter payloads, on top of a `LetterBackend`.
+
+Changes are buffered in memory and written in one transaction while the next batch accumulates.
+Until a payload is durable, it is served from the buffer. Losing the buffer in a crash is safe: no
+checkpoint covers an entry before its letters are durable (`durable_through`), so the entry is still
+in the log and is applied again.
+
+Reactor thread only. Storage jobs run in order on the writer thread.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import OrderedDict
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from twisted.logger import Logger
+
+from crowd.model.errors import DamagedError, NoSpaceError
+from crowd.storage.checkpoints.background import BackgroundRunner
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from crowd.model.errors import FatalError
+    from crowd.storage.journal.interfaces import Writer
+    from crowd.storage.letters.interfaces import LetterBackend, Row
+
+PENDING_BYTES_MAX: Final = 32 << 20
+"""Buffered payload bytes at which applying entries pauses, so that a stalled or full disk cannot
+exhaust memory. Two of the largest messages, or a second of writing on a slow disk.
+"""
+CACHE_BYTES_MAX: Final = 32 << 20
+"""Read cache size: two of the largest messages. Payloads already consumed are evicted first."""
+VERIFIED_ROWS, VERIFIED_BYTES = 32, 1 << 20
+"""Limits for one scrub job: a few milliseconds of the I/O thread."""
+READS_MAX: Final = 256
+"""Maximum queued reads. The I/O thread runs them one at a time."""
+
+T = TypeVar("T")
+_Batch = dict[int, bytes | None]
+
+
+class LetterStore:
+    """One node's letter payloads. Takes over `backend` and uses it only in `writer`'s thread.
+
+    `holds` signals backpressure at `pending_bytes_max`; the buffer can exceed that limit by one
+    entry's letters.
+
+    ``on_fatal`` is called once if the process must exit (invariant I8). ``on_durable`` receives the
+    numbers of letters that became durable. ``on_damaged`` is called after a corrupt table was
+    replaced with an empty one, which must then be reconciled with the ledger.
+    """
+
+    _log = Logger()
+
+    def __init__(
+        self, backend: LetterBackend, writer: Writer, *, pending_bytes_max: int = PENDING_BYTES_MAX
+    ) -> None:
+        self._pending_bytes_max = pending_bytes_max
+        self._backend = backend
+        self._background = BackgroundRunner(writer, self._fail, work="a letter")
+        self.disk = self._background.disk
+        self._buffered: _Batch = {}
+        self._writing: _Batch = {}
+        # The lowest log index with letters in the buffer, and in the write in flight.
+        self._buffered_index: int | None = None
+        self._writing_index: int | None = None
+        self._scheduled = self._busy = False
+        self._corruption: DamagedError | None = None  # corruption found while a write was in flight
+        self._reading = 0
+        self._cache: OrderedDict[int, bytes] = OrderedDict()
+        self._cached_bytes = 0
+        self.pending_bytes = 0
+        """The size of the payloads that are not yet durable."""
+        self.full = False
+        """Whether the last write failed because the disk was full. See `retry`."""
+        self.on_fatal: Callable[[FatalError], object] = lambda _: None
+        self.on_durable: Callable[[Iterable[int]], object] = lambda _: None
+        self.on_damaged: Callable[[], object] = lambda: None
+
+    @property
+    def holds(self) -> bool:
+        """Whether the write buffer is full, so that callers must stop adding letters."""
+        return self.pending_bytes >= self._pending_bytes_max
+
+    # --- Writing ------------------------------------------------------------------------------
+
+    def change(
+        self, kept: Sequence[tuple[int, bytes]], gone: Sequence[int], *, index: int | None = None
+    ) -> None:
+        """Queue `kept` to be stored and `gone` to be deleted.
+
+        `index` is the log index of the entry that caused the change, and must increase between
+        calls. It is omitted for changes from a peer or from reconciliation, which no checkpoint
+        waits for.
+        """
+        if kept and index is not None and self._buffered_index is None:
+            self._buffered_index = index
+        for number, message in kept:
+            self._buffer(number, message)
+        for number in gone:
+            self._buffer(number, None)
+            self._evict(number)
+        self._schedule_write()
+
+    def is_pending(self, number: int) -> bool:
+        """Return whether a letter is buffered but not yet durable."""
+        return self._pending(number) is not None
+
+    def durable_through(self, index: int) -> bool:
+        """Return whether the letters of all entries up to `index` are durable."""
+        firsts = (self._buffered_index, self._writing_index)
+        return all(first is None or first > index for first in firsts)
+
+    def retry(self) -> None:
+        """Retry a write that failed because the disk was full."""
+        if self.full:
+            self._schedule_write()
+
+    def _pending(self, number: int) -> bytes | None:
+        if number in self._buffered:
+            return self._buffered[number]
+        return self._writing.get(number)
+
+    def _buffer(self, number: int, message: bytes | None) -> None:
+        self.pending_bytes += _size(message) - _size(self._buffered.get(number))
+        self._buffered[number] = message
+
+    def _schedule_write(self) -> None:
+        """Schedule a write after this reactor turn, which may add more changes."""
+        if self._buffered and not self._scheduled and not self._busy:
+            self._scheduled = True
+            self._background.soon(self._write)
+
+    def _write(self) -> None:
+        self._scheduled = False
+        if self._busy or not self._buffered or self._background.closed:
+            return
+        self._busy = True
+        self._writing, self._buffered = self._buffered, {}
+        self._writing_index, self._buffered_index = self._buffered_index, None
+        kept = [(n, message) for n, message in self._writing.items() if message is not None]
+        gone = [n for n, message in self._writing.items() if message is None]
+        self._background.do(
+            "keep letters",
+            partial(_catch_damage, partial(self._backend.write, kept, gone)),
+            self._wrote,
+        )
+
+    def _wrote(self, result: NoSpaceError | DamagedError | None) -> None:
+        self._busy = False
+        corruption, self._corruption = self._corruption, None
+        if isinstance(result, DamagedError):
+            corruption = result
+        if corruption is not None:
+            self._requeue_failed()
+            self._recreate(corruption)
+        elif isinstance(result, NoSpaceError):
+            self._requeue_failed()
+            if not self.full:
+                self._log.error("letters wait: {error}", error=result)
+            self.full = True
+        else:
+            self.full = False
+            self._settle()
+
+    def _settle(self) -> None:
+        """Mark the completed write as durable."""
+        written, self._writing, self._writing_index = self._writing, {}, None
+        self.pending_bytes -= sum(map(_size, written.values()))
+        self.on_durable([number for number, message in written.items() if message is not None])
+        self._schedule_write()
+
+    def _requeue_failed(self) -> None:
+        """Return a failed write to the buffer. Changes buffered since then take precedence."""
+        buffered, self._buffered, self._writing = self._buffered, self._writing, {}
+        first, self._writing_index = self._writing_index, None
+        self._buffered_index = first if first is not None else self._buffered_index
+        for number, message in buffered.items():
+            self.pending_bytes -= _size(self._buffered.get(number))
+            self._buffered[number] = message
+
+    # --- Corruption ---------------------------------------------------------------------------
+
+    def _damaged(self, error: DamagedError) -> None:
+        if self._busy:
+            self._corruption = error
+        else:
+            self._recreate(error)
+
+    def _recreate(self, error: DamagedError) -> None:
+        """Replace the corrupt table with an empty one, to be refilled from peers."""
+        self._log.error("damaged: {error}; letters are fetched from the peers", error=error)
+        self._busy = True
+        self._background.do("begin letters anew", self._backend.renew, self._on_recreated)
+
+    def _on_recreated(self, _: None) -> None:
+        self._busy, self._corruption = False, None
+        self.on_damaged()
+        self._schedule_write()
+
+    # --- Reading ------------------------------------------------------------------------------
+
+    def cached(self, number: int) -> bytes | None:
+        """Return a payload from the write buffer or the read cache, or None."""
+        message = self._pending(number)
+        if message is None and number in self._cache:
+            # A consumed payload is unlikely to be needed again soon, so evict it first.
+            self._cache.move_to_end(number, last=False)
+            message = self._cache[number]
+        return message
+
+    def read(self, number: int, sha256: bytes, done: Callable[[bytes | None], object]) -> bool:
+        """Read a payload and pass it to `done`, or pass None if it is missing or corrupt.
+
+        Returns False, and never calls `done`, if `READS_MAX` reads are already in flight.
+        """
+        if self._reading >= READS_MAX:
+            return False
+        self._reading += 1
+        self._background.do(
+            "read a letter",
+            partial(_catch_damage, partial(_read_verified, self._backend, number, sha256)),
+            partial(self._on_read, number, done),
+        )
+        return True
+
+    def _on_read(
+        self,
+        number: int,
+        done: Callable[[bytes | None], object],
+        result: bytes | DamagedError | None,
+    ) -> None:
+        self._reading -= 1
+        if isinstance(result, DamagedError):
+            self._damaged(result)
+            result = None
+        if result is not None and number not in self._cache:
+            self._cache[number] = result
+            self._cached_bytes += len(result)
+            while self._cached_bytes > CACHE_BYTES_MAX and len(self._cache) > 1:
+                _, oldest = self._cache.popitem(last=False)
+                self._cached_bytes -= len(oldest)
+        done(result)
+
+    def _evict(self, number: int) -> None:
+        message = self._cache.pop(number, None)
+        self._cached_bytes -= _size(message)
+
+    def rows(
+        self, after: int, limit: int, done: Callable[[list[tuple[int, bytes]]], object]
+    ) -> None:
+        """Pass a page of stored letters' numbers and hashes to `done`. See `LetterBackend.rows`."""
+
+        def listed(result: list[tuple[int, bytes]] | DamagedError) -> None:
+            if isinstance(result, DamagedError):
+                self._damaged(result)  # `on_damaged` restarts the listing
+            else:
+                done(result)
+
+        self._background.do(
+            "list letters",
+            partial(_catch_damage, partial(self._backend.rows, after, limit)),
+            listed,
+        )
+
+    def verify(self, after: int, done: Callable[[int, list[int]], object]) -> None:
+        """Read and hash about `VERIFIED_BYTES` of the letters numbered above `after`.
+
+        `done` receives the last number checked (0 if there was none) and the corrupt letters'
+        numbers.
+        """
+
+        def verified(result: tuple[int, list[int]] | DamagedError) -> None:
+            if isinstance(result, DamagedError):
+                self._damaged(result)
+                done(0, [])
+            else:
+                done(*result)
+
+        self._background.do(
+            "verify letters",
+            partial(_catch_damage, partial(_verify_next, self._backend, after)),
+            verified,
+        )
+
+    def check(self, message: bytes, sha256: bytes, done: Callable[[bool], None]) -> None:
+        """Pass to `done` whether `message` has this hash. Takes up to 10 ms in the I/O thread."""
+        self._background.do(
+            "verify a letter", lambda: hashlib.sha256(message).digest() == sha256, done
+        )
+
+    # --- Shutdown -----------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Stop new jobs and callbacks. Submitted jobs still run; close the writer afterwards."""
+        if not self._background.closed:
+            self._background.do("close letters", self._backend.close, lambda _: None)
+        self._background.closed = True
+
+    def _fail(self, error: FatalError) -> None:
+        self._log.critical("the letters failed: {error}", error=error)
+        self.on_fatal(error)
+
+
+def _size(message: bytes | None) -> int:
+    return 0 if message is None else len(message)
+
+
+def _catch_damage(job: Callable[[], T]) -> T | DamagedError:
+    """Run a job and return a DamagedError instead of raising it, since it is recoverable."""
+    try:
+        return job()
+    except DamagedError as error:
+        return error
+
+
+def _read_verified(backend: LetterBackend, number: int, sha256: bytes) -> bytes | None:
+    """Return a stored payload if it matches `sha256`, otherwise None. Runs in the I/O thread."""
+    row: Row | None = backend.read(number)
+    if row is None or hashlib.sha256(row.message).digest() != sha256:
+        return None
+    return row.message
+
+
+def _verify_next(backend: LetterBackend, after: int) -> tuple[int, list[int]]:
+    """Verify the next letters; return the last number checked and the corrupt numbers."""
+    bad: list[int] = []
+    last, size_bytes = 0, 0
+    for number, sha256 in backend.rows(after, VERIFIED_ROWS):
+        message = _read_verified(backend, number, sha256)
+        if message is None:
+            bad.append(number)
+        last, size_bytes = number, size_bytes + _size(message)
+        if size_bytes >= VERIFIED_BYTES:
+            break
+    return last, bad

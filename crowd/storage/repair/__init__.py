@@ -1,0 +1,1 @@
+"""Detection and repair of corrupt data, online from peers or offline."""

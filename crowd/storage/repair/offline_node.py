@@ -1,0 +1,240 @@
+"""Offline access to a stopped node's directory, used to start a new cluster from its log.
+
+The node becomes the only voter, so its whole log is committed, including a tail that no quorum is
+known to have stored. The old cluster may have replaced that tail and given the same ids to other
+messages, so the messages in it get ids of the new cluster (`crowd.model.command.ForkClusterAt`).
+
+Order of writes: the data, then the entry that starts the new cluster, then the node's
+configuration.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+
+import msgspec
+
+from crowd.ledger import Ledger
+from crowd.model.command import (
+    ForkCluster,
+    ForkClusterAt,
+    Index,
+    Member,
+    RaiseFormat,
+    Term,
+    encode_command,
+    read_command,
+    split_entry,
+    stamp,
+)
+from crowd.model.errors import CrowdError
+from crowd.raft.interfaces import REGULAR
+from crowd.raft.membership import (
+    ConfiguredMember,
+    RaftConfiguration,
+    decode_raft_config,
+    encode_raft_config,
+)
+from crowd.storage.data_directory import open_storage
+from crowd.storage.journal import DiskFileSystem
+from crowd.storage.letters import LetterStore, SqliteLetterBackend
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from crowd.model.command import Command
+    from crowd.storage.data_directory import Storage
+    from crowd.storage.journal.format import Entry
+
+T = TypeVar("T")
+
+FORK_FORMAT: Final = 2
+FORK_AT_FORMAT: Final = 3
+"""The log formats that introduced the two commands. The lower one is used where it suffices, so that
+older nodes can still join."""
+READ_BYTES: Final = 1 << 20
+"""Bytes of the log read into memory at a time while it is applied."""
+
+
+class LogState(msgspec.Struct, frozen=True):
+    """The result of applying a stopped node's whole log.
+
+    Entries up to ``commit_index`` are known to be committed; they hold the messages up to position
+    ``confirmed``. ``members`` are the newest that the node knows, with their addresses.
+    """
+
+    ledger: Ledger
+    commit_index: int
+    confirmed: int
+    members: dict[str, str]
+    is_voter: bool
+
+    @property
+    def unconfirmed(self) -> int:
+        """The number of messages that are not known to be committed."""
+        return self.ledger.tip - self.confirmed
+
+
+class InlineWriter:
+    """A synchronous journal writer: jobs run immediately, and `settle` runs their callbacks."""
+
+    def __init__(self) -> None:
+        self._reports: deque[Callable[[], object]] = deque()
+
+    def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
+        """Run `job` now and queue `done` with its result or exception."""
+        result: Any
+        try:
+            result = job()
+        except BaseException as error:  # noqa: BLE001  passed to `done`
+            result = error
+        self._reports.append(partial(done, result))
+
+    def soon(self, call: Callable[[], object]) -> None:
+        """Queue `call` for the next `settle`."""
+        self._reports.append(call)
+
+    def settle(self) -> None:
+        """Run all queued callbacks, including those queued meanwhile."""
+        while self._reports:
+            self._reports.popleft()()
+
+    def close(self) -> None:
+        """Do nothing, since no job is ever in flight."""
+
+
+class OfflineNode:
+    """Context manager that opens and locks a stopped node's data directory.
+
+    Entering creates the directory if necessary and raises the errors of `open_storage`. `storage`
+    replaces the default on-disk storage.
+    """
+
+    def __init__(
+        self, directory: str, *, cluster: str, node: str,
+        storage: Callable[[InlineWriter], Storage] | None = None,
+    ) -> None:  # fmt: skip
+        self._directory, self._cluster, self._node = directory, cluster, node
+        self._writer = InlineWriter()
+        self._open = storage or self._open_disk
+
+    def _open_disk(self, writer: InlineWriter) -> Storage:
+        return open_storage(
+            self._directory, cluster=self._cluster, node=self._node, filesystem=DiskFileSystem(),
+            writer=writer, background=writer,
+            letters=lambda: LetterStore(SqliteLetterBackend(self._directory), writer),
+        )  # fmt: skip
+
+    def __enter__(self) -> Self:
+        """Open and lock the directory."""
+        storage = self._open(self._writer)
+        self.journal, self._letters, self._store = storage.journal, storage.letters, storage.store
+        self._restored = storage.restored
+        self.journal.on_fatal = self._letters.on_fatal = self._store.on_fatal = self._fail
+        self._writer.settle()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Finish pending writes and close the directory."""
+        self._writer.settle()
+        self._letters.close()
+        self._store.close()
+        self.journal.close()
+
+    def _fail(self, error: Exception) -> None:
+        raise error
+
+    def add(self, entries: Iterable[Entry]) -> None:
+        """Append entries durably."""
+        for entry in entries:
+            self.journal.add(*entry)
+        self._writer.settle()
+
+    def keep(self, letters: Iterable[tuple[int, bytes]]) -> None:
+        """Store (letter number, payload) pairs durably."""
+        self._letters.change(list(letters), [])
+        self._writer.settle()
+
+    def commit_all(self) -> None:
+        """Mark every entry as committed, as all entries of a backup are."""
+        self.journal.setRaftCommitIndex(self.journal.last_index)
+
+    def read_state(self) -> LogState:
+        """Apply the log to the newest checkpoint, in memory.
+
+        Raises CrowdError if the directory holds no cluster data.
+        """
+        journal, ledger = self.journal, Ledger()
+        if self._restored is None:
+            ledger.skip(Index(1), Term(0))
+        else:
+            ledger.restore(self._restored[1].sections)
+        raft_config = RaftConfiguration(0, 0, ())
+        if journal.founding:
+            raft_config = decode_raft_config(self._cluster, journal.founding)
+        is_voter = any(
+            member_entry.journal_id == journal.journal_id for member_entry in raft_config.seats
+        )
+        commit_index = max(journal.getRaftCommitIndex(), ledger.applied_index)
+        if is_voter and len(raft_config.voters) == 1:
+            commit_index = journal.last_index  # no other member could have replaced an entry
+        confirmed = ledger.tip
+        while ledger.applied_index < journal.last_index:
+            for command, index, term in journal.entries(ledger.applied_index + 1, READ_BYTES):
+                if isinstance(_apply(ledger, command, index, term), ForkCluster):
+                    commit_index = max(commit_index, index)  # its author was the only voter
+                if index <= commit_index:
+                    confirmed = ledger.tip
+        if ledger.tag is None:
+            raise CrowdError(f"{self._directory}: this node has no data of a cluster")
+        members = {name: member.address for name, member in ledger.members.items()}
+        if raft_config.index > ledger.members_index:  # a learner that had not caught up
+            members = {
+                member_entry.name: member_entry.address for member_entry in raft_config.seats
+            }
+        return LogState(ledger, commit_index, confirmed, members, is_voter)
+
+    def refound(self, state: LogState, members: Mapping[str, str], tag: str, now_us: int) -> None:
+        """Start a new cluster with `tag`, in which this node is the only voter.
+
+        `state` is the result of `read_state`. The other `members` (addresses by name) become
+        learners.
+        """
+        journal = self.journal
+        term = max(journal.getCurrentTerm(), journal.last_term) + 1
+        founder = Member(self._node, members[self._node], journal.journal_id)
+        learners = tuple(sorted(pair for pair in members.items() if pair[0] != self._node))
+        needed, refound = FORK_FORMAT, ForkCluster(self._cluster, tag, founder, learners)
+        if state.unconfirmed:
+            needed = FORK_AT_FORMAT
+            refound = ForkClusterAt(self._cluster, tag, founder, learners, state.confirmed)
+        head = REGULAR + stamp(max(state.ledger.log_time_us, now_us))
+        index = journal.last_index + 2
+        raised = head + encode_command(RaiseFormat(needed))
+        self.add([(raised, index - 1, term), (head + encode_command(refound), index, term)])
+        journal.setRaftCommitIndex(index)
+        journal.setCurrentTerm(term, None)
+        member_entries = [ConfiguredMember(self._node, founder.address, journal.journal_id, index)]
+        member_entries += [
+            ConfiguredMember(name, address, b"", index) for name, address in learners
+        ]
+        raft_config = RaftConfiguration(
+            index, term, tuple(sorted(member_entries, key=lambda member_entry: member_entry.name))
+        )
+        journal.remember(encode_raft_config(self._cluster, raft_config), lambda: None)
+        self._writer.settle()
+
+
+def _apply(ledger: Ledger, entry: bytes, index: int, term: int) -> Command | None:
+    """Apply an entry and return its command; None for a no-op."""
+    if entry[:1] != REGULAR:
+        ledger.skip(Index(index), Term(term))
+        return None
+    log_time_us, body = split_entry(entry, len(REGULAR))
+    command = read_command(body)
+    ledger.apply(Index(index), Term(term), log_time_us, command)
+    ledger.take_letter_changes()  # the node carries these out when it starts
+    ledger.take_erasures()
+    return command

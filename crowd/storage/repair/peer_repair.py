@@ -1,0 +1,166 @@
+"""Online repair of corrupt log entries from a peer's copy (I8).
+
+An entry found corrupt, by a read or by the scrub, is committed, so every member that still has it
+has the same bytes. This node requests them from its peers in turn, and the journal writes them in
+place and reads them back. Until then the entry is neither sent nor applied, and the node does not
+campaign.
+
+Reactor thread only.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from twisted.logger import Logger
+
+from crowd.model.errors import DamagedEntryError, PeerRejectedError
+from crowd.peers.wire import Fetch, Fetched
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from crowd.model.clock import Clock
+    from crowd.peers.wire import PeerMessage
+
+REQUEST_TIMEOUT_S: Final = 0.5
+"""Time to wait for a peer's response before trying the next peer."""
+READ_AGAIN_S: Final = 10.0
+"""Interval between re-reads of an entry while no peer is connected, since read errors can be
+transient. Each read may block the reactor for as long as the disk retries.
+"""
+ASKED_AT_ONCE: Final = 16
+"""Maximum entries requested at once, lowest index first: at most 16 MiB in flight."""
+CORRUPT_ENTRIES_MAX: Final = 100_000
+"""Maximum corrupt entries tracked. Beyond this, online repair is futile: see ``crowd repair``."""
+
+
+class RepairableLog(Protocol):
+    """The journal operations that repair needs."""
+
+    first_index: int
+    last_index: int
+
+    def entry(self, index: int) -> tuple[bytes, int, int]:
+        """Return an entry. Raises DamagedEntryError if it is corrupt."""
+
+    def uncache(self, index: int) -> None:
+        """Make the next `entry` call read from disk, ignoring any cached result."""
+
+    def term_at(self, index: int) -> int:
+        """Return an entry's term."""
+
+    def repair(self, entry: tuple[bytes, int, int], done: Callable[[bool], object]) -> None:
+        """Durably overwrite an entry in place. `done` receives whether it is now intact."""
+
+
+class PeerRepair:
+    """Tracks this node's corrupt log entries and fetches replacements from peers."""
+
+    _log = Logger()
+
+    def __init__(
+        self,
+        clock: Clock,
+        journal: RepairableLog,
+        send: Callable[[str, PeerMessage], bool],
+        peers: Callable[[], Sequence[str]],
+        mended: Callable[[int], object],
+        whole: Callable[[], object],
+    ) -> None:
+        """`peers` returns the names of the connected peers.
+
+        `mended` is called with the index of each entry repaired from a peer, and `whole` when no
+        corrupt entries remain.
+        """
+        self._clock = clock
+        self._journal = journal
+        self._send = send
+        self._peers = peers
+        self._on_repaired = mended
+        self._whole = whole
+        self._asked_s: dict[int, float] = {}
+        self._turn = 0
+        self.repaired_entries = 0
+
+    @property
+    def holes(self) -> int:
+        """The number of entries known to be corrupt."""
+        return len(self._asked_s)
+
+    @property
+    def highest(self) -> int:
+        """The highest index of a corrupt entry, or 0 if there is none."""
+        return max(self._asked_s, default=0)
+
+    def damaged(self, error: DamagedEntryError) -> None:
+        """Record a corrupt entry and request it from a peer."""
+        if error.index in self._asked_s or len(self._asked_s) >= CORRUPT_ENTRIES_MAX:
+            return
+        self._log.error("damaged: {error}; asks its peers for entry {index}",
+                        error=error, index=error.index)  # fmt: skip
+        self._asked_s[error.index] = float("-inf")
+        self.look()
+
+    def look(self) -> None:
+        """Request the lowest corrupt entries, moving on to the next peer after a timeout."""
+        now_s = self._clock.seconds()
+        peers = self._peers()
+        for index in sorted(self._asked_s)[:ASKED_AT_ONCE]:
+            if not self._journal.first_index <= index <= self._journal.last_index:
+                self._mark_intact(index)  # compacted or truncated in the meantime
+            elif peers and now_s - self._asked_s[index] >= REQUEST_TIMEOUT_S:
+                self._turn += 1
+                if self._send(peers[self._turn % len(peers)], Fetch(index=index)):
+                    self._asked_s[index] = now_s
+            elif not peers and now_s - self._asked_s[index] >= READ_AGAIN_S:
+                self._asked_s[index] = now_s
+                self._reread(index)
+
+    def _reread(self, index: int) -> None:
+        self._journal.uncache(index)
+        try:
+            self._journal.entry(index)
+        except DamagedEntryError:
+            return
+        self._mark_intact(index)
+
+    def asked(self, name: str, index: int, commit_index: int) -> None:
+        """Respond to a peer's `Fetch` if this node has the entry and knows it to be committed.
+
+        The peer's commit index may be ahead of this node's, in which case it retries.
+        """
+        if not self._journal.first_index <= index <= min(commit_index, self._journal.last_index):
+            return
+        try:
+            command, _, term = self._journal.entry(index)
+        except DamagedEntryError as error:
+            self.damaged(error)
+            return
+        self._send(name, Fetched(command=command, index=index, term=term))
+
+    def fetched(self, message: Fetched) -> None:
+        """Write a peer's copy of a requested entry. Unrequested entries are ignored."""
+        index, journal = message.index, self._journal
+        if index not in self._asked_s or not journal.first_index <= index <= journal.last_index:
+            return
+        if journal.term_at(index) != message.term:
+            raise PeerRejectedError(
+                f"its entry {index} has term {message.term}, the committed one here has "
+                f"{journal.term_at(index)}"
+            )
+        journal.repair(
+            (message.command, index, message.term), lambda whole: self._on_rewritten(index, whole)
+        )
+
+    def _on_rewritten(self, index: int, whole: Any) -> None:
+        if whole and index in self._asked_s:
+            self.repaired_entries += 1
+            self._log.info("mended entry {index}", index=index)
+            self._mark_intact(index)
+            self._on_repaired(index)
+
+    def _mark_intact(self, index: int) -> None:
+        del self._asked_s[index]
+        if not self._asked_s:
+            self._whole()

@@ -1,0 +1,369 @@
+"""Salvage of a single-node cluster's log after unrepairable corruption.
+
+The log is applied as at startup. How a lost entry is handled depends on whether a later checkpoint
+records how many messages it held:
+
+- If so, the same number of tombstones replaces them, so all other messages keep their positions and
+  ids. An `Erase` at the end of the log stops consumers from waiting for them.
+- If not, the entry is after the newest checkpoint, and the positions assigned from there on are
+  unknown. The log continues as that of a new cluster (`ForkCluster`) with different ids, and all later
+  intact messages are accepted again. Consumers receive them again.
+
+Example: the newest checkpoint is at entry 100, and entries 40 and 120 are lost. According to the
+checkpoint, entry 40 held two messages, so it now holds two tombstones. The messages from entry 121
+on are accepted again after entry 119.
+
+``crowd.storage.journal.salvage`` reads and rewrites the files, and ``crowd.tools.repair`` is the user
+interface.
+"""
+
+from __future__ import annotations
+
+import secrets
+from itertools import pairwise
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from crowd.ledger import Ledger
+from crowd.model.blank import TOMBSTONE_UPPER_BOUND, is_blank
+from crowd.model.command import (
+    ERASE_BATCH_MAX,
+    ERASE_SINCE,
+    RANGES_MAX,
+    Accept,
+    Control,
+    Define,
+    Erase,
+    ForkCluster,
+    Index,
+    Member,
+    OpenSession,
+    OperatorRequest,
+    RaiseFormat,
+    Release,
+    Relocate,
+    RemoveConsumer,
+    SessionId,
+    Settle,
+    Term,
+    encode_command,
+    read_command,
+    split_entry,
+    stamp,
+)
+from crowd.model.errors import CrowdError
+from crowd.model.message import Position
+from crowd.raft.interfaces import REGULAR
+from crowd.storage.journal.salvage import LOST, SalvagedSegment, read_log, rewrite
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from crowd.model.command import Command
+    from crowd.model.message import ConsumerId
+    from crowd.storage.journal.format import Entry
+    from crowd.storage.journal.interfaces import FileSystem
+    from crowd.storage.journal.metadata_file import JournalMetadata
+
+NOTHING: Final = b"\x01"
+"""A no-op entry."""
+ORDERS: Final = (Define, Control, RemoveConsumer)
+"""Commands that remain valid when positions and letter numbers change."""
+
+
+class LostMessage(msgspec.Struct, frozen=True):
+    """A lost message, and the consumers that had not yet received it."""
+
+    position: int
+    id: str
+    waits_for: tuple[str, ...]
+
+
+class Losses(msgspec.Struct):
+    """Summary of a log's losses: ``messages``, and ``others``, the lost entries without messages.
+
+    ``uncounted`` is the number of lost entries with an unknown number of messages. They follow the
+    message with id ``after``. The ``again`` messages after them are redelivered under new ids.
+    """
+
+    messages: list[LostMessage]
+    others: int = 0
+    uncounted: int = 0
+    after: str = ""
+    again: int = 0
+
+    @property
+    def missed(self) -> list[LostMessage]:
+        """The lost messages that were still pending for some consumer."""
+        return [message for message in self.messages if message.waits_for]
+
+
+class Snapshot(msgspec.Struct, frozen=True):
+    """An intact checkpoint: the index and term of its entry, and the ledger's sections."""
+
+    index: int
+    term: int
+    sections: Sequence[bytes]
+
+
+class Salvage:
+    """Salvage of one corrupt log. Call `examine`, then `give_up`."""
+
+    def __init__(
+        self, filesystem: FileSystem, directory: str, metadata: JournalMetadata,
+        checkpoints: Sequence[Snapshot], tell: Callable[[str], None] = lambda _: None,
+    ) -> None:  # fmt: skip
+        """`checkpoints` are the intact ones in index order. `tell` receives progress messages."""
+        self._filesystem, self._directory, self._metadata = filesystem, directory, metadata
+        self._checkpoints, self._report = checkpoints, tell
+        self._changed: dict[int, SalvagedSegment] = {}
+
+    def examine(self) -> Losses:
+        """Determine what is lost, without changing any file.
+
+        Raises CrowdError if the rest of the log cannot be used without it, or OSError.
+        """
+        first_index, sessions = 0, set()
+        for segment in self._segments("reading"):
+            first_index = first_index or segment.header.next_index
+            values = (_read(command)[1] for command, _, _ in segment.entries)
+            sessions |= {value.session for value in values if isinstance(value, Accept)}
+        planner = _SalvagePlanner(self._metadata, self._checkpoints, first_index, sessions)
+        self._changed.clear()
+        for segment in self._segments("applying"):
+            changed = planner.take(segment)
+            if segment.is_damaged or changed != segment:
+                self._changed[segment.header.number] = changed
+        if planner.end():
+            self._changed[segment.header.number] = changed
+        return planner.losses
+
+    def give_up(self, keep: Callable[[str, bytes], None]) -> None:
+        """Rewrite the log without the lost data. `keep` first receives each file's name and bytes.
+
+        Segments are rewritten from last to first, which makes an interruption safe: the node
+        refuses to start until the first corruption is gone, and examining the log again gives the
+        same result. Raises OSError.
+        """
+        for _, segment in sorted(self._changed.items(), reverse=True):
+            rewrite(self._filesystem, self._directory, segment, keep)
+
+    def _segments(self, doing: str) -> Iterator[SalvagedSegment]:
+        last_index = max((each.index for each in self._checkpoints), default=0)
+        for segment in read_log(self._filesystem, self._directory, self._metadata, last_index):
+            self._report(f"{doing} segment {segment.header.number}")
+            yield segment
+
+
+class _SalvagePlanner:
+    """Applies the log entry by entry, and builds the replacements for lost entries."""
+
+    def __init__(
+        self, metadata: JournalMetadata, checkpoints: Sequence[Snapshot], first_index: int,
+        sessions: set[SessionId],
+    ) -> None:  # fmt: skip
+        """`first_index` is the log's first index. `sessions` are those used by its batches."""
+        self.losses = Losses([])
+        self._metadata, self._first_index, self._sessions = metadata, first_index, sessions
+        self._terms = {each.index: each.term for each in checkpoints}
+        self._ledger, self._newest = Ledger(), Ledger()
+        if checkpoints:
+            self._newest.restore(checkpoints[-1].sections)
+        if first_index > 1:
+            if not checkpoints or checkpoints[0].index < first_index:
+                raise _unsalvageable_error(first_index, "no whole checkpoint before it")
+            self._ledger.restore(checkpoints[0].sections)
+        self._base_index = self._ledger.applied_index
+        self._newest_index = self._newest.applied_index
+        self._entries: list[Entry] = []  # of the current segment
+        self._term = 0
+        self._blank: set[int] = set()  # positions of tombstones
+        self._lost: set[int] = set()  # indexes of lost entries
+        self._session = SessionId(0)  # session for re-accepted messages
+        self._number = self._kept_position = 0
+
+    def take(self, segment: SalvagedSegment) -> SalvagedSegment:
+        """Apply a segment and return it with lost entries replaced. Raises CrowdError."""
+        header, self._entries = segment.header, []
+        if self._session:
+            header = msgspec.structs.replace(header, next_index=self._ledger.applied_index + 1)
+        for command, index, term in segment.entries:
+            self._term = max(self._term, term, self._terms.get(index, 0))
+            if command == LOST:
+                self._lost.add(index)
+            if self._session:
+                self._reappend(command)
+            elif index <= self._base_index:  # covered by the base checkpoint, so never applied
+                self._entries.append((command or NOTHING, index, self._term))
+                if command == LOST:
+                    self._blank.update(self._positions(index))
+            elif command != LOST:
+                self._put(command)
+            elif index <= self._newest_index:
+                self._replace(index)
+            else:
+                self._fork_cluster(index)
+        return msgspec.structs.replace(segment, header=header, entries=self._entries)
+
+    def end(self) -> bool:
+        """Append the commands that settle and erase lost messages. Return whether there were any."""
+        ledger, count = self._ledger, len(self._entries)
+        before_log = Position(ledger.position_from(Index(self._first_index), 0) - 1)
+        for each in list(ledger.consumers.values()):
+            if before_log > each.watermark:
+                # Settled by all consumers, or it would still be in the log.
+                self._settle_released(each.id, before_log)
+            if self.losses.others and each.watermark:
+                # Record it so that a joining node reaches the same state from the log.
+                had = (Position(1), each.watermark), *each.settled
+                self._append_command(Settle(each.id, had[:RANGES_MAX]))
+        lost_copies = self._repair_relocations(before_log)
+        blank = (
+            position
+            for position in map(Position, self._blank)
+            if position > ledger.beginning and not ledger.is_erased(position)
+        )
+        gone = sorted({*blank, *lost_copies})
+        for position in gone:
+            waits = tuple(
+                each.definition.name
+                for each in ledger.consumers.values()
+                if ledger.is_own(each.id, position) and not ledger.is_settled(each.id, position)
+            )
+            self.losses.messages.append(LostMessage(position, ledger.ids.of(position), waits))
+        if gone:
+            self._append_command(RaiseFormat(ERASE_SINCE))
+        for start in range(0, len(gone), ERASE_BATCH_MAX):
+            self._append_command(Erase(tuple(gone[start : start + ERASE_BATCH_MAX])))
+        return len(self._entries) > count
+
+    def _settle_released(self, consumer: ConsumerId, last: Position) -> None:
+        """Settle a consumer's messages up to `last`, except those that were relocated."""
+        ledger = self._ledger
+        ranges = []
+        for before, after in pairwise((0, *ledger.relocations.positions(1, last), last + 1)):
+            pending = ledger.pending(consumer, Position(before), 1)
+            if pending and pending[0] < after:
+                ranges.append((Position(before + 1), Position(after - 1)))
+        for start in range(0, len(ranges), RANGES_MAX):
+            self._append_command(Settle(consumer, tuple(ranges[start : start + RANGES_MAX])))
+
+    def _repair_relocations(self, before_log: Position) -> list[Position]:
+        """Make relocated messages readable again, and return the pending ones whose only copy is lost."""
+        ledger = self._ledger
+        if ledger.beginning < before_log and ledger.lowest_watermark < before_log:
+            self._append_command(
+                Release(Index(self._first_index - 1))
+            )  # the original `Release` was lost
+        lost = [
+            position
+            for position in ledger.relocations.positions(1, ledger.tip)
+            if (copy := ledger.relocations.get(position)) is not None and copy.entry in self._lost
+        ]
+        if lost and lost[-1] > ledger.beginning:  # the originals remain: copy them again
+            self._append_command(Relocate(Position(0), Position(0), (), (), ()))
+        return [
+            position
+            for position in lost
+            if position <= ledger.beginning
+            and not all(ledger.is_settled(consumer, position) for consumer in ledger.consumers)
+        ]
+
+    def _put(self, command: bytes) -> None:
+        """Append and apply `command` as the next entry."""
+        ledger, index, first = self._ledger, self._ledger.applied_index + 1, self._ledger.tip + 1
+        self._entries.append((command, index, self._term))
+        log_time_us, value = _read(command)
+        if value is None:
+            ledger.skip(Index(index), Term(self._term))
+        else:
+            ledger.apply(Index(index), Term(self._term), log_time_us, value)
+            ledger.take_letter_changes()
+            ledger.take_erasures()
+        if isinstance(value, Accept) and min(value.messages) < TOMBSTONE_UPPER_BOUND:
+            self._blank.update(
+                position
+                for position in map(Position, range(first, ledger.tip + 1))
+                if is_blank(value.messages[ledger.place(position).offset])
+            )
+        if index == self._newest_index:
+            if ledger.tip != self._newest.tip:
+                why = f"{ledger.tip} messages before it, and {self._newest.tip} by a checkpoint"
+                raise _unsalvageable_error(index, why)
+            self._ledger = self._newest  # as at startup; it includes the lost entries' effects
+
+    def _append_command(self, command: Command) -> None:
+        self._put(REGULAR + stamp(self._ledger.log_time_us) + encode_command(command))
+
+    def _positions(self, index: int) -> range:
+        """Return the positions of an entry's messages, according to the newest checkpoint."""
+        position_from = self._newest.position_from
+        return range(position_from(Index(index), 0), position_from(Index(index + 1), 0))
+
+    def _replace(self, index: int) -> None:
+        """Replace a lost entry with one that has a tombstone for each of its messages."""
+        positions, free = self._positions(index), self._ledger.next_proposal(self._metadata.node)
+        if index in self._sessions:
+            self._open_session()
+        elif positions and free is not None:
+            routes = tuple(self._newest.place(Position(each)).route for each in positions)
+            behind = self._newest.bytes_after
+            blanks = tuple(bytes(behind(each - 1) - behind(each)) for each in positions)
+            self._append_command(Accept(*free, free[1], routes, blanks))
+        else:
+            self._put(NOTHING)
+            self.losses.others += 1
+
+    def _open_session(self) -> None:
+        self._append_command(OpenSession(self._metadata.node, secrets.token_bytes(16)))
+
+    def _fork_cluster(self, index: int) -> None:
+        """Start a new cluster identity, so that all later messages get unused ids."""
+        ledger, node = self._ledger, self._metadata.node
+        if ledger.cluster is None or node not in ledger.members:
+            raise _unsalvageable_error(index, "been damaged, and with it who the cluster is")
+        founder = Member(node, ledger.members[node].address, self._metadata.journal_id)
+        self.losses.uncounted, self.losses.after = 1, ledger.ids.of(ledger.tip)
+        self._kept_position = ledger.tip
+        self._append_command(RaiseFormat(ERASE_SINCE))
+        self._append_command(ForkCluster(ledger.cluster, secrets.token_hex(4), founder))
+        self._open_session()
+        self._session = SessionId(ledger.applied_index)
+
+    def _reappend(self, command: bytes) -> None:
+        """Re-append an entry's command, dropping the parts that refer to reassigned positions."""
+        log_time_us, value = _read(command)
+        ledger, replace = self._ledger, msgspec.structs.replace
+        last_position, refused, kept = ledger.tip, ledger.refused, self._kept_position
+        self.losses.uncounted += command == LOST
+        if isinstance(value, Accept):
+            self._number = number = self._number + 1
+            value = replace(value, session=self._session, number=number, low=number)
+        elif isinstance(value, Settle):
+            ranges = tuple((a, min(b, kept)) for a, b in value.ranges if a <= kept)
+            value = replace(value, ranges=ranges) if ranges else None
+        elif not isinstance(value.command if isinstance(value, OperatorRequest) else value, ORDERS):
+            value = None
+        if value is not None:
+            self._put(REGULAR + stamp(log_time_us) + encode_command(value))
+        if ledger.refused > refused:
+            raise _unsalvageable_error(
+                ledger.applied_index, "messages of a route that only a damaged entry defined"
+            )
+        self.losses.again += ledger.tip - last_position
+
+
+def _read(entry: bytes) -> tuple[int, Command | None]:
+    """Return an entry's log time and command. The command is None for a no-op."""
+    if entry[:1] != REGULAR:
+        return 0, None
+    log_time_us, body = split_entry(entry, len(REGULAR))
+    return log_time_us, read_command(body)
+
+
+def _unsalvageable_error(index: int, why: str) -> CrowdError:
+    return CrowdError(
+        f"what is intact cannot go on by itself: entry {index} has {why}. Keep the directory elsewhere, and begin with "
+        "`crowd restore`, or with an empty one"
+    )

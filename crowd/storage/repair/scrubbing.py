@@ -1,0 +1,63 @@
+"""Background scrub that incrementally verifies the log and the checkpoints.
+
+It finds corruption in data that is otherwise never read. The caller of `step` sets the pace, and
+``crowd.storage.repair.peer_repair`` repairs corrupt entries.
+
+Reactor thread only.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from crowd.model.errors import DamagedEntryError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.storage.checkpoints import CheckpointStore
+    from crowd.storage.journal import Journal, ScrubResult
+
+
+class ScrubScheduler:
+    """Alternates between scrubbing the log and checkpoints. `damaged` receives each corrupt entry."""
+
+    def __init__(
+        self,
+        journal: Journal,
+        store: CheckpointStore,
+        damaged: Callable[[DamagedEntryError], object],
+        *,
+        checkpoints_every: int,
+    ) -> None:
+        """Scrub a checkpoint instead of the log on every `checkpoints_every`-th step."""
+        self._journal = journal
+        self._store = store
+        self._damaged = damaged
+        self._every = checkpoints_every
+        self._steps = 0
+        self._busy = False
+
+    def step(self, *, doubtful: bool) -> None:
+        """Verify the next chunk, unless the previous one is still in progress.
+
+        `doubtful` means that a follower rejected a snapshot as corrupt, and selects a checkpoint.
+        """
+        if self._busy:
+            return
+        self._busy = True
+        self._steps += 1
+        if self._steps % self._every and not doubtful:
+            self._journal.scrub(self._on_log_scrubbed)
+        else:
+            self._store.scrub(self._on_checkpoint_scrubbed)
+
+    def _on_log_scrubbed(self, result: ScrubResult) -> None:
+        self._busy = False
+        for corruption in result.flaws:
+            for index in range(corruption.first_index, corruption.last_index + 1):
+                detail = "found by the scrub"
+                self._damaged(DamagedEntryError(detail, place=corruption.place, index=index))
+
+    def _on_checkpoint_scrubbed(self, _: object) -> None:
+        self._busy = False  # the store has logged any corrupt checkpoint and stopped using it

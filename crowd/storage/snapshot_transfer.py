@@ -1,0 +1,293 @@
+"""Chunked transfer of a snapshot to a follower that is behind the start of the leader's log.
+
+The leader sends the file of its base checkpoint, identified by its digest. Connections preserve
+message order, but may drop messages or close. The receiver may run out of space or find that the
+data does not match the digest. All of these are handled in the same way: the receiver reports the
+offset it needs, and the sender continues from there (Raft paper, section 7, but with the offset
+chosen by the receiver).
+
+Time is passed in as monotonic seconds. Reactor thread only.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+from twisted.logger import Logger
+
+from crowd.model.errors import MalformedError, NoSpaceError
+from crowd.peers.wire import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotAck, SnapshotChunk
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.storage.checkpoints import Checkpoint, CheckpointReceiver
+
+CHUNKS_IN_FLIGHT_MAX: Final = 4
+"""Maximum chunks in flight, and in the receiver's memory: 1 MiB covers 10 ms at 100 MiB/s."""
+RESEND_S: Final = 1.0
+"""Retransmission timeout. A chunk normally takes milliseconds."""
+PROBE_S: Final = 5.0
+"""Interval between liveness probes while the receiver verifies a complete snapshot."""
+GIVE_UP_S: Final = 30.0
+"""Timeout for an unresponsive receiver, which must not block the leader's log compaction."""
+
+_TransferKey = tuple[int, int, int, bytes, int]
+
+
+class CheckpointSource(Protocol):
+    """The checkpoint store, as used by the sender."""
+
+    def pin(self, checkpoint: Checkpoint) -> None:
+        """Prevent removal of a checkpoint and of the log entries after it."""
+
+    def unpin(self, checkpoint: Checkpoint) -> None:
+        """Undo `pin`."""
+
+    def read(self, checkpoint: Checkpoint, offset: int, size_bytes: int) -> bytes:
+        """Read a byte range of a pinned checkpoint."""
+
+
+class CheckpointTarget(Protocol):
+    """The checkpoint store, as used by the receiver."""
+
+    def receive(self, digest: bytes, total_bytes: int) -> CheckpointReceiver:
+        """Start receiving a checkpoint. Raises MalformedError."""
+
+    def discard(self) -> None:
+        """Delete the received checkpoint."""
+
+
+class SnapshotSender:
+    """Sender of one checkpoint to one follower, for the leader of `term`.
+
+    ``offset`` is the number of bytes that the follower has acknowledged. ``refusals`` counts how
+    often it restarted after receiving everything, which means that verification failed. The
+    leader's own copy may then be corrupt and should be scrubbed.
+    """
+
+    def __init__(
+        self,
+        source: CheckpointSource,
+        checkpoint: Checkpoint,
+        term: int,
+        *,
+        chunk_bytes: int = SNAPSHOT_CHUNK_BYTES_MAX,
+    ) -> None:
+        self._source = source
+        self.checkpoint = checkpoint
+        self.term = term
+        self._chunk_bytes = chunk_bytes
+        self.offset = 0
+        self.refusals = 0
+        self._next_offset = 0
+        self._pinned = False
+        self._heard = True
+        self._sent_s = self._response_s = 0.0
+
+    @property
+    def complete(self) -> bool:
+        """Whether the follower has received every byte. It then verifies and installs them."""
+        return self.offset == self.checkpoint.size_bytes
+
+    def start(self) -> None:
+        """Start from the first byte.
+
+        Also call this after a reconnect, which loses chunks in flight.
+        Raises StorageFailedError if the checkpoint cannot be read.
+        """
+        if not self._pinned:
+            self._source.pin(self.checkpoint)
+            self._pinned = True
+        self.offset = self._next_offset = 0
+        self._heard = True
+
+    def stop(self) -> None:
+        """Unpin the checkpoint after completion, a disconnect or loss of leadership."""
+        if self._pinned:
+            self._pinned = False
+            self._source.unpin(self.checkpoint)
+
+    def wanted(self, message: SnapshotAck) -> None:
+        """Process the follower's response, ignoring one for another checkpoint or term."""
+        checkpoint = self.checkpoint
+        if (message.term, message.digest) != (self.term, checkpoint.digest):
+            return
+        if message.offset > checkpoint.size_bytes:
+            return
+        self._heard = True
+        if message.offset < self.offset:
+            # The follower discarded its data: verification failed, it ran out of space, or it
+            # restarted.
+            self.refusals += self.complete
+            self._next_offset = message.offset
+        self.offset = message.offset
+        self._next_offset = max(self._next_offset, self.offset)
+
+    def chunks_due(self, now_s: float) -> list[tuple[int, int]]:
+        """Return (offset, size) of each chunk to send now, in order.
+
+        Call it after `start` and `wanted`, and about ten times a second.
+        """
+        if not self._pinned:
+            return []
+        if self._heard:
+            self._heard = False
+            self._response_s = self._sent_s = now_s
+        total = self.checkpoint.size_bytes
+        if now_s - self._sent_s >= (PROBE_S if self.complete else RESEND_S):
+            # Resend from the follower's offset. If it has everything, resend the last chunk as a
+            # probe.
+            self._next_offset = min(
+                self.offset, (total - 1) // self._chunk_bytes * self._chunk_bytes
+            )
+        due = []
+        end = min(total, self.offset + CHUNKS_IN_FLIGHT_MAX * self._chunk_bytes)
+        while self._next_offset < end:
+            size_bytes = min(self._chunk_bytes, total - self._next_offset)
+            due.append((self._next_offset, size_bytes))
+            self._next_offset += size_bytes
+        if due:
+            self._sent_s = now_s
+        return due
+
+    def piece(self, offset: int, size_bytes: int) -> SnapshotChunk:
+        """Read a chunk from disk and return its message. Raises StorageFailedError."""
+        checkpoint = self.checkpoint
+        return SnapshotChunk(
+            self.term, checkpoint.index, checkpoint.term, checkpoint.digest,
+            checkpoint.size_bytes, offset, self._source.read(checkpoint, offset, size_bytes),
+        )  # fmt: skip
+
+    def given_up(self, now_s: float) -> bool:
+        """Return whether the follower has been unresponsive for `GIVE_UP_S`."""
+        return not self._heard and now_s - self._response_s >= GIVE_UP_S
+
+
+class SnapshotReceiver:
+    """Receiver of one snapshot at a time.
+
+    The engine passes it chunks from the current leader only, and calls `cancel` when the connection
+    closes or the leader changes. `send` sends a response to that leader. `on_complete` is called
+    with the checkpoint once it is verified and durable. A completed snapshot is not received again
+    in the same term.
+    """
+
+    _log = Logger()
+
+    def __init__(
+        self,
+        target: CheckpointTarget,
+        *,
+        send: Callable[[SnapshotAck], object],
+        on_complete: Callable[[Checkpoint], object],
+    ) -> None:
+        self._target = target
+        self._send = send
+        self._on_complete = on_complete
+        self._incoming: CheckpointReceiver | None = None
+        self._first: SnapshotChunk | None = None  # current transfer's metadata, without data
+        self._finishing = False
+        self._completed: _TransferKey | None = None
+
+    @property
+    def active(self) -> bool:
+        """Whether a transfer is in progress."""
+        return self._incoming is not None
+
+    def cancel(self) -> None:
+        """Abort the transfer and discard the data received so far."""
+        if self._incoming is not None:
+            self._incoming.cancel()
+        self._incoming = self._first = None
+        self._finishing = False
+
+    def take(self, message: SnapshotChunk) -> None:
+        """Process a chunk and respond with the next offset, immediately or once it is written.
+
+        A chunk of another checkpoint or a later term aborts the current transfer. A chunk from an
+        earlier term is ignored.
+        """
+        if self._first is not None:
+            if message.term < self._first.term:
+                return
+            if _transfer_key(message) != _transfer_key(self._first):
+                self.cancel()
+        if self._incoming is None:
+            if _transfer_key(message) == self._completed:
+                self._answer(message, message.total)
+                return
+            if message.offset:
+                self._answer(message, 0)
+                return
+            if not self._begin(message):
+                return
+        incoming = self._incoming
+        assert incoming is not None
+        if message.offset != incoming.offset:
+            # Not `incoming.offset`: this response must not be ahead of those sent by `_on_written`.
+            self._answer(message, incoming.written)
+            return
+        try:
+            incoming.add(message.offset, message.data, partial(self._on_written, incoming, message))
+        except MalformedError as error:
+            self._refuse(message, error)
+
+    def _begin(self, message: SnapshotChunk) -> bool:
+        try:
+            self._incoming = self._target.receive(message.digest, message.total)
+        except MalformedError as error:
+            self._log.warn("refused a snapshot: {error}", error=error)
+            return False
+        self._first = SnapshotChunk(*_transfer_key(message), 0, b"")
+        return True
+
+    def _on_written(
+        self, incoming: CheckpointReceiver, message: SnapshotChunk, result: int | NoSpaceError
+    ) -> None:
+        if incoming is not self._incoming:
+            return
+        if isinstance(result, NoSpaceError):
+            # Do not respond: the sender retries in a second, when there may be space again.
+            self._log.error("no snapshot: {error}", error=result)
+            self.cancel()
+            return
+        self._answer(message, result)
+        if result == incoming.total_bytes and not self._finishing:
+            self._finishing = True
+            incoming.finish(partial(self._on_finished, incoming, message))
+
+    def _on_finished(
+        self,
+        incoming: CheckpointReceiver,
+        message: SnapshotChunk,
+        result: Checkpoint | MalformedError | NoSpaceError,
+    ) -> None:
+        if incoming is not self._incoming:
+            return
+        if isinstance(result, NoSpaceError):
+            self._log.error("no snapshot: {error}", error=result)
+            self.cancel()
+        elif isinstance(result, MalformedError):
+            self._refuse(message, result)
+        elif (result.index, result.term) != (message.index, message.index_term):
+            self._target.discard()
+            self._refuse(message, MalformedError(f"received a checkpoint at {result.index}"))
+        else:
+            self._completed = _transfer_key(message)
+            self.cancel()
+            self._on_complete(result)
+
+    def _refuse(self, message: SnapshotChunk, error: MalformedError) -> None:
+        self._log.warn("refused a snapshot: {error}", error=error)
+        self.cancel()
+        self._answer(message, 0)
+
+    def _answer(self, message: SnapshotChunk, offset: int) -> None:
+        self._send(SnapshotAck(message.term, message.digest, offset))
+
+
+def _transfer_key(message: SnapshotChunk) -> _TransferKey:
+    """Return the fields that identify a transfer, which all of its chunks share."""
+    return message.term, message.index, message.index_term, message.digest, message.total

@@ -1,0 +1,155 @@
+"""Coordination of snapshot transfers: outgoing as a leader, incoming as a follower.
+
+Selects the checkpoint to send and ends finished or stalled transfers (Raft paper, section 7).
+``crowd.raft.replication`` detects which followers need a snapshot, ``crowd.storage.snapshot_transfer`` moves
+the chunks, and the engine installs the result. Fixes D10 and D11
+(docs/internals/engine-defects.md).
+
+Reactor thread only.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from twisted.logger import Logger
+
+from crowd.model.errors import PeerRejectedError
+from crowd.storage.snapshot_transfer import SnapshotReceiver, SnapshotSender
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.model.clock import Clock
+    from crowd.peers.wire import PeerMessage, SnapshotAck, SnapshotChunk
+    from crowd.storage.checkpoints import Checkpoint, CheckpointStore
+
+INSTALL_S: Final = 10.0
+"""Time a follower has to install and acknowledge a fully received snapshot before it is resent."""
+WARN_EVERY_S: Final = 10.0
+
+
+class SnapshotTransfers:
+    """This node's snapshot transfers. `received` is called when one is complete and durable."""
+
+    _log = Logger()
+
+    def __init__(
+        self,
+        clock: Clock,
+        store: CheckpointStore,
+        send: Callable[[str, PeerMessage], bool],
+        writable: Callable[[str], bool],
+        received: Callable[[Checkpoint], None],
+        *,
+        chunk_bytes: int,
+    ) -> None:
+        self._clock = clock
+        self._store = store
+        self._send = send
+        self._writable = writable
+        self._chunk_bytes = chunk_bytes
+        self._senders: dict[str, SnapshotSender] = {}
+        self._complete_s: dict[str, float] = {}
+        self._source = ""
+        self._receiver = SnapshotReceiver(store, send=self._answer, on_complete=received)
+        self._warned_s = float("-inf")
+        self.sent_bytes = 0
+
+    # --- Leader ---
+
+    @property
+    def doubtful(self) -> bool:
+        """Whether a follower rejected a snapshot as corrupt, so that the local copy is suspect."""
+        return any(sending.refusals for sending in self._senders.values())
+
+    def start_sending(self, name: str, term: int) -> bool:
+        """Start sending the base checkpoint to a follower, unless a transfer is in progress.
+
+        Returns False, at most once per `WARN_EVERY_S`, if there is no base checkpoint. A node
+        that has one must then take over as leader.
+        """
+        now_s = self._clock.seconds()
+        sending = self._senders.get(name)
+        if sending is not None:
+            if not sending.complete or now_s - self._complete_s.setdefault(name, now_s) < INSTALL_S:
+                return True
+            self.left(name)
+        floor = self._store.floor
+        if floor is None:
+            if now_s - self._warned_s < WARN_EVERY_S:
+                return True
+            self._warned_s = now_s
+            self._log.warn("{peer} needs a snapshot, and there is none here", peer=name)
+            return False
+        self._log.info("sends {peer} its ledger at {index}", peer=name, index=floor.index)
+        sending = self._senders[name] = SnapshotSender(
+            self._store, floor, term, chunk_bytes=self._chunk_bytes
+        )
+        sending.start()
+        self._pump(name, sending)
+        return True
+
+    def wanted(self, name: str, message: SnapshotAck) -> None:
+        """Continue from the follower's offset. Raises PeerRejectedError if it is out of range."""
+        sending = self._senders.get(name)
+        if sending is None:
+            return
+        size_bytes = sending.checkpoint.size_bytes
+        if message.digest == sending.checkpoint.digest and message.offset > size_bytes:
+            raise PeerRejectedError(f"it has {message.offset} bytes of a snapshot of {size_bytes}")
+        sending.wanted(message)
+        self._pump(name, sending)
+
+    def send_due(self, acked: Callable[[str], int]) -> None:
+        """Resend lost chunks and abandon unresponsive followers. Call about ten times a second.
+
+        A transfer is finished once the follower's acknowledged index, from `acked`, reaches the
+        snapshot's.
+        """
+        for name, sending in list(self._senders.items()):
+            if acked(name) >= sending.checkpoint.index:
+                self._stop(name)
+            elif sending.checkpoint not in self._store.checkpoints:
+                self._stop(name)  # the checkpoint has since been found corrupt
+            elif sending.given_up(self._clock.seconds()):
+                self._log.warn("{peer} takes no snapshot", peer=name)
+                self._stop(name)
+            else:
+                self._pump(name, sending)
+
+    def _pump(self, name: str, sending: SnapshotSender) -> None:
+        if not self._writable(name):
+            return
+        for offset, size_bytes in sending.chunks_due(self._clock.seconds()):
+            self.sent_bytes += size_bytes
+            self._send(name, sending.piece(offset, size_bytes))
+
+    def _stop(self, name: str) -> None:
+        self._senders.pop(name).stop()
+        self._complete_s.pop(name, None)
+
+    # --- Follower ---
+
+    def piece(self, name: str, message: SnapshotChunk) -> None:
+        """Process a chunk from the current leader."""
+        self._source = name
+        self._receiver.take(message)
+
+    def _answer(self, message: SnapshotAck) -> None:
+        self._send(self._source, message)
+
+    # --- Both roles ---
+
+    def left(self, name: str) -> None:
+        """Cancel any transfer with a peer that disconnected."""
+        if name in self._senders:
+            self._stop(name)
+        if name == self._source:
+            self._receiver.cancel()
+
+    def reset(self) -> None:
+        """Cancel all transfers after a change of term, role or leader."""
+        for name in list(self._senders):
+            self._stop(name)
+        self._receiver.cancel()

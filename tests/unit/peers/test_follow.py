@@ -1,0 +1,493 @@
+"""Peer connections follow membership changes made at any time."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from crowd.peers.transport import LOGGED_ERRORS_MAX
+from crowd.peers.wire import TimeoutNow, encode_hello
+from crowd.sockets.frames import encode_frame
+from tests.unit.peers.network import Just, Network, Node, Silent, hello_of
+
+ABC = {"a": "a", "b": "b", "c": "c"}
+ABCD = {**ABC, "d": "d"}
+
+
+@pytest.fixture
+def trio(network, make_node):
+    nodes = {name: make_node(name) for name in "abc"}
+    network.pass_s(2)
+    return nodes
+
+
+@pytest.fixture
+def enroll(make_hello):
+    """Return a function that sets the members of `nodes` to `peers` as of log `index`."""
+
+    def change(nodes, peers, index):
+        for node in nodes:
+            node.hello = make_hello(node.name, roster=sorted(peers), roster_index=index)
+            node.follow(peers)
+
+    return change
+
+
+def test_new_member_is_connected_only_after_it_is_added(network, trio, make_node, enroll):
+    d = make_node("d", roster="abcd")
+    network.pass_s(3)
+    assert not d.links.connected
+    enroll(trio.values(), ABCD, 7)
+    network.pass_s(1)
+    assert set(d.links.connected) == set("abc")
+    for name, node in trio.items():
+        assert set(node.links.connected) == set("abcd") - {name}
+        assert node.heard.kinds()[-1] == ("connected", "d")
+
+
+def test_new_member_with_lowest_name_dials_and_is_accepted_once_added(
+    network, trio, make_node, make_hello, enroll
+):
+    node = make_node("0", roster=("0", "a", "b", "c"))
+    network.pass_s(3)
+    assert not node.links.connected
+    enroll(trio.values(), {**ABC, "0": "0"}, 7)
+    network.pass_s(3)
+    assert set(node.links.connected) == set("abc")
+
+
+def test_member_added_during_handshake_is_accepted(network, make_node, make_hello):
+    """Membership is checked when the hello arrives."""
+    b = make_node("b", roster=("b", "c"))
+    a = make_node("a", roster=("a", "b", "c"))  # connected, but the handshake is pending
+    b.hello = make_hello("b", roster_index=3)
+    b.follow(ABC)
+    network.settle()
+    assert set(a.links.connected) == {"b"}
+
+
+@pytest.mark.parametrize("newcomer", ["0", "d"])
+def test_new_member_connects_to_member_that_missed_its_addition(
+    network, trio, make_node, make_hello, enroll, newcomer
+):
+    """The new member dials, and is accepted because its hello has the newer configuration."""
+    b, members = trio["b"], {**ABC, newcomer: newcomer}
+    enroll([trio["a"], trio["c"]], members, 7)
+    node = make_node(newcomer, hello=make_hello(newcomer, sorted(members), roster_index=7))
+    node.follow(members, dialled="abc")
+    network.pass_s(1)
+    assert set(node.links.connected) == set("abc")
+    assert b.heard.kinds()[-1] == ("connected", newcomer)
+    assert b.send(newcomer, TimeoutNow(1))
+    assert node.send("b", TimeoutNow(2))
+    network.settle()
+    assert b.heard.messages() == [TimeoutNow(2)]
+    heard, network.calls = len(b.heard.heard), 0
+    enroll([b], members, 7)
+    b.follow(members, dialled="c" if newcomer > "c" else ("0", "c"))
+    network.pass_s(5)
+    assert len(b.heard.heard) == heard, "the link stays when its peer becomes known"
+    assert network.calls == 0
+
+
+def test_connection_to_not_yet_known_member_survives_other_changes(
+    network, trio, make_node, make_hello
+):
+    """It closes only when the peer has been a member and is then removed."""
+    b = trio["b"]
+    d = make_node("d", hello=make_hello("d", "abcd", roster_index=7))
+    network.settle()
+    d.follow(ABCD, dialled="abc")
+    network.settle()
+    b.follow({"a": "a"})
+    network.settle()
+    assert set(b.links.connected) == {"a", "d"}
+    b.follow({"a": "a", "d": "d"})
+    b.follow({"a": "a"})
+    network.settle()
+    assert set(b.links.connected) == {"a"}
+    assert b.heard.heard[-1] == ("disconnected", "d", "is no member any more")
+
+
+def test_change_of_dialing_side_keeps_existing_connection(network, trio):
+    a, c = trio["a"], trio["c"]
+    before = list(a.heard.heard)
+    network.calls = 0
+    a.follow(ABC, dialled="b")
+    c.follow(ABC, dialled="a")
+    network.pass_s(5)
+    a.follow(ABC, dialled="bc")
+    c.follow(ABC, dialled="")
+    network.pass_s(5)
+    assert a.heard.heard == before
+    assert network.calls == 0
+
+
+@pytest.mark.parametrize("ends", ["a", "c"])
+def test_current_dialing_side_reconnects_after_disconnection(network, trio, ends):
+    a, c = trio["a"], trio["c"]
+    network.down.add("c")
+    a.follow(ABC, dialled="b")
+    c.follow(ABC, dialled="a")
+    trio[ends].links.disconnect("c" if ends == "a" else "a", "to begin anew")
+    network.calls = 0
+    network.pass_s(1)
+    assert network.calls == 1
+    assert "c" in a.links.connected
+    assert a.wire_to("c").protocol.called is None
+
+
+def test_dialing_stops_when_peer_is_no_longer_to_be_dialed(network, make_node):
+    a = make_node("a")
+    network.pass_s(2)
+    a.follow(ABC, dialled="")
+    network.calls = 0
+    network.pass_s(2)
+    assert network.calls == 0
+    a.follow(ABC, dialled="c")
+    assert network.calls == 1
+
+
+def test_nodes_dialing_each_other_converge_to_one_connection(network, make_node):
+    a, b = make_node("a"), make_node("b")
+    a.follow({"b": "b"}, dialled="b")
+    b.follow({"a": "a"}, dialled="a")
+    network.pass_s(3)
+    for _ in range(2):
+        heard, network.calls = len(a.heard.heard), 0
+        network.pass_s(30)
+        assert network.calls == 0
+        assert len(a.heard.heard) == heard
+        assert set(a.links.connected) == {"b"}
+        assert set(b.links.connected) == {"a"}
+        a.links.disconnect("b", "to begin anew")
+        network.pass_s(3)
+
+
+def test_inbound_connection_cancels_scheduled_dial(network, make_node):
+    a = make_node("a", roster=("a", "b"))
+    network.pass_s(10)
+    b = make_node("b", roster=("a", "b"))
+    b.follow({"a": "a"}, dialled="a")
+    network.settle()
+    assert set(a.links.connected) == {"b"}
+    network.pass_s(10)
+    assert a.heard.heard == [("connected", "b")]
+
+
+def test_updated_hello_arrives_despite_concurrent_connection(network, make_node):
+    """Both sides dialed, and the connection that would win already carries the old hello."""
+    a, b = make_node("a"), make_node("b")
+    a.follow({"b": "b"}, dialled="b")
+    b.follow({"a": "a"}, dialled="a")
+    slow = network.wires[-2]
+    assert slow.protocol.called == "a"
+    slow.stuck = slow.other.stuck = True
+    network.pass_s(0.5)
+    assert set(a.links.connected) == {"b"}
+    a.hello = msgspec.structs.replace(a.hello, founding=b"founded")
+    a.links.disconnect("b", "the cluster is founded, and says hello again")
+    for wire in (slow, slow.other):
+        wire.stuck = False
+        wire.flush()
+    network.pass_s(5)
+    assert b.links.connected["a"].founding == b"founded"
+
+
+def test_simultaneous_dials_converge_to_one_connection(network, make_node):
+    """Each side may drop the other's connection; jitter breaks the tie."""
+    a, b = make_node("a"), make_node("b")
+    a.links._rng, b.links._rng = (lambda: 0.9), (lambda: 0.1)
+    a.follow({}, dialled="")
+    network.settle()
+    a.follow({"b": "b"}, dialled="b")
+    b.follow({"a": "a"}, dialled="a")
+    network.pass_s(5)
+    heard, network.calls = len(a.heard.heard), 0
+    network.pass_s(10)
+    assert network.calls == 0
+    assert len(a.heard.heard) == heard
+    assert set(a.links.connected) == {"b"}
+    assert set(b.links.connected) == {"a"}
+
+
+@pytest.mark.parametrize("gone", ["a", "b", "c"])
+def test_removed_member_is_disconnected_and_not_redialed(network, trio, gone, enroll):
+    rest = {name: node for name, node in trio.items() if name != gone}
+    heard = {name: len(node.heard.heard) for name, node in rest.items()}
+    enroll(rest.values(), {name: name for name in rest}, 7)
+    for name, node in rest.items():
+        assert gone not in node.links.connected
+        assert not node.send(gone, TimeoutNow(1))
+        assert len(node.heard.heard) == heard[name], "told from inside `follow`"
+    network.settle()
+    for name, node in rest.items():
+        assert node.heard.heard[heard[name] :] == [("disconnected", gone, "is no member any more")]
+    assert not trio[gone].links.connected
+    assert sorted(trio[gone].heard.kinds()[-2:]) == [("disconnected", name) for name in rest]
+    trio[gone].follow({})
+    network.settle()
+    network.calls = 0
+    network.pass_s(30)
+    assert network.calls == 0
+    assert all(set(node.links.connected) == rest.keys() - {name} for name, node in rest.items())
+
+
+def test_removed_member_with_stale_configuration_is_rejected_with_reason(
+    network, trio, enroll, logged
+):
+    a = trio["a"]
+    enroll([trio["b"], trio["c"]], {"b": "b", "c": "c"}, 7)
+    network.pass_s(3)
+    assert not a.links.connected
+    assert any("a is not among the members 'b c'" in text for text in logged)
+    assert set(trio["b"].links.connected) == {"c"}
+
+
+def test_queued_messages_are_flushed_to_removed_member(network, trio):
+    """The last message is how the member learns of its removal."""
+    a, c = trio["a"], trio["c"]
+    assert a.send("c", TimeoutNow(5))
+    a.follow({"b": "b"})
+    network.settle()
+    assert c.heard.messages() == [TimeoutNow(5)]
+    assert c.heard.kinds()[-1] == ("disconnected", "a")
+
+
+def test_removed_member_that_does_not_read_is_aborted(network, trio):
+    a = trio["a"]
+    a.wire_to("c").stuck = True
+    a.follow({"b": "b"})
+    network.pass_s(2)
+    assert a.heard.kinds()[-1] == ("disconnected", "c")
+    assert a.wire_to("c").gone
+
+
+def test_member_removed_before_its_hello_is_disconnected(network, trio, make_hello):
+    b = trio["b"]
+    a = trio["a"]
+    a.follow({})
+    network.settle()
+    network.down.add("b")
+    late = Silent()
+    network.join(Just(late), "a", network.factories["b"], "b")
+    network.settle()
+    b.follow({"c": "c"})
+    late.transport.write(encode_frame(encode_hello(make_hello("a"))))
+    network.settle()
+    assert late.transport.gone
+    assert set(b.links.connected) == {"c"}
+
+
+def test_peer_with_changed_address_is_redialed(network, trio, make_node):
+    a, c = trio["a"], trio["c"]
+    network.factories["elsewhere"] = network.factories.pop("c")
+    network.claims["elsewhere"] = "c"
+    a.follow({"b": "b", "c": "elsewhere"})
+    network.pass_s(1)
+    assert a.heard.kinds()[-2:] == [("disconnected", "c"), ("connected", "c")]
+    assert a.heard.heard[-2][2] == "its address is elsewhere now"
+    assert set(a.links.connected) == {"b", "c"}
+    assert c.heard.kinds()[-1] == ("connected", "a")
+    network.calls = 0
+    network.pass_s(20)
+    assert network.calls == 0, "one connection at a time"
+
+
+def test_address_change_of_inbound_peer_keeps_connection(network, trio):
+    b = trio["b"]
+    before = list(b.heard.heard)
+    b.follow({"a": "elsewhere", "c": "c"})
+    network.pass_s(5)
+    assert b.heard.heard == before
+
+
+def test_address_change_while_dialing_switches_to_new_address(network, make_node):
+    a = make_node("a", roster=("a", "b"))
+    network.pass_s(2)
+    assert network.calls > 1
+    make_node("b", roster=("a", "b"))
+    a.follow({"b": "nowhere"})
+    network.pass_s(2)
+    assert not a.links.connected
+    a.follow({"b": "b"})
+    network.settle()
+    assert set(a.links.connected) == {"b"}
+
+
+def test_members_set_while_stopped_are_dialed_after_start(network, make_node, trio):
+    a = trio["a"]
+    stopped = a.links.stopService()
+    network.pass_s(2)
+    assert stopped.called
+    network.calls = 0
+    a.follow({"b": "b"})
+    network.pass_s(1)
+    assert network.calls == 0
+    a.links.startService()
+    network.pass_s(0.5)
+    assert set(a.links.connected) == {"b"}
+    assert network.calls == 1
+
+
+def test_setting_same_members_is_idempotent(network, trio):
+    a = trio["a"]
+    before = list(a.heard.heard)
+    for _ in range(3):
+        a.follow(dict(reversed(ABC.items())))
+    network.pass_s(2)
+    assert a.heard.heard == before
+    assert sum(not wire.gone for wire in network.wires) == 6
+
+
+def test_member_removed_and_readded_in_one_turn_reconnects(network, trio):
+    """The listener gets the disconnection before the new connection."""
+    a = trio["a"]
+    a.follow({"b": "b"})
+    a.follow({"b": "b", "c": "c"})
+    network.pass_s(2)
+    assert a.heard.kinds()[-2:] == [("disconnected", "c"), ("connected", "c")]
+    assert set(a.links.connected) == {"b", "c"}
+    assert set(trio["c"].links.connected) == {"a", "b"}
+
+
+def test_invalid_address_is_logged_and_treated_as_unreachable(network, trio, logged):
+    """The address comes from the Raft log, so the node cannot reject it."""
+    a = trio["a"]
+
+    def dial(address):
+        if ":" not in address:
+            raise ValueError("no port")
+        return network.endpoint("a", address)
+
+    a.links._dial = dial
+    a.follow({"b": "b", "c": "c", "d": "nonsense"})
+    network.pass_s(10)
+    assert set(a.links.connected) == {"b", "c"}
+    told = [text for text in logged if "no link with d" in text]
+    assert told == ["no link with d: cannot connect to nonsense: that is no address: no port"]
+
+
+@pytest.mark.parametrize("moment", ["peer_connected", "peer_disconnected", "peer_message"])
+@pytest.mark.parametrize("peers", [{}, {"b": "b"}, {"c": "c"}, {"b": "b", "c": "elsewhere"}])
+def test_members_can_change_during_listener_callback(network, make_node, trio, moment, peers):
+    a = trio["a"]
+    hear, done = getattr(a.heard, moment), []
+
+    def change(*what):
+        hear(*what)
+        if not done:
+            done.append(what)
+            a.follow(peers)
+
+    setattr(a.heard, moment, change)
+    assert trio["c"].send("a", TimeoutNow(1))
+    assert trio["c"].send("a", TimeoutNow(2))
+    network.settle()
+    trio["c"].links.disconnect("a", "to begin anew")
+    network.pass_s(3)
+    assert done
+    assert set(a.links.connected) == {name for name, at in peers.items() if at == name}
+    for name in "bc":
+        kinds = [kind for kind, peer in a.heard.kinds() if peer == name and kind != "message"]
+        assert kinds[::2] == ["connected"] * len(kinds[::2])
+        assert kinds[1::2] == ["disconnected"] * len(kinds[1::2])
+
+
+def test_removing_peer_during_connection_replacement_closes_both(network, trio, make_hello):
+    b = trio["b"]
+    hear = b.heard.peer_disconnected
+
+    def expel(*what):
+        hear(*what)
+        b.follow({"c": "c"})
+
+    b.heard.peer_disconnected = expel
+    again = Silent()
+    network.join(Just(again), "a", network.factories["b"], "b")
+    network.settle()
+    again.transport.write(encode_frame(encode_hello(make_hello("a"))))
+    network.settle()
+    assert again.transport.gone
+    assert set(b.links.connected) == {"c"}
+    assert b.heard.kinds()[2:] == [("disconnected", "a")]
+
+
+def test_state_kept_for_departed_peers_is_limited(network, make_node):
+    a = make_node("a", roster=("a",))
+    for number in range(100):
+        a.follow({f"n{number}": "nowhere"})
+        network.pass_s(1)
+    a.follow({})
+    network.settle()
+    assert not a.links._said
+    assert not a.links._dialers
+    for number in range(100):
+        network.join(Just(Silent()), f"s{number}", network.factories["a"], "a")
+    network.pass_s(10)
+    assert len(a.links._said) == LOGGED_ERRORS_MAX
+    assert not [call for call in network.clock.getDelayedCalls() if "Dialer" in str(call)]
+
+
+memberships = st.dictionaries(
+    st.sampled_from("abcde"), st.sampled_from(["abcde", "elsewhere"]), max_size=5
+)
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    st.lists(
+        st.tuples(memberships, st.sets(st.sampled_from("abde")), st.integers(0, 8)), max_size=6
+    )
+)
+def test_connections_converge_to_last_configuration(changes):
+    network = Network()
+    roster = tuple("abcde")
+    nodes = {name: Node(network, name, roster=roster) for name in roster}
+    for node in nodes.values():
+        node.links.startService()
+    c = nodes["c"]
+    named = dict.fromkeys(roster, "abcde")
+    for index, (named, dialled, turns) in enumerate(changes, 1):
+        c.hello = hello_of("c", sorted({*named, "c"}), roster_index=index)
+        peers = {name: name if where == "abcde" else where for name, where in named.items()}
+        c.follow(peers, dialled | {"d", "e"})
+        for _ in range(turns):
+            network.clock.advance(0)
+    network.pass_s(12)
+    expected = named.keys() - {"c"}  # they dial c, whatever address c has for them
+    assert set(c.links.connected) == expected
+    for name in expected:
+        assert "c" in nodes[name].links.connected
+    assert len(c.links._links) == len(expected)
+    told = [event for event in c.heard.kinds() if event[1] in expected]
+    assert {name: kind for kind, name in told} == dict.fromkeys(expected, "connected")
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    st.lists(st.tuples(st.sampled_from("ab"), st.booleans(), st.integers(0, 8)), max_size=8),
+    st.sampled_from(["a", "b", "ab"]),
+    st.randoms(use_true_random=False),
+)
+def test_two_nodes_converge_to_one_stable_connection_if_either_dials(changes, dials, chance):
+    network = Network()
+    nodes = {name: Node(network, name, roster=("a", "b")) for name in "ab"}
+    for node in nodes.values():
+        node.links._rng = chance.random
+        node.links.startService()
+    last = [(name, name in dials, 0) for name in "ab"]
+    for name, calls, turns in [*changes, *last]:
+        other = "b" if name == "a" else "a"
+        nodes[name].follow({other: other}, dialled=other if calls else "")
+        for _ in range(turns):
+            network.clock.advance(0)
+    network.pass_s(15)
+    heard, network.calls = {name: len(node.heard.heard) for name, node in nodes.items()}, 0
+    network.pass_s(5)
+    assert network.calls == 0
+    for name, node in nodes.items():
+        assert len(node.links.connected) == len(node.links._links) == 1
+        assert len(node.heard.heard) == heard[name]

@@ -1,0 +1,152 @@
+"""One-way reachability: the passive side of a pair dials as a fallback after a delay."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from crowd.peers.dialer import DELAY_FALLBACK_S
+from tests.unit.peers.network import Network, Node
+
+SOON_S = DELAY_FALLBACK_S + 1
+
+
+@pytest.fixture
+def pair(network, make_node):
+    """Two nodes where a is the dialer but cannot reach b."""
+    network.refused.add(("a", "b"))
+    return make_node("a", roster="ab"), make_node("b", roster="ab")
+
+
+def check_one_link_that_stays(network, *nodes, for_s=60):
+    """Assert one connection per pair, and no new dials or events for `for_s` seconds."""
+    heard, network.calls = [len(node.heard.heard) for node in nodes], 0
+    network.pass_s(for_s)
+    assert network.calls == 0
+    assert [len(node.heard.heard) for node in nodes] == heard
+    for node in nodes:
+        assert set(node.links.connected) == {one.name for one in nodes} - {node.name}
+        assert len(node.links._links) == len(nodes) - 1
+
+
+def test_peer_behind_inbound_firewall_dials_out(network, pair):
+    """It also does so after a disconnection, and after either node restarts."""
+    network.pass_s(SOON_S)
+    check_one_link_that_stays(network, *pair)
+    for node in pair:
+        node.links.disconnect("b" if node.name == "a" else "a", "test")
+        network.pass_s(SOON_S)
+        check_one_link_that_stays(network, *pair)
+        node.links.stopService()
+        network.pass_s(3)
+        node.links.startService()
+        network.pass_s(SOON_S)
+        check_one_link_that_stays(network, *pair)
+
+
+def test_fallback_dial_is_delayed(network, make_node):
+    """Otherwise all peers would dial a restarting node at once."""
+    make_node("b", roster="ab")
+    network.pass_s(DELAY_FALLBACK_S / 2)
+    assert network.calls == 0
+
+
+def test_single_node_never_dials(network, make_node):
+    make_node("a", roster="a")
+    network.pass_s(60)
+    assert network.calls == 0
+
+
+def test_pair_connects_despite_wrong_address_on_one_side(network, make_node):
+    a, b = make_node("a", roster="ab"), make_node("b", roster="ab")
+    a.follow({"b": "nowhere"})
+    network.pass_s(SOON_S)
+    check_one_link_that_stays(network, a, b)
+
+
+def test_fallback_dial_uses_new_address_after_disconnection(network, pair):
+    network.pass_s(SOON_S)
+    a, b = pair
+    before = len(b.heard.heard)
+    network.factories["elsewhere"] = network.factories.pop("a")
+    network.claims["elsewhere"] = "a"
+    b.follow({"a": "elsewhere"})
+    network.pass_s(SOON_S)
+    assert len(b.heard.heard) == before
+    a.links.disconnect("b", "test")
+    network.pass_s(SOON_S)
+    check_one_link_that_stays(network, a, b)
+
+
+def test_fallback_dials_to_dead_peer_are_infrequent(network, make_node):
+    make_node("b", roster="ab")
+    network.pass_s(60)
+    assert network.calls <= 120 / DELAY_FALLBACK_S
+
+
+def test_fallback_dial_from_removed_member_is_rejected(network, pair, make_hello, logged):
+    a, b = pair
+    network.pass_s(SOON_S)
+    a.hello = make_hello("a", roster="a", roster_index=7)
+    a.follow({})
+    network.pass_s(60)
+    assert not a.links.connected
+    assert not b.links.connected
+    assert any("b is not among the members 'a'" in text for text in logged)
+
+
+def test_mutually_unreachable_nodes_both_log_failure_once_per_minute(logged, network, pair):
+    network.refused.add(("b", "a"))
+    network.pass_s(55)
+    why = "cannot connect to {}: the connection was lost"
+    assert logged == [
+        "no link with b: " + why.format("b"),
+        "no link with a: it does not call this node, which " + why.format("a")
+        + ". If it runs, let calls through, one way at least",
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize("latency_s", [0, 0.25, 0.5])
+def test_simultaneous_dials_keep_connection_from_lower_name(
+    logged, network, make_node, make_hello, latency_s
+):
+    """Both sides choose the same connection, although each opened the other one first."""
+    network.latency_s = latency_s
+    a, b = (make_node(name, hello=make_hello(name, "ab"), roster=name) for name in "ab")
+    a.follow({"b": "b"}, dialled="b")
+    b.follow({"a": "a"}, dialled="a")
+    network.pass_s(SOON_S)
+    assert len(network.wires) == 4
+    assert a.links._open["b"].called == "b"
+    assert not [text for text in logged if "no link" in text]
+    check_one_link_that_stays(network, a, b)
+
+
+@settings(max_examples=100, deadline=None)
+@given(
+    st.sampled_from([0, 0.25, 0.5, 1]),
+    st.sampled_from(["", "a", "b"]),
+    st.sampled_from([set(), {("a", "b")}, {("b", "a")}]),
+    st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 40)), max_size=4),
+    st.randoms(use_true_random=False),
+)
+def test_two_nodes_converge_to_one_connection_with_one_way_reachability(
+    latency_s, older, refused, losses, chance
+):
+    """Covers latency, disconnections and an older node without the simultaneous-dial rule."""
+    network = Network()
+    network.latency_s = latency_s
+    nodes = {name: Node(network, name, roster="ab") for name in "ab"}
+    for name, node in nodes.items():
+        node.links._rng = chance.random
+        if name == older:
+            node.links._is_simultaneous_dial = lambda *_: False
+        node.links.startService()
+    if older != "b":  # an older b does not dial as a fallback
+        network.refused = refused
+    for name, quarters in losses:
+        nodes[name].links.disconnect("b" if name == "a" else "a", "test")
+        network.pass_s(quarters / 4)
+    network.pass_s(30)
+    check_one_link_that_stays(network, *nodes.values(), for_s=20)

@@ -1,0 +1,507 @@
+# ruff: noqa: N802 - Twisted's names
+"""Mutual TLS authentication of peers over real sockets (I6)."""
+
+from __future__ import annotations
+
+import time
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from OpenSSL.crypto import X509
+from twisted.internet.endpoints import TCP4ClientEndpoint, TCP4ServerEndpoint, wrapClientTLS
+from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.selectreactor import SelectReactor
+from twisted.internet.ssl import TLSVersion
+from zope.interface import implementer
+
+from crowd.model.errors import ConfigurationError, PeerRejectedError
+from crowd.peers.certificates import make_authority, make_node
+from crowd.peers.tls import EagerSocket, MutualTLS
+from crowd.peers.transport import PeerLinks
+from crowd.peers.wire import AppendEntries, NextIndex, encode_hello
+from crowd.sockets.frames import encode_frame
+from crowd.sockets.tls import make_options, read_certificates, read_key
+
+ROSTER = ("a", "b")
+
+
+@pytest.fixture(scope="module")
+def authority():
+    return make_authority("leads")
+
+
+@pytest.fixture
+def reactor():
+    """Return a private reactor that uses the monotonic clock."""
+    own = SelectReactor()
+    own.seconds = time.monotonic
+    yield own
+    own.removeAll()
+    own.waker.connectionLost(None)
+    for call in own.getDelayedCalls():
+        call.cancel()
+
+
+@pytest.fixture
+def spin(reactor):
+    def run(until, within_s=120.0):
+        end_s = time.monotonic() + within_s
+        while not until():
+            assert time.monotonic() < end_s, "it did not come about in time"
+            reactor.iterate(0.05)
+
+    return run
+
+
+@pytest.fixture
+def hellos():
+    """Hello overrides by node name."""
+    return {}
+
+
+@pytest.fixture
+def start(reactor, spin, authority, make_recorder, make_hello, hellos):
+    """Return a function that starts a node's transport; `ports` maps peers to ports."""
+    started = []
+
+    def make(name, ports=None, *, proved_by=None):
+        certificate, key = proved_by or make_node(*authority, "leads", name)
+        security = MutualTLS(
+            reactor,
+            cluster="leads",
+            name=x509_node(certificate),
+            certificate=certificate,
+            private_key=key,
+            authority=authority[0],
+        )
+        links = PeerLinks(
+            reactor,
+            name=name,
+            hello=lambda: hellos.get(name) or make_hello(name, roster=ROSTER),
+            dial=lambda port: TCP4ClientEndpoint(reactor, "127.0.0.1", int(port)),
+            accept=TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1"),
+            security=security,
+            listener=(recorder := make_recorder()),
+            chance=lambda: 0.5,
+        )
+        peers = {peer: str((ports or {}).get(peer, 1)) for peer in ROSTER}
+        links.follow(peers, {peer for peer in peers if peer > name})
+        links.startService()
+        started.append(links)
+        return links, recorder
+
+    yield make
+    stopped = [links.stopService() for links in started if links.running]
+    spin(lambda: all(one.called for one in stopped))
+
+
+def x509_node(pem):
+    certificate = x509.load_pem_x509_certificate(pem)
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return names.get_values_for_type(x509.DNSName)[0].split(".")[0]
+
+
+@implementer(IHandshakeListener)
+class Stranger(Protocol):
+    """Client that sends `first` as early as possible and records what it receives."""
+
+    def __init__(self, first):
+        self.first, self.got, self.lost, self.secured = first, b"", None, False
+
+    def connectionMade(self):
+        if not hasattr(self.transport, "getPeerCertificate"):
+            self.transport.write(self.first)
+
+    def handshakeCompleted(self):
+        self.secured = True
+        self.transport.write(self.first)
+
+    def dataReceived(self, data):
+        self.got += data
+
+    def connectionLost(self, reason):
+        self.lost = reason
+
+
+@pytest.fixture
+def visit(reactor, spin):
+    """Return a function that connects a client to `links` and waits for the disconnection."""
+
+    def go(links, first, options=None):
+        stranger = Stranger(first)
+        endpoint = TCP4ClientEndpoint(reactor, "127.0.0.1", links.address.port)
+        if options is not None:
+            endpoint = wrapClientTLS(options, endpoint, reactor)
+        endpoint.connect(Factory.forProtocol(lambda: stranger)).addErrback(lambda _: None)
+        spin(lambda: stranger.lost is not None)
+        return stranger
+
+    return go
+
+
+def options_of(certificate, key, **more):
+    return make_options(read_certificates(certificate), read_key(key), **more)
+
+
+def test_i6_nodes_authenticate_and_exchange_messages_over_tls_1_3(start, spin, logged):
+    b, b_heard = start("b")
+    a, a_heard = start("a", {"b": b.address.port})
+    spin(lambda: a.connected and b.connected)
+    wire = next(iter(a._links)).transport
+    assert wire.getHandle().get_protocol_version_name() == "TLSv1.3"
+    large = AppendEntries(1, 0, 0, 0, 7, ((bytes(3_000_000), 1, 1),))
+    small = [NextIndex(1, number, True, False, 0, 0, True) for number in range(2000)]
+    assert a.send("b", large)
+    assert all(b.send("a", message) for message in small)
+    spin(lambda: b_heard.messages() and len(a_heard.messages()) == len(small))
+    assert b_heard.messages() == [large]
+    assert a_heard.messages() == small
+
+
+def test_stopped_peer_is_reported_as_disconnected(start, spin, reactor):
+    b, _ = start("b")
+    a, a_heard = start("a", {"b": b.address.port})
+    spin(lambda: a.connected and b.connected)
+    stopped = b.stopService()
+    spin(lambda: stopped.called)
+    spin(lambda: ("disconnected", "b") in a_heard.kinds())
+
+
+def test_i6_authenticated_node_is_connected_only_while_member(
+    start, spin, logged, hellos, make_hello
+):
+    hellos["b"] = make_hello("b", roster="b", roster_index=5)
+    b, b_heard = start("b")
+    b.follow({}, ())
+    a, a_heard = start("a", {"b": b.address.port})
+    spin(lambda: any("a is not among the members 'b'" in text for text in logged))
+    assert not b_heard.heard
+    hellos["b"] = make_hello("b", roster="ab", roster_index=6)
+    b.follow({"a": "0"}, ())
+    spin(lambda: a.connected and b.connected)
+    b.follow({}, ())
+    assert not b.connected
+    spin(lambda: b_heard.heard[-1] == ("disconnected", "a", "is no member any more"))
+    spin(lambda: a_heard.kinds()[-1] == ("disconnected", "b"))
+    a.follow({}, ())
+
+
+@pytest.mark.parametrize(("newcomer", "member"), [("a", "b"), ("b", "a")])
+def test_new_member_authenticates_to_member_that_missed_its_addition(
+    start, spin, hellos, make_hello, newcomer, member
+):
+    hellos[member] = make_hello(member, roster=member, roster_index=5)
+    hellos[newcomer] = make_hello(newcomer, roster="ab", roster_index=6)
+    old, old_heard = start(member)
+    old.follow({}, ())
+    new, _ = start(newcomer)
+    new.follow({member: str(old.address.port)}, {member})
+    spin(lambda: old.connected and new.connected)
+    assert old.send(newcomer, NextIndex(1, 1, True, False, 0, 0, True))
+    assert new.send(member, NextIndex(1, 2, True, False, 0, 0, True))
+    spin(old_heard.messages)
+
+
+def test_peer_is_reconnected_at_new_address(start, spin):
+    b, _ = start("b")
+    a, a_heard = start("a", {"b": b.address.port})
+    spin(lambda: a.connected and b.connected)
+    moved, moved_heard = start("b")
+    a.follow({"b": str(moved.address.port)}, {"b"})
+    spin(lambda: ("connected", "a") in moved_heard.kinds() and a.connected)
+    assert a_heard.kinds() == [("connected", "b"), ("disconnected", "b"), ("connected", "b")]
+    spin(lambda: not b.connected)
+    assert moved.connected
+
+
+def good_hello(make_hello):
+    return encode_frame(encode_hello(make_hello("a", roster=ROSTER)))
+
+
+def test_i6_a_peer_without_a_certificate_is_refused(start, spin, visit, make_hello, logged):
+    b, heard = start("b")
+    stranger = visit(b, good_hello(make_hello), make_options())
+    assert not stranger.got
+    assert not heard.heard
+    spin(lambda: any("peer did not return a certificate" in text for text in logged))
+
+
+def test_i6_certificate_from_other_ca_is_rejected(start, spin, visit, make_hello, logged):
+    b, heard = start("b")
+    forged = make_node(*make_authority("leads"), "leads", "a")
+    stranger = visit(b, good_hello(make_hello), options_of(*forged))
+    assert not stranger.got
+    assert not heard.heard
+    spin(lambda: any("is not of an authority that is trusted" in text for text in logged))
+
+
+def test_i6_a_peer_with_this_nodes_own_name_is_refused(
+    start, spin, visit, authority, make_hello, logged
+):
+    b, heard = start("b")
+    proved = make_node(*authority, "leads", "b")
+    stranger = visit(b, good_hello(make_hello), options_of(*proved))
+    assert not stranger.got
+    assert not heard.heard
+    words = "found this node's own name b; expected another one's"
+    spin(lambda: any(words in text for text in logged))
+
+
+def test_i6_hello_name_differing_from_certificate_is_rejected(
+    start, spin, visit, authority, make_hello, logged
+):
+    b, heard = start("b")
+    proved = make_node(*authority, "leads", "x")
+    visit(b, good_hello(make_hello), options_of(*proved))
+    assert not heard.heard
+    spin(lambda: any("no link with x" in text for text in logged))
+    assert any("found node name 'a'; expected 'x'" in text for text in logged)
+
+
+def test_i6_authenticated_non_member_is_rejected_with_reason(
+    start, spin, visit, authority, make_hello, logged
+):
+    b, heard = start("b")
+    proved = make_node(*authority, "leads", "x")
+    hello = encode_frame(encode_hello(make_hello("x", roster="abx")))
+    stranger = visit(b, hello, options_of(*proved))
+    assert stranger.got, "b's own hello tells x why"
+    assert not heard.heard
+    spin(lambda: any("found members 'a b x'; expected 'a b'" in text for text in logged))
+
+
+def test_i6_a_certificate_of_another_cluster_is_refused(
+    start, spin, visit, authority, make_hello, logged
+):
+    """I6: one CA may serve two clusters."""
+    b, heard = start("b")
+    proved = make_node(*authority, "other", "a")
+    stranger = visit(b, good_hello(make_hello), options_of(*proved))
+    assert not stranger.got
+    assert not heard.heard
+    spin(lambda: any("found a certificate for a.other.crowd" in text for text in logged))
+
+
+def test_i6_wildcard_certificate_is_rejected(start, spin, visit, authority, make_hello, logged):
+    b, heard = start("b")
+    pattern = certificate_for(authority, "*.leads.crowd")
+    stranger = visit(b, good_hello(make_hello), options_of(*pattern))
+    assert not stranger.got
+    assert not heard.heard
+    spin(lambda: any("found a certificate for *.leads.crowd" in text for text in logged))
+
+
+def test_tls_below_1_3_is_refused(start, visit, authority, make_hello):
+    """All peers run crowd, so no older version needs support."""
+    b, heard = start("b")
+    proved = make_node(*authority, "leads", "a")
+    old = options_of(*proved, lowerMaximumSecurityTo=TLSVersion.TLSv1_2)
+    stranger = visit(b, good_hello(make_hello), old)
+    assert not stranger.secured
+    assert not heard.heard
+
+
+def test_i6_dialer_verifies_peer_name(start, spin, authority, logged):
+    b, b_heard = start("b", proved_by=make_node(*authority, "leads", "c"))
+    a, a_heard = start("a", {"b": b.address.port})
+    words = "found a certificate for c.leads.crowd; expected one for b.leads.crowd"
+    spin(lambda: any(words in text for text in logged))
+    assert not a_heard.heard
+    assert not b_heard.heard
+    assert not a.connected
+
+
+@pytest.mark.parametrize("garbage", [b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 16, bytes(100_000)])
+def test_i6_garbage_on_the_peer_port_is_refused(start, spin, visit, garbage):
+    b, heard = start("b")
+    visit(b, garbage)
+    assert not heard.heard
+    a, _ = start("a", {"b": b.address.port})
+    spin(lambda: a.connected and b.connected)
+
+
+def test_i7_authenticated_peer_announcing_4_gib_frame_is_disconnected(
+    start, spin, visit, authority, logged
+):
+    b, heard = start("b")
+    proved = make_node(*authority, "leads", "a")
+    visit(b, b"\xff\xff\xff\xff", options_of(*proved))
+    assert not heard.heard
+    spin(lambda: any("a frame claims 4294967295 bytes" in text for text in logged))
+
+
+def test_certificate_rejected_by_openssl_fails_at_startup(reactor, authority):
+    """Otherwise the node would start and then fail every connection."""
+    weak = rsa.generate_private_key(65537, 1024)
+    certificate, key = certificate_for(authority, "a.leads.crowd", key=weak)
+    with pytest.raises(ConfigurationError, match=r"certificate: .*OpenSSL refuses.*key too small"):
+        MutualTLS(
+            reactor,
+            cluster="leads",
+            name="a",
+            certificate=certificate,
+            private_key=key,
+            authority=authority[0],
+        )
+
+
+class Shown:
+    """Transport whose peer presents the given certificate, if any."""
+
+    def __init__(self, pem):
+        self.pem = pem
+
+    def getPeerCertificate(self):
+        if self.pem is None:
+            return None
+        return X509.from_cryptography(x509.load_pem_x509_certificate(self.pem))
+
+
+@pytest.fixture
+def identify_member(reactor, authority):
+    certificate, key = make_node(*authority, "leads", "b")
+    security = MutualTLS(
+        reactor,
+        cluster="leads",
+        name="b",
+        certificate=certificate,
+        private_key=key,
+        authority=authority[0],
+    )
+    return lambda pem: security.identify_member(Shown(pem))
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["x.leads.crowd"],
+        ["X.Leads.crowd"],
+        ["x.leads.crowd", "X.leads.crowd", "db.example.com", "x.other.crowd", "localhost"],
+        ["x.leads.crowd", "*.leads.crowd", "y.x.leads.crowd"],
+    ],
+)
+def test_i6_certificate_with_one_node_name_identifies_that_node(identify_member, authority, names):
+    """I6: additional host names, names in other clusters and wildcards are ignored."""
+    assert identify_member(certificate_for(authority, *names)[0]) == "x"
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["x.leads.crowd", "y.leads.crowd"],
+        ["*.leads.crowd"],
+        ["x*.leads.crowd"],
+        ["x.other.crowd"],
+        ["x.leads.crowd.example.com"],
+        ["y.x.leads.crowd"],
+        ["leads.crowd"],
+        [".leads.crowd"],
+        ["x_y.leads.crowd"],
+        ["-x.leads.crowd"],
+        ["x" * 64 + ".leads.crowd"],
+        ["x.leads.crowd."],
+        ["x\0.leads.crowd"],
+        ["10.0.0.1"],
+        [""],
+        [],
+    ],
+)
+def test_i6_certificate_without_exactly_one_valid_node_name_is_rejected(
+    identify_member, authority, names
+):
+    with pytest.raises(PeerRejectedError, match=r"expected one for one node of cluster leads"):
+        identify_member(certificate_for(authority, *names)[0])
+
+
+def test_i6_identity_check_rejects_missing_certificate(identify_member):
+    """I6: TLS already requires one, but the check does not rely on that."""
+    with pytest.raises(PeerRejectedError, match="found no certificate; expected one for one node"):
+        identify_member(None)
+
+
+def der(tag, content):
+    assert len(content) < 128
+    return bytes([tag, len(content)]) + content
+
+
+def certificate_for(authority, *names, key=None):
+    """Return a certificate and key for an arbitrary, possibly empty list of DNS names.
+
+    The extension is encoded by hand, so that crowd rejects invalid names rather than the library.
+    """
+    issuer = x509.load_pem_x509_certificate(authority[0])
+    pem, _ = make_node(*authority, "leads", "a")
+    like = x509.load_pem_x509_certificate(pem)
+    key = key or ec.generate_private_key(ec.SECP256R1())
+    alternatives = der(0x30, b"".join(der(0x82, name.encode()) for name in names))
+    certificate = (
+        x509.CertificateBuilder()
+        .subject_name(like.subject)
+        .issuer_name(issuer.subject)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(like.not_valid_before_utc)
+        .not_valid_after(like.not_valid_after_utc)
+        .add_extension(
+            x509.UnrecognizedExtension(x509.SubjectAlternativeName.oid, alternatives),
+            critical=False,
+        )
+        .sign(serialization.load_pem_private_key(authority[1], None), hashes.SHA256())
+    )
+    return certificate.public_bytes(serialization.Encoding.PEM), key.private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.NoEncryption(),
+    )
+
+
+class Socket:
+    """Fake Twisted transport that accepts `room` bytes in small writes and buffers the rest."""
+
+    connected, disconnecting = True, False
+
+    def __init__(self, room, waiting=b""):
+        self.room, self.taken = room, b""
+        self.dataBuffer, self._tempDataBuffer = waiting, []
+
+    def writeSomeData(self, data):
+        if self.room is None:
+            return ConnectionResetError()
+        took = bytes(data[: min(self.room, 10)])
+        self.taken += took
+        self.room -= len(took)
+        return len(took)
+
+    def write(self, data):
+        self._tempDataBuffer.append(data)
+
+
+@pytest.mark.parametrize(
+    ("room", "waiting", "taken"),
+    [(100, b"", 35), (25, b"", 25), (0, b"", 0), (None, b"", 0), (100, b"before", 0)],
+)
+def test_socket_is_written_immediately_and_remainder_is_buffered_in_order(room, waiting, taken):
+    data = bytes(range(35))
+    socket = Socket(room, waiting)
+    EagerSocket(socket).write(data)
+    assert socket.taken == data[:taken]
+    assert b"".join(socket._tempDataBuffer) == data[taken:]
+
+
+def test_renewal_rejects_expired_or_not_yet_valid_certificate(authority, reactor):
+    """It would lock this node out at its next connection."""
+    now = datetime.now(UTC)
+    certificate, key = make_node(*authority, "leads", "a")
+    files = {"certificate": certificate, "private_key": key, "authority": authority[0]}
+    security = MutualTLS(reactor, cluster="leads", name="a", **files)
+    before = security.expires
+    for moment, words in ((now - timedelta(8), "one that begins"), (before, "one that has ended")):
+        with pytest.raises(ConfigurationError, match=words):
+            security.renew(moment, **files)
+    younger, key = make_node(*authority, "leads", "a", now=now + timedelta(minutes=1))
+    security.renew(now, authority=authority[0], certificate=younger, private_key=key)
+    assert security.expires > before

@@ -1,0 +1,320 @@
+"""Erasure removes a message from every disk, and all nodes keep the same ledger."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from crowd.ledger import Ledger
+from crowd.ledger.erasures import Erasure
+from crowd.model.blank import is_blank
+from crowd.model.command import (
+    Accept,
+    Erase,
+    RaiseFormat,
+    encode_command,
+    read_command,
+    split_entry,
+    stamp,
+)
+from crowd.raft.interfaces import REGULAR
+from crowd.storage.erasure import DAMAGED_S, _Sweep
+from tests.unit.ledger.test_model import STEP, play
+from tests.unit.replica.cluster import BRISK, Cluster
+
+SECRET = b"\x88ana@example.com" * 8
+
+
+def begin(*names, **options):
+    """Start a cluster whose log format supports erasure."""
+    cluster = Cluster(**options).start(*names, peers=names or None)
+    cluster.run_until(lambda: cluster.leader and cluster.engines[cluster.leader].ledger.tag)
+    cluster.engines[cluster.leader].propose(RaiseFormat(2))
+    cluster.run_until(lambda: all(e.ledger.format > 1 for e in cluster.engines.values()))
+    return cluster
+
+
+def erase(cluster, *positions, but=()):
+    """Propose an erasure and wait until all members except those in `but` have applied it."""
+    assert cluster.engines[cluster.leader].propose(Erase(positions))
+    ledgers = [engine.ledger for name, engine in cluster.engines.items() if name not in but]
+    cluster.run_until(lambda: all(ledger.is_erased(positions[-1]) for ledger in ledgers))
+    return cluster
+
+
+def files_containing(cluster, text=SECRET):
+    """Return (member, path) for each file that contains `text`."""
+    return [
+        (name, path)
+        for name, disk in cluster.disks.items()
+        for path in disk.inodes
+        if text[:40] in bytes(disk.inodes[path].seen)
+    ]
+
+
+def settled(cluster):
+    return all(not engine.erasing.entries_left for engine in cluster.engines.values())
+
+
+def test_erased_message_is_settled_and_removed_from_every_disk():
+    """Other messages in the same entry are kept."""
+    cluster = begin()
+    cluster.fill(3)
+    outcomes = [
+        cluster.post(cluster.leader, body) for body in (b"\x88before", SECRET, b"\x88after")
+    ]
+    cluster.run_until(lambda: all(outcomes))
+    position = outcomes[1][0]
+    assert len(files_containing(cluster)) == 3
+    erase(cluster, position)
+    cluster.run_until(lambda: settled(cluster))
+    assert files_containing(cluster) == []
+    assert (
+        len(files_containing(cluster, b"\x88before"))
+        == len(files_containing(cluster, b"\x88after"))
+        == 3
+    )
+    for engine in cluster.engines.values():
+        assert engine.ledger.is_settled(1, position)
+        assert engine.ledger.is_erased(position)
+        assert not engine.ledger.is_settled(1, position + 1)
+    cluster.converge()
+
+
+def test_erasure_removes_letter_and_its_log_copy():
+    """The payload is in the letter store and twice in the log."""
+    cluster = begin()
+    (number,) = cluster.make_new_letters(1, SECRET)
+    leader = cluster.engines[cluster.leader]
+    position = leader.ledger.letters[number].position
+    erase(cluster, position)
+    cluster.run_until(lambda: settled(cluster))
+    cluster.run(1)
+    assert files_containing(cluster) == []
+    assert not leader.ledger.letters
+    cluster.converge()
+
+
+def test_offline_node_erases_message_after_restart():
+    cluster = begin()
+    cluster.fill(2, SECRET)
+    cluster.run(0.5)
+    away = cluster.followers[0]
+    cluster.crash(away)
+    erase(cluster, 1, 2)
+    cluster.run_until(lambda: settled(cluster))
+    assert [name for name, _ in files_containing(cluster)] == [away]
+    cluster.start(away).run(2).run_until(lambda: settled(cluster))
+    assert files_containing(cluster) == []
+    cluster.converge()
+
+
+@pytest.mark.parametrize("lacked", [True, False])
+def test_node_applying_already_erased_entries_converges(lacked):
+    """A node that catches up or restarts applies blanked messages before the Erase command."""
+    cluster = begin(pace=BRISK)
+    late = cluster.followers[0]
+    if lacked:
+        cluster.wires.partition(late)
+    cluster.fill(3, SECRET)
+    cluster.make_letters(2)
+    cluster.run(0.5)
+    erase(cluster, 1, 2, but=[late] if lacked else [])
+    cluster.run(3)
+    if lacked:
+        cluster.wires.heal()
+    else:
+        cluster.crash(late)
+        cluster.start(late)
+    cluster.run(3)
+    assert all(engine.ledger.is_whole for engine in cluster.engines.values())
+    cluster.fill(30).settle()
+    cluster.converge()
+    assert len(files_containing(cluster)) == 3, "the third is there"
+
+
+def test_erasure_during_rewrite_does_not_make_sweep_skip_entries():
+    cluster = begin("a", size=1)
+    for _ in range(8):
+        cluster.fill(1, SECRET)
+    engine = cluster.engines["a"]
+    cluster.run(1.5)
+    replace, completions = engine.journal.replace, []
+    engine.journal.replace = lambda entry, done: replace(  # a stalled disk
+        entry, lambda is_whole: completions.append((done, is_whole))
+    )
+    erase(cluster, *range(1, 8)).run(0.1)
+    erase(cluster, 8).run(0.1)
+    engine.journal.replace = replace
+    for done, is_whole in completions:
+        done(is_whole)
+    cluster.run_until(lambda: settled(cluster))
+    assert files_containing(cluster) == []
+
+
+def test_checkpoint_does_not_cover_unfinished_erasure():
+    """A node that crashes during the erasure therefore repeats it."""
+    cluster = begin("a", size=1, pace=BRISK)
+    cluster.fill(3, SECRET)
+    engine = cluster.engines["a"]
+    engine.journal.replace = lambda entry, done: None  # a stalled disk
+    engine.propose(Erase((2,)))
+    cluster.run(0.2)
+    erase_index = engine.ledger.applied_index
+    cluster.fill(40).run(2)
+    assert max(checkpoint.index for checkpoint in engine.store.checkpoints) < erase_index
+    cluster.crash("a")
+    cluster.start("a", peers=["a"]).run(3)
+    cluster.run_until(lambda: settled(cluster))
+    assert cluster.engines["a"].ledger.is_erased(2)
+    entries = [cluster.engines["a"].ledger.place(p).index for p in (1, 2, 3)]
+    found = [cluster.engines["a"].message(index, 0) for index in entries]
+    assert found == [SECRET, bytes(len(SECRET)), SECRET]
+    cluster.fill(40).run(2)
+    assert (
+        max(checkpoint.index for checkpoint in cluster.engines["a"].store.checkpoints) > erase_index
+    )
+
+
+def test_duplicate_proposals_are_erased_too():
+    """A duplicate gets no position, but its bytes are still in the log."""
+    cluster = begin()
+    cluster.fill(1, SECRET)
+    leader = cluster.engines[cluster.leader]
+    (first,) = [
+        value
+        for index in range(2, leader.journal.last_index + 1)
+        if isinstance(value := command_at(leader, index), Accept)
+    ]
+    again = Accept(first.session, first.number, first.low, first.routes, first.messages)
+    leader.raft.propose(b"\x82\x1b" + bytes(8), encode_command(again))
+    leader.wake()
+    cluster.run(0.5)
+    erase(cluster, 1)
+    # and again after the erasure
+    leader.raft.propose(b"\x82\x1b" + bytes(8), encode_command(again))
+    leader.wake()
+    cluster.run(1).run_until(lambda: settled(cluster))
+    assert files_containing(cluster) == []
+    cluster.converge()
+
+
+def command_at(engine, index):
+    command = engine.journal.entry(index)[0]
+    return read_command(split_entry(command, 1)[1]) if command[:1] == b"\0" else None
+
+
+def test_erasing_released_message_erases_all_released_entries():
+    """The message's entry is no longer known, and released entries are no longer needed."""
+    cluster = begin(pace=BRISK, segment_bytes=1 << 20)
+    for engine in cluster.engines.values():
+        engine.ledger._rows._chunk_rows = 8
+    cluster.fill(1, SECRET)
+    for _ in range(40):
+        cluster.fill(40, b"\x88x" * 30).settle().run(0.7)
+        if all(engine.ledger._rows.first > 1 for engine in cluster.engines.values()):
+            break
+    else:
+        raise AssertionError("no rows were forgotten")
+    assert len(files_containing(cluster)) == 3
+    cluster.engines[cluster.leader].propose(Erase((1,)))
+    cluster.run(0.2).run_until(lambda: settled(cluster))
+    assert files_containing(cluster) == []
+    cluster.converge()
+
+
+def test_corrupt_entry_is_skipped_by_erasure_after_timeout():
+    """A single-node cluster has no peer to repair the entry from."""
+    cluster = begin("a", size=1)
+    cluster.fill(60, SECRET)
+    engine = cluster.engines["a"]
+    cluster.run(1.5)
+    index = engine.ledger.place(2).index
+    segment, start, _ = engine.journal._entry_store._reader.place(index)
+    cluster.disks["a"].damage(f"/a/{segment.name}", start + 30, b"????")
+    engine.propose(Erase((1, 2, 3)))
+    cluster.run(5)
+    assert engine.erasing.entries_left
+    cluster.run(DAMAGED_S + 2, step=0.1)
+    assert not engine.erasing.entries_left
+    assert engine.erasing.unreadable_entries == 1
+    assert engine.message(engine.ledger.place(3).index, 0) == bytes(len(SECRET))
+
+
+def test_duplicates_are_erased_when_original_entry_was_compacted():
+    """Their original is unknown and they are never read. Messages with a position are kept."""
+    batch = Accept(1, 1, 1, (1, 1, 1), (SECRET,) * 3, b"")
+    entry = REGULAR + stamp(1) + encode_command(batch), 9, 1
+    ledger = SimpleNamespace(
+        position_from=lambda index, _: index - 1, is_stored=lambda _, place: place == 2
+    )
+    blank = _Sweep([Erasure(2, 9, frozenset({7}), {}, 5)], 5).blank(entry, ledger)
+    kept = read_command(split_entry(blank[0], len(REGULAR))[1]).messages
+    assert [is_blank(message) for message in kept] == [True, True, False]
+
+
+class Disk:
+    """Model of a node's log, in which erasures are applied immediately."""
+
+    def __init__(self):
+        self.entries = {}
+        self.commands = 0
+
+    def take(self, history, index):
+        """Store the newly applied commands from `index` on, then apply pending erasures."""
+        ledger, commands = history.ledger, history.commands[self.commands :]
+        self.commands = len(history.commands)
+        for command in commands:
+            entry = REGULAR + stamp(1_000_000 * index) + encode_command(command)
+            self.entries[index] = (entry, index, 1)
+            index += 1
+        for erasure in ledger.take_erasures():
+            sweep = _Sweep([erasure], 2)
+            for at in range(sweep.next_index, sweep.last_index + 1):
+                if at in self.entries:
+                    blank = sweep.blank(self.entries[at], ledger)
+                    self.entries[at] = blank or self.entries[at]
+
+    def replay(self, until):
+        """Replay the log without a checkpoint, yielding the ledger after each entry."""
+        ledger = Ledger(chunk_rows=3)
+        for index in range(1, until + 1):
+            if index in self.entries:
+                log_time_us, body = split_entry(self.entries[index][0], len(REGULAR))
+                ledger.apply(index, 1, log_time_us, read_command(body))
+            else:
+                ledger.skip(index, 0 if index == 1 else 1)
+            yield ledger
+
+
+@settings(deadline=None, max_examples=300)
+@given(st.lists(STEP, min_size=1, max_size=40), st.data())
+def test_i5_replaying_erased_log_yields_same_ledger(steps, data):
+    """Digests may differ only while the ledger reports that it is incomplete."""
+    disk, digests, gone, index = Disk(), {}, set(), 2
+    for history, _ in play(steps):
+        ledger = history.ledger
+        disk.take(history, index)
+        index = ledger.applied_index + 1
+        if ledger.format == 1:
+            history.apply(RaiseFormat(2))
+        elif ledger.tip and data.draw(st.integers(0, 3)) == 0:
+            positions = data.draw(st.sets(st.integers(1, ledger.tip), min_size=1, max_size=4))
+            history.apply(Erase(tuple(sorted(positions))))
+            gone |= positions
+        disk.take(history, index)
+        index = ledger.applied_index + 1
+        digests[ledger.applied_index] = ledger.digest()
+    for again in disk.replay(ledger.applied_index):
+        if again.is_whole and again.applied_index in digests:
+            assert again.digest() == digests[again.applied_index]
+    assert again.is_whole
+    for position in range(ledger._rows.first, ledger.tip + 1):
+        place = ledger.place(position)
+        (message,) = read_command(split_entry(disk.entries[place.index][0], 1)[1]).messages[
+            place.offset : place.offset + 1
+        ]
+        assert is_blank(message) == (position in gone)

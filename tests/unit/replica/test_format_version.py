@@ -1,0 +1,212 @@
+"""The log format is upgraded only when a command needs it and all members support it."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from crowd.ledger import Ledger
+from crowd.model.command import (
+    FORMAT,
+    NO_FILE,
+    BootstrapCluster,
+    Define,
+    Member,
+    OperatorRequest,
+    RaiseFormat,
+    Settle,
+    decode_command,
+    encode_command,
+    read_command,
+    split_entry,
+)
+from crowd.model.definition import ROUTES_MAX, RouteDefinition
+from crowd.peers.wire import ForwardedProposal
+from crowd.raft.interfaces import REGULAR
+from crowd.replica.format_version import FormatGate, needs
+from tests.unit.replica.cluster import REST_API
+
+LATER = FORMAT + 1
+
+
+def using(*names):
+    """Return an operator's command that defines a consumer with these options."""
+    given = tuple((name, "true") for name in names)
+    consumer = msgspec.structs.replace(REST_API, name="audit", options=given)
+    return OperatorRequest(b"o" * 16, Define("a", NO_FILE, (), (consumer,)))
+
+
+@pytest.fixture
+def ledger():
+    ledger = Ledger()
+    ledger.skip(1, 0)
+    members = tuple(Member(name, f"{name}:1", name.encode() * 16) for name in "abc")
+    ledger.apply(2, 1, 5, BootstrapCluster("leads", "0123abcd", members, 1))
+    return ledger
+
+
+@pytest.fixture
+def formats(ledger):
+    formats = FormatGate("a", ledger)
+    formats.heard("b", FORMAT)
+    formats.heard("c", FORMAT)
+    return formats
+
+
+def test_command_unsupported_by_member_waits_and_names_member(formats):
+    """Other commands are not blocked."""
+    settle = Settle(1, ((1, 1),))
+    assert formats.fit([using("keep_host"), settle]) == [settle, RaiseFormat(2)]
+    formats.heard("b", 1)
+    assert formats.objection(using("keep_host")) == (
+        "found option keep_host of consumer audit; expected every member to know it, but b runs an "
+        "older crowd: upgrade it first"
+    )
+    assert formats.fit([using("keep_host"), settle]) == [settle]
+    assert "b runs an older crowd" in formats.waiting
+    formats.left("b")
+    assert formats.fit([using("keep_host")]) == []
+    assert "b is not connected" in formats.waiting
+    formats.heard("b", LATER)
+    assert formats.fit([using("keep_host"), RaiseFormat(FORMAT)]) == [RaiseFormat(FORMAT)]
+    assert formats.waiting == (
+        "the leader is asked for format 2, for option keep_host of consumer audit"
+    )
+    assert formats.fit([settle]) == [settle]
+    assert formats.waiting == ""
+
+
+def test_command_in_current_format_needs_no_upgrade(formats):
+    formats.heard("b", 1)
+    assert formats.objection(using()) == ""
+    assert formats.fit([using()]) == [using()]
+    assert formats.admits(using())
+
+
+def paths(first, last):
+    """Return a Define command with routes numbered from `first` up to `last`, exclusive."""
+    names = (f"/{number}" for number in range(first, last))
+    return Define(
+        "a", b"f" * 32, tuple(RouteDefinition(name, (), "refuse", None) for name in names), ()
+    )
+
+
+def test_exceeding_old_route_limit_requires_next_format(formats, ledger):
+    """The count includes the cluster's existing routes from all configuration files."""
+    ledger.apply(3, 1, 6, paths(0, 1_000))
+    more = paths(990, 1_030)
+    assert formats.fit([paths(990, 1_024)]) == [paths(990, 1_024)]
+    assert formats.fit([more]) == [RaiseFormat(2)]
+    assert "1030 routes and 0 consumers" in formats.waiting
+    assert not formats.admits(more)
+    formats.heard("b", 1)
+    assert "b runs an older crowd" in formats.objection(more)
+    assert formats.fit([more]) == []
+    formats.heard("b", 2)
+    ledger.apply(4, 1, 6, RaiseFormat(2))
+    assert formats.fit([more]) == [more]
+    assert formats.admits(more)
+
+
+def test_definition_exceeding_every_route_limit_is_reported_and_not_proposed(formats, ledger):
+    ledger.apply(3, 1, 6, RaiseFormat(2))
+    ledger.apply(4, 1, 6, paths(0, ROUTES_MAX))
+    more = paths(ROUTES_MAX, ROUTES_MAX + 1)
+    assert formats.fit([more]) == []
+    assert "found 8193 routes" in formats.waiting
+    assert formats.waiting == formats.objection(more)
+    assert not formats.admits(more)
+
+
+def test_definition_with_many_routes_uses_tag_unknown_to_older_nodes():
+    for count, kind in ((1_024, 5), (1_025, 21)):
+        encoded = encode_command(paths(0, count))
+        assert encoded[1] == kind
+        assert decode_command(encoded) == paths(0, count)
+        assert needs(paths(0, count))[0] == (0 if kind == 5 else 2)
+
+
+def test_leader_rechecks_member_versions(formats, ledger):
+    """The proposer may not know that a member was downgraded."""
+    assert formats.admits(RaiseFormat(FORMAT))
+    assert not formats.admits(using("keep_host")), "the log's format comes first"
+    formats.heard("c", 1)
+    assert not formats.admits(RaiseFormat(FORMAT))
+    ledger.apply(3, 1, 6, RaiseFormat(FORMAT))
+    assert formats.admits(using("keep_host"))
+    assert formats.fit([using("keep_host")]) == [using("keep_host")]
+
+
+def test_option_unknown_to_leader_is_admitted_by_format(formats, ledger):
+    """The proposer is newer; a leader that lacks the option suspends the consumer and reports it."""
+    assert not formats.admits(using("later"))
+    ledger.apply(3, 1, 6, RaiseFormat(FORMAT))
+    assert formats.admits(using("later"))
+
+
+def test_future_format_is_rejected(formats):
+    assert "a runs an older crowd" in formats.objection(RaiseFormat(LATER))
+
+
+def test_connected_member_not_yet_in_ledger_blocks_upgrade(formats):
+    """It may already be the leader, and an unknown command would stop it."""
+    formats.heard("d", 1)
+    assert "d runs an older crowd" in formats.obstacle(FORMAT)
+
+
+# --- In a cluster ---------------------------------------------------------------------------------
+
+
+def known(cluster, name):
+    """Return the distinct commands in a member's log that need a format above 1."""
+    commands = [
+        read_command(split_entry(command, 1)[1])
+        for command, _, _ in cluster.journals[name][:]
+        if command[:1] == REGULAR
+    ]
+    return list(dict.fromkeys(each for each in commands if needs(each)[0] > 1))
+
+
+def ask(cluster, name):
+    once = using("keep_host")
+    cluster.engines[name].want(
+        "x", lambda ledger: ledger.has_applied_request(once.order), lambda: once
+    )
+
+
+def restart_as_version(cluster, name, newest):
+    """Restart a member as a version whose newest supported format is `newest`."""
+    cluster.crash(name)
+    cluster.start(name)
+    cluster.engines[name].formats.newest = newest
+
+
+def test_format_is_raised_when_any_member_uses_new_option(cluster):
+    assert {engine.ledger.format for engine in cluster.engines.values()} == {1}
+    assert not known(cluster, "a")
+    ask(cluster, cluster.followers[0])
+    cluster.converge()
+    for engine in cluster.engines.values():
+        assert engine.ledger.format == 2
+        definition = engine.ledger.consumers[engine.ledger.consumer_id("audit")].definition
+        assert definition.options == (("keep_host", "true"),)
+    assert known(cluster, "a") == [RaiseFormat(2), using("keep_host")]
+
+
+def test_old_member_receives_no_unsupported_command_until_upgraded(cluster):
+    old, requester = cluster.followers
+    restart_as_version(cluster, old, 1)
+    cluster.run(3)
+    ask(cluster, requester)
+    leader = cluster.engines[cluster.leader]
+    leader.peer_message(requester, ForwardedProposal(b"\x82\x08\x02"))
+    cluster.converge()
+    assert not known(cluster, old)
+    assert f"{old} runs an older crowd" in cluster.engines[requester].formats.waiting
+    cluster.crash(old)
+    cluster.run(3)
+    assert f"{old} is not connected" in cluster.engines[requester].formats.waiting
+    cluster.start(old)
+    cluster.converge(6)
+    assert known(cluster, old) == [RaiseFormat(2), using("keep_host")]
+    assert cluster.engines[requester].formats.waiting == ""

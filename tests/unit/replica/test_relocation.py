@@ -1,0 +1,161 @@
+"""A few old pending messages do not pin the log: real engines and journals on fake disks."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.admin.oldest import BacklogAges
+from crowd.model.command import Erase, OperatorRequest, RaiseFormat, Relocate, Settle
+from crowd.replica.dependencies import Space
+from crowd.storage.journal.metadata_file import read_slots
+from crowd.storage.repair.salvage_plan import Salvage, Snapshot
+from tests.unit.replica.cluster import BRISK, Cluster
+
+FIRST, SECOND = b"the first straggler", b"the second straggler"
+
+
+def started(size=3, *, log_format=3, **more):
+    """Return a cluster in which positions 1 and 2 are pending."""
+    cluster = Cluster(size, **{"pace": BRISK, **more}).start().run(4)
+    assert cluster.engines[cluster.leader].propose(RaiseFormat(log_format))
+    return cluster.fill(1, FIRST).fill(1, SECOND)
+
+
+def traffic(cluster, rounds):
+    """Accept and deliver other messages."""
+    for _ in range(rounds):
+        cluster.fill(12)
+        leader = cluster.engines[cluster.leader]
+        assert leader.propose(Settle(1, ((3, leader.ledger.tip),)))
+        cluster.run(1.2)
+    return cluster
+
+
+def pending(engine):
+    runs = map(engine.ledger.run, engine.ledger.pending(1, 0, 10))
+    return [engine.message(run.index, run.offset) for run in runs]
+
+
+def is_in_log(engine, text):
+    return any(text in command for command, _, _ in engine.journal[:])
+
+
+def test_the_log_stays_small_behind_pending_messages():
+    cluster = traffic(started(), 40).converge()
+    for engine in cluster.engines.values():
+        assert len(engine.journal) < 150
+        assert engine.journal.first_index > 400
+        assert pending(engine) == [FIRST, SECOND]
+        assert BacklogAges(engine).ages_s()["rest-api"] > 48
+
+
+def test_copies_survive_a_power_cut_and_reach_a_node_with_an_empty_disk():
+    cluster = traffic(started(), 8)
+    cluster.crash(*cluster.names)
+    cluster.start().run(5)
+    replaced = cluster.followers[0]
+    cluster.crash(replaced)
+    cluster.wipe(replaced)
+    traffic(cluster.start(replaced).run(5), 4).converge()
+    for engine in cluster.engines.values():
+        assert engine.ledger.beginning > 2
+        assert pending(engine) == [FIRST, SECOND]
+
+
+def test_a_backlog_that_fills_the_log_is_not_copied():
+    cluster = started().fill(60).run(3)
+    assert not cluster.engines[cluster.leader].ledger.relocations.started_index
+
+
+def test_nothing_is_copied_while_retention_keeps_the_log_anyway():
+    cluster = traffic(started(retention_us=3600 * 10**6), 6)
+    assert not cluster.engines[cluster.leader].ledger.relocations.started_index
+
+
+def test_the_format_is_raised_only_when_space_is_needed_and_all_members_support_it():
+    cluster = traffic(started(log_format=2), 6)
+    ledger = cluster.engines[cluster.leader].ledger
+    assert (ledger.format, ledger.beginning) == (2, 0)
+    absent = cluster.followers[0]
+    cluster.crash(absent)
+    cluster.space = Space(6 << 30, 200 << 30)  # less than twice the reserve
+    traffic(cluster, 3)
+    assert (ledger.format, ledger.beginning) == (2, 0)
+    traffic(cluster.start(absent).run(3), 4)
+    assert ledger.format == 3
+    assert ledger.beginning > 2
+
+
+def test_a_full_disk_is_freed_although_no_message_is_accepted():
+    cluster = traffic(started(log_format=2), 6)
+    cluster.space = Space(1 << 30, 200 << 30)
+    cluster.run(120, step=0.05)
+    for engine in cluster.engines.values():
+        assert engine.ledger.beginning == engine.ledger.tip
+        assert engine.store.floor.tip == engine.ledger.tip
+        assert pending(engine) == [FIRST, SECOND]
+    idle_index = cluster.engines[cluster.leader].ledger.applied_index
+    cluster.run(180, step=0.05)
+    settled_index = cluster.engines[cluster.leader].ledger.applied_index
+    cluster.run(60, step=0.05)
+    assert idle_index <= settled_index == cluster.engines[cluster.leader].ledger.applied_index
+
+
+def test_erasure_removes_the_copies():
+    cluster = traffic(started(), 8)
+    assert cluster.engines[cluster.leader].propose(OperatorRequest(bytes(16), Erase((1,))))
+    for engine in cluster.converge().engines.values():
+        assert not is_in_log(engine, FIRST)
+        assert pending(engine) == [SECOND]
+
+
+@pytest.mark.parametrize("rounds", [0, 8], ids=["original in the log", "original released"])
+def test_erasure_removes_a_copy_that_was_in_flight(rounds):
+    cluster = traffic(started(), rounds)
+    leader = cluster.engines[cluster.leader]
+    assert leader.propose(OperatorRequest(bytes(16), Erase((1,))))
+    assert leader.propose(Relocate(0, 2, (1, 2), (0, 0), (FIRST, SECOND)))
+    for engine in cluster.run(1).fill(1).converge().engines.values():
+        assert not is_in_log(engine, FIRST)
+        assert pending(engine)[0] == SECOND
+
+
+def salvage(cluster, text):
+    """Stop a single node, corrupt the newest entry that contains `text`, and run `crowd repair`."""
+    engine, disk = cluster.engines["a"], cluster.disks["a"]
+    checkpoints = [
+        Snapshot(each.index, each.term, engine.store.load(each).sections)
+        for each in engine.store.checkpoints
+    ]
+    cluster.crash("a")
+    segments = sorted(name for name in disk.inodes if name.endswith(".segment"))
+    inode = next(disk.inodes[name] for name in segments[::-1] if text in disk.inodes[name].disk)
+    at = inode.disk.rindex(text)
+    inode.disk[at] = inode.seen[at] = 0
+    repair = Salvage(disk, "/a", max(read_slots(disk.open("/a/memory")))[1], checkpoints)
+    losses = repair.examine()
+    repair.give_up(lambda *_: None)
+    return losses
+
+
+def relocated_alone():
+    """Return a single node whose newest checkpoint covers its last copies and a delivered marker."""
+    cluster = traffic(started(1), 8)
+    engine = cluster.engines["a"]
+    cluster.fill(1, b"a delivered marker").fill(25).run(2)  # too much is pending to relocate again
+    assert engine.propose(Settle(1, ((3, engine.ledger.tip - 25),)))
+    return cluster.run(2)
+
+
+def test_repair_keeps_relocated_messages():
+    cluster = relocated_alone()
+    assert not salvage(cluster, b"a delivered marker").missed
+    assert pending(cluster.start().run(3).engines["a"])[:2] == [FIRST, SECOND]
+    assert not cluster.fatal
+
+
+def test_repair_reports_the_messages_of_a_corrupt_copy():
+    cluster = relocated_alone()
+    assert [each.position for each in salvage(cluster, FIRST).missed] == [1, 2]
+    assert cluster.start().run(3).engines["a"].ledger.watermark(1) > 2
+    assert not cluster.fatal

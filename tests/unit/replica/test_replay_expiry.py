@@ -1,0 +1,49 @@
+"""The leader removes replays that are finished or whose disk space producers need."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.replays import new_replay
+from crowd.model.command import Purge, RaiseFormat, RemoveConsumer, Replay
+from crowd.replica.replay_expiry import ended_replays
+from tests.unit.ledger.history import History, consumer, route
+
+CRM = consumer("crm", from_="beginning")
+
+
+@pytest.fixture
+def history():
+    """A ledger in which consumer 3 replays positions 1 to 3 of `crm`'s four messages."""
+    history = History()
+    history.apply(RaiseFormat(2))
+    history.define(route("/x"), CRM, consumer("other"))
+    history.accept(history.open(), 1, 1, 1, 1)
+    history.settle(1, (1, 4))
+    history.define(new_replay(CRM, "crm.replay-1", (), "9/s", 1, 3))
+    return history
+
+
+def test_replay_is_removed_when_no_messages_or_letters_remain(history):
+    ledger = history.ledger
+    assert ended_replays(ledger, tight=False) == []
+    history.settle(3, (1, 2))
+    history.make_letters(3, 3)
+    assert ended_replays(ledger, tight=False) == [], "its dead letter is found under its name"
+    history.apply(Replay(3, (1,)))
+    assert ended_replays(ledger, tight=True) == []
+    history.apply(Purge("operator", (1,)))
+    assert ended_replays(ledger, tight=False) == [RemoveConsumer(3, "refuse")]
+
+
+def test_replay_is_kept_while_other_consumers_letters_are_replayed_to_it(history):
+    history.make_letters(3, 1)
+    history.settle(3, (2, 3))
+    history.define(new_replay(CRM, "crm.replay-2", (), "9/s", 4, 4))
+    history.settle(4, (4, 4))
+    history.apply(Replay(4, (1,)))
+    assert ended_replays(history.ledger, tight=False) == []
+
+
+def test_replay_is_dropped_when_disk_space_is_tight(history):
+    assert ended_replays(history.ledger, tight=True) == [RemoveConsumer(3, "drop")]

@@ -1,0 +1,162 @@
+"""Salvaging a corrupt log on a single-node cluster preserves all intact messages."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+
+from crowd.model.blank import is_blank
+from crowd.model.command import Settle
+from crowd.model.errors import DamagedError
+from crowd.storage.journal.recovery import recover
+from crowd.storage.repair.salvage_plan import Losses
+from tests.unit.replica.written_log import Log
+from tests.unit.storage.journal.fakes import PowerCutError
+
+
+def check(log, losses):
+    """Assert that no ID is reused and that each pending message is kept or reported lost."""
+    before = log.ledger
+    after, messages = log.applied()
+    assert after.is_whole
+    for position, message in messages.items():
+        assert is_blank(message) == after.is_erased(position)
+        if not is_blank(message) and after.ids.of(position) == before.ids.of(position):
+            assert message == log.messages[position]
+    pending = after.pending(1, 0, 10_000)
+    waits = {messages[position] for position in pending}
+    assert len(waits) == len(pending)
+    missing = [
+        position for position in before.pending(1, 0, 10_000) if log.messages[position] not in waits
+    ]
+    reported = {each.position for each in losses.missed}
+    if losses.uncounted:
+        entries = {before.place(position).index for position in missing if position not in reported}
+        # At the end of the log, the number of lost entries is unknown.
+        assert len(entries) <= losses.uncounted or before.applied_index - max(entries) < 30
+        return
+    assert after.tip == before.tip
+    assert reported.issuperset(missing)
+    if not losses.others:  # otherwise more messages may already have been settled
+        assert reported == set(missing)
+
+
+@pytest.mark.parametrize("size_bytes", [1, 16, 300, 4096])
+@pytest.mark.parametrize("seed", range(8))
+def test_salvage_keeps_all_intact_messages(seed, size_bytes):
+    log = Log(seed).live(150)
+    log.damage(size_bytes)
+    salvage = log.salvage()
+    losses = salvage.examine()
+    salvage.give_up(lambda *_: None)
+    check(log, losses)
+    assert log.salvage().examine() == Losses([])
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_salvage_interrupted_by_crash_can_be_repeated(seed):
+    """A partly salvaged log is refused at startup."""
+    log = Log(seed).live(150)
+    log.damage(log.chance.choice((16, 3000)))
+    log.damage(16)
+    salvage = log.salvage()
+    losses = salvage.examine()
+    log.disk.steps_left = log.chance.randrange(12)
+    with contextlib.suppress(PowerCutError):
+        salvage.give_up(lambda *_: None)
+    log.disk.steps_left = None
+    log.disk.crash(log.chance)
+    try:
+        recover(log.disk, log.directory, log.memory)
+    except DamagedError:
+        again = log.salvage()
+        left = again.examine().missed
+        assert losses.uncounted or set(left) <= set(losses.missed)
+        again.give_up(lambda *_: None)
+    check(log, losses)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_below_checkpoint_only_corrupt_messages_are_lost(seed):
+    """The checkpoint has the counts and consumer progress, so IDs stay and nothing is redelivered."""
+    log = Log(seed).live(400)
+    before = log.ledger
+    log.checkpoints = [log.checkpoint()]
+    log.damage(4096)
+    salvage = log.salvage()
+    losses = salvage.examine()
+    assert losses.uncounted <= 1  # corruption at the end of the log may hide one more entry
+    assert not losses.again
+    salvage.give_up(lambda *_: None)
+    _, waits = log.started(log.checkpoints[0])
+    missed = {message.position for message in losses.missed}
+    pending = before.pending(1, 0, 10_000)
+    assert waits == {each: log.messages[each] for each in pending if each not in missed}
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.parametrize("seed", [*range(12), 559])
+def test_compacted_log_is_salvaged(seed, is_restored):
+    """Startup works from the newest checkpoint and, as on a joining node, from the oldest."""
+    log = Log(seed)
+    log.start()
+    for _ in range(150):
+        log.post(2)
+    log.put(Settle(1, ((1, 300),)))
+    log.checkpoints = [log.checkpoint()]
+    if is_restored:
+        entry = log.journal.entry(log.journal.last_index)
+        log.journal.clear()
+        log.journal.add(*entry)
+    for count in (150, 30):
+        for _ in range(count):
+            log.post(2)
+            log.deliver()
+        log.checkpoints.append(log.checkpoint())
+    log.checkpoints.pop()
+    log.journal.deleteEntriesTo(log.checkpoints[0].index - log.journal.first_index)
+    log.stop()
+    assert is_restored or log.memory.first_segment > 1
+    log.damage(4096)
+    salvage = log.salvage()
+    losses = salvage.examine()
+    salvage.give_up(lambda *_: None)
+    before = log.ledger
+    missed = {log.messages[message.position] for message in losses.missed}
+    for checkpoint in log.checkpoints:
+        _, waits = log.started(checkpoint)
+        pending = {log.messages[each] for each in before.pending(1, 0, 10_000)}
+        missing_bodies = pending - missed - set(waits.values())
+        # At the end of the log, the number of lost entries is unknown.
+        assert len(missing_bodies) <= 2 * losses.uncounted or not losses.again
+    assert log.salvage().examine() == Losses([])
+
+
+def test_messages_after_entry_of_unknown_count_are_redelivered():
+    log = Log(1)
+    log.start()
+    for _ in range(30):
+        log.post(2)
+    log.put(Settle(1, ((1, 20), (35, 60))))
+    log.stop()
+    (segment,) = (inode for name, inode in log.disk.inodes.items() if name.endswith(".segment"))
+    at = segment.disk.index(b"31" * 9)
+    segment.disk[at] = segment.seen[at] = 0
+    salvage = log.salvage()
+    assert salvage.examine() == Losses([], uncounted=1, after="0000000a-000000000000001e", again=28)
+    salvage.give_up(lambda *_: None)
+    after, messages = log.applied()
+    pending = after.pending(1, 0, 100)
+    assert [messages[each] for each in pending] == [
+        log.messages[each] for each in range(21, 61) if each not in {31, 32}
+    ]
+    tags = [after.ids.of(each)[:8] == "0000000a" for each in pending]
+    assert tags == [True] * 10 + [False] * 28
+
+
+def test_salvage_refuses_log_with_missing_segment():
+    log = Log(1).live(400)
+    log.disk.remove(f"{log.directory}/{log.segments()[1]}")
+    with pytest.raises(DamagedError, match="a segment is missing"):
+        log.salvage().examine()

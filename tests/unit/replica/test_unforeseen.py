@@ -1,0 +1,75 @@
+"""An unexpected exception in a disk, peer or timer callback stops the node with its reason."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.model.errors import FatalError, StorageFailedError
+from crowd.storage.checkpoints.writer import CheckpointWriter
+from crowd.storage.journal.entry_store import EntryStore
+from crowd.storage.journal.hard_state import HardState
+from crowd.storage.journal.maintenance import SegmentMaintenance
+from crowd.storage.letters.store import LetterStore
+from tests.unit.replica.cluster import BRISK, Cluster
+
+
+def post(cluster):
+    for _ in range(30):
+        cluster.post(cluster.names[0], b"m" * 500)
+        cluster.run(0.05)
+
+
+def depose(cluster):
+    cluster.wires.partition(cluster.leader)
+
+
+def make_letters(cluster):
+    cluster.make_letters(1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "trigger"),
+    [
+        (EntryStore, "take", post),
+        (HardState, "_stored", depose),
+        (LetterStore, "_settle", make_letters),
+        (CheckpointWriter, "_wrote", post),
+        (SegmentMaintenance, "_indexed", post),
+    ],
+)
+def test_i8_unexpected_error_in_disk_callback_is_fatal(monkeypatch, kind, name, trigger):
+    """Otherwise the node would report itself ready while accepting nothing."""
+    cluster = Cluster(pace=BRISK, segment_bytes=1 << 12).start().run(4).fill(8)
+    own, broken = getattr(kind, name), []
+
+    def once(self, *given):
+        if not broken:
+            broken.append(self)
+            raise MemoryError("once")
+        return own(self, *given)
+
+    monkeypatch.setattr(kind, name, once)
+    trigger(cluster)
+    cluster.run_until(lambda: cluster.fatal, 5)
+    (error,) = cluster.fatal
+    assert isinstance(error, FatalError)
+    assert not isinstance(error, StorageFailedError), "the disk did nothing wrong"
+    assert "MemoryError('once')" in str(error)
+
+
+def test_unexpected_error_on_peer_connection_is_fatal(cluster):
+    one = cluster.engines[cluster.followers[0]]
+    one.membership.arrived = None
+    cluster.wires.disconnect(*cluster.names[:2], "a new link")
+    cluster.wires.disconnect(*cluster.names[1:], "a new link")
+    cluster.run(0.1)
+    assert ["not callable" in str(error) for error in cluster.fatal] == [True]
+
+
+def test_unexpected_error_in_proposer_timer_is_fatal(cluster):
+    """Otherwise its producers would wait forever."""
+    one = cluster.followers[0]
+    cluster.engines[one].proposer._offer = None
+    cluster.post(one)
+    cluster.run(0.1)
+    assert ["not callable" in str(error) for error in cluster.fatal] == [True]

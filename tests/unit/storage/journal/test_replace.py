@@ -1,0 +1,106 @@
+"""Erasure of a log entry: crash-safe replacement by an entry of the same length."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import random
+
+import pytest
+
+from tests.unit.storage.journal.fakes import PowerCutError
+from tests.unit.storage.journal.rig import DIRECTORY, Rig
+
+SECRET = b"ana@example.com"
+
+
+def filled(*, cache_bytes: int = 0) -> Rig:
+    rig = Rig(segment_bytes=400, cache_bytes=cache_bytes)
+    for number in range(10):
+        rig.add(b"%d" % number * 20, SECRET * 2 if number == 4 else b"other", b"beside it")
+        rig.write()
+    rig.journal.onOneSecondTimer()
+    rig.settle()
+    return rig
+
+
+def erase(rig: Rig, index: int) -> list[bool]:
+    done: list[bool] = []
+    command, _, term = rig.journal.entry(index)
+    rig.journal.replace((bytes(len(command)), index, term), done.append)
+    rig.settle()
+    return done
+
+
+def index_of_secret(rig: Rig) -> int:
+    return next(index for command, index, _ in rig.log if command.startswith(SECRET))
+
+
+@pytest.mark.parametrize("cache_bytes", [0, 1 << 12])
+def test_replaced_entry_leaves_no_trace_and_other_entries_are_unchanged(cache_bytes):
+    rig = filled(cache_bytes=cache_bytes)
+    model, index = rig.log, index_of_secret(rig)
+    assert erase(rig, index) == [True]
+    model[index - 1] = (bytes(len(SECRET) * 2), index, 1)
+    assert rig.log == model
+    assert rig.journal.maintenance_counters.mended == 0, "nothing was bad"
+    rig.kill_and_open()
+    assert rig.log == model
+    for name in rig.system.names(DIRECTORY):
+        assert SECRET not in bytes(rig.inode(name).seen), name
+    assert "redo" not in rig.system.names(DIRECTORY)
+
+
+def test_read_during_replacement_returns_new_entry():
+    """The record on disk may be partly old and partly new at that time."""
+    rig = filled()
+    index = index_of_secret(rig)
+    rig.journal.replace((bytes(30), index, 1), lambda _: None)
+    assert rig.journal.entry(index) == (bytes(30), index, 1)
+    assert rig.log[index - 1] == (bytes(30), index, 1)
+    rig.settle()
+
+
+def test_entry_in_last_batch_is_not_replaced():
+    """A tear there would look like a torn append. Another batch follows within a second."""
+    rig = filled()
+    rig.add(SECRET)
+    rig.write()
+    last = rig.journal.last_index
+    assert erase(rig, last) == [False]
+    assert rig.journal.entry(last)[0] == SECRET
+    rig.journal.onOneSecondTimer()
+    rig.settle()
+    assert erase(rig, last) == [True]
+
+
+@pytest.mark.parametrize("power", [True, False])
+def test_crash_at_any_step_leaves_old_or_new_entry(power):
+    """The record must never be torn: a single-node cluster has no peer to repair it from."""
+    found = set()
+    for steps in range(12):
+        for seed in range(20):
+            rig = filled()
+            model, index = rig.log, index_of_secret(rig)
+            rig.system.steps_left = steps
+            with contextlib.suppress(PowerCutError):
+                erase(rig, index)
+            if power:
+                rig.system.crash(random.Random(seed))
+            else:
+                rig.system.kill()
+            rig.open()  # no checkpoint, so every record is verified
+            log = rig.log
+            found.add(log[index - 1][0])
+            log[index - 1] = model[index - 1]
+            assert log == model
+    assert found == {SECRET * 2, bytes(30)}
+
+
+def test_entry_is_erased_without_redo_file_on_full_disk():
+    """The data being erased may be what keeps the disk full."""
+    rig = filled()
+    index = index_of_secret(rig)
+    rig.system.fail("write", errno.ENOSPC)
+    assert erase(rig, index) == [True]
+    assert rig.journal.entry(index)[0] == bytes(30)

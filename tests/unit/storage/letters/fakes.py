@@ -1,0 +1,81 @@
+"""Fake letter storage backend and fake ledger.
+
+`FaultyShelf` stores committed rows on the fake disk, so they survive restarts and power loss;
+uncommitted rows do not. It passes the same contract tests as the real backend.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+
+from crowd.model.errors import DamagedError, NoSpaceError, StorageFailedError
+from crowd.storage.letters.interfaces import Row
+
+
+class FaultyShelf:
+    """Letter storage backend on a `FaultyFileSystem`."""
+
+    def __init__(self, system):
+        self._system = system
+
+    def write(self, kept, gone):
+        self._raise_if_corrupt()
+        if getattr(self._system, "full", False):
+            return NoSpaceError("no space for letters")
+        self._step()
+        rows = {number: row for number, row in self._system.letters.items() if number not in gone}
+        for number, message in kept:
+            rows[number] = Row(hashlib.sha256(message).digest(), bytes(message))
+        self._system.letters = rows
+        self._step()  # a crash here commits the write without reporting it
+        return None
+
+    def read(self, number):
+        self._raise_if_corrupt()
+        return self._system.letters.get(number)
+
+    def rows(self, after, limit):
+        self._raise_if_corrupt()
+        numbers = sorted(number for number in self._system.letters if number > after)
+        return [(number, self._system.letters[number].sha256) for number in numbers[:limit]]
+
+    def renew(self):
+        self._step()
+        self._system.letters, self._system.letters_damaged = {}, False
+
+    def close(self):
+        pass
+
+    def _raise_if_corrupt(self):
+        if self._system.letters_damaged:
+            raise DamagedError("letters that cannot be read", place="letters")
+
+    def _step(self):
+        try:
+            self._system.step("letters")
+        except OSError as error:
+            raise StorageFailedError(f"could not write letters: {error}") from error
+
+
+@dataclass(frozen=True)
+class FakeLetter:
+    """The ledger's metadata for one letter."""
+
+    sha256: bytes
+    size: int
+
+
+def letter_of(message):
+    return FakeLetter(hashlib.sha256(message).digest(), len(message))
+
+
+class FakeLedger:
+    """A ledger that holds only letters, added by the test."""
+
+    def __init__(self, **letters):
+        self.letters = {}
+
+    def put(self, number, message):
+        self.letters[number] = letter_of(message)
+        return number, message

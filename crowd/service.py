@@ -46,9 +46,9 @@ from crowd.admin.why import MessageExplainer
 from crowd.config import options
 from crowd.config.file import definitions, load_file, single_node
 from crowd.config.kinds import admin_url, is_shared, split_address, split_port
-from crowd.delivery.courier import make_sender
-from crowd.delivery.couriers import create_sender
 from crowd.delivery.dispatcher import Dispatcher
+from crowd.delivery.http_sender import make_sender
+from crowd.delivery.sender_factory import create_sender
 from crowd.http.server.tls import ProducerTLS
 from crowd.ledger.unclaimed import config_warnings
 from crowd.logs import set_log_level

@@ -8,7 +8,7 @@ import msgspec
 
 from crowd import __version__
 from crowd.admin.consumers import undelivered_counts
-from crowd.delivery.trouble import KINDS
+from crowd.delivery.health import KINDS
 from crowd.ledger.backlog import backlog_of
 
 if TYPE_CHECKING:

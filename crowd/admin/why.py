@@ -1,6 +1,6 @@
 """Explanation of one message's delivery state, for `crowd why` and ``/api/why``.
 
-``crowd.delivery.reason`` determines why a pending message waits, and ``crowd.admin.deliveries``
+``crowd.delivery.wait_reasons`` determines why a pending message waits, and ``crowd.admin.deliveries``
 forwards the query to the leader. Only the leader has the full explanation. If it does not reply, a
 node reports what its own ledger contains, and why that is incomplete.
 """
@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.config import options
-from crowd.delivery.planning.attempts import DELIVERED_MAX, FAILED_MAX, PER_MESSAGE_MAX
-from crowd.delivery.planning.outcome import Answered, in_words, last_words, printable
-from crowd.delivery.planning.trial import letter_place
-from crowd.delivery.reason import QueriedMessage, WaitReason, reason_of
+from crowd.delivery.scheduling.attempt_history import DELIVERED_MAX, FAILED_MAX, PER_MESSAGE_MAX
+from crowd.delivery.scheduling.outcome import Answered, in_words, last_words, printable
+from crowd.delivery.scheduling.retry_state import letter_place
+from crowd.delivery.wait_reasons import QueriedMessage, WaitReason, reason_of
 from crowd.ledger.standings import WORST_FIRST, PerConsumerStatus, consumer_status_of
 from crowd.model.errors import DamagedEntryError, MalformedMessageError
 from crowd.model.message import decode_message
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from crowd.admin.deliveries import LeaderQueries
     from crowd.delivery.dispatcher import Dispatcher
-    from crowd.delivery.planning.attempts import AttemptRecord
+    from crowd.delivery.scheduling.attempt_history import AttemptRecord
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.awaited import WaitResult
-from crowd.delivery.planning.outcome import Answered, in_words
+from crowd.delivery.response_waiters import WaitResult
+from crowd.delivery.scheduling.outcome import Answered, in_words
 from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, problem_reply
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from crowd.delivery.awaited import Field, State
-    from crowd.delivery.planning.outcome import Answer
+    from crowd.delivery.response_waiters import Field, State
+    from crowd.delivery.scheduling.outcome import Answer
     from crowd.model.definition import ConsumerDefinition
 
 BODY_BYTES_MAX: Final = 16 << 20

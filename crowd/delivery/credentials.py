@@ -1,7 +1,7 @@
 """Authentication headers for consumers and upstreams: HTTP Basic, Bearer and custom headers.
 
 ``crowd.delivery.secrets`` loads and refreshes the secrets, and its invariant applies here too.
-``crowd.delivery.forms`` handles producer headers that have the same names.
+``crowd.delivery.formats`` handles producer headers that have the same names.
 See RFC 7617 (Basic), RFC 6750, 2.1 (Bearer) and RFC 9110, 5.5 (valid header values).
 """
 
@@ -12,7 +12,7 @@ from base64 import b64encode
 from codecs import BOM_UTF8
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from crowd.delivery.forms.signing import Secret
+from crowd.delivery.formats.signing import Secret
 from crowd.delivery.secrets import Keyring
 
 if TYPE_CHECKING:

@@ -18,15 +18,15 @@ from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from crowd.delivery.awaited import ResponseWaiters
-from crowd.delivery.batch_lane import BatchPipeline
-from crowd.delivery.entries import DecodedEntryCache
-from crowd.delivery.lane import DeliveryCounters, DeliveryPipeline, PipelineDependencies
+from crowd.delivery.batch_pipeline import BatchPipeline
+from crowd.delivery.entry_cache import DecodedEntryCache
+from crowd.delivery.health import breaker_cause, troubles_of
 from crowd.delivery.memory_budget import MemoryBudget
-from crowd.delivery.planning.attempts import AttemptHistory
-from crowd.delivery.planning.outcome import in_words
-from crowd.delivery.planning.pace import TimeBudget
-from crowd.delivery.trouble import breaker_cause, troubles_of
+from crowd.delivery.pipeline import DeliveryCounters, DeliveryPipeline, PipelineDependencies
+from crowd.delivery.response_waiters import ResponseWaiters
+from crowd.delivery.scheduling.attempt_history import AttemptHistory
+from crowd.delivery.scheduling.outcome import in_words
+from crowd.delivery.scheduling.rate_limit import TimeBudget
 from crowd.model.command import Purge
 from crowd.model.errors import FatalError
 from crowd.model.message import ConsumerId, Position  # noqa: TC001  msgspec reads the types of `DeliveryProgress`
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.planning.trial import SavedSchedulerState
-    from crowd.delivery.ports import Leadership, LedgerView, SenderFactory
+    from crowd.delivery.interfaces import Leadership, LedgerView, SenderFactory
+    from crowd.delivery.scheduling.retry_state import SavedSchedulerState
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import ConsumerDefinition
 

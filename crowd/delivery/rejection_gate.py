@@ -15,8 +15,8 @@ from crowd.model.message import RESPONSE_MARK, ConsumerId, pack_headers, peek_me
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.awaited import ResponseWaiters
-    from crowd.delivery.ports import LedgerView
+    from crowd.delivery.interfaces import LedgerView
+    from crowd.delivery.response_waiters import ResponseWaiters
     from crowd.model.message import Position
 
 GATE_POLL_S: Final = 0.01

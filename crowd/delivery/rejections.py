@@ -9,7 +9,7 @@ from crowd.model.command import REJECT_BATCH_MAX, REJECT_SINCE, RaiseFormat, Rej
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from crowd.delivery.ports import Leadership, LedgerView
+    from crowd.delivery.interfaces import Leadership, LedgerView
     from crowd.model.message import ConsumerId, Position
 
 

@@ -14,13 +14,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.planning.backlog import READ_MAX
+from crowd.delivery.scheduling.pending_queue import READ_MAX
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.delivery.ports import LedgerView
+    from crowd.delivery.interfaces import LedgerView
     from crowd.model.message import ConsumerId
 
 POSITIONS_MAX: Final = 250_000

@@ -1,7 +1,7 @@
 """Loads and periodically reloads secrets from files and environment variables.
 
 Definitions and policies contain only references (``file:/path`` or ``env:NAME``), which each node
-resolves locally. ``crowd.delivery.forms.signing`` parses keys for outgoing requests, and
+resolves locally. ``crowd.delivery.formats.signing`` parses keys for outgoing requests, and
 ``crowd.producers.door.signatures`` for incoming ones. Their invariant applies here too.
 """
 
@@ -12,7 +12,7 @@ import stat
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from crowd.config.saved import key_of
-from crowd.delivery.forms.signing import Secret, parse_key
+from crowd.delivery.formats.signing import Secret, parse_key
 from crowd.model.errors import SecretUnreadableError
 
 if TYPE_CHECKING:

@@ -147,7 +147,7 @@ class StatusRules(Value, frozen=True):
     """Response statuses that cause a retry, open the circuit breaker, or dead-letter the message.
 
     Each is an exact status (``"404"``) or a class (``"4xx"``); an exact match takes precedence.
-    Other statuses follow the defaults in ``crowd.delivery.planning.outcome``.
+    Other statuses follow the defaults in ``crowd.delivery.scheduling.outcome``.
     """
 
     retry: _Statuses = ()

@@ -2,7 +2,7 @@
 
 Each alert has an urgency and a remedy. The names match the Prometheus rules in
 ``cluster/monitoring/alerts.yml`` and are documented in docs/operate.md. Consumer health comes from
-`crowd.delivery.trouble`. This module changes no state.
+`crowd.delivery.health`. This module changes no state.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ import msgspec
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from crowd.delivery.planning.outcome import Outcome, in_words, outcome_of
-from crowd.delivery.trouble import sentence
+from crowd.delivery.health import sentence
+from crowd.delivery.scheduling.outcome import Outcome, in_words, outcome_of
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
 from crowd.node.alerts import cluster_refusal, local_refusal
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.delivery.dispatcher import Dispatcher
-    from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.ports import MessageSender
+    from crowd.delivery.interfaces import MessageSender
+    from crowd.delivery.scheduling.outcome import Answer
     from crowd.model.clock import Timer
     from crowd.replica.engine import Engine
 

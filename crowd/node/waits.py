@@ -1,7 +1,7 @@
 """Waiting for a consumer's response on behalf of a producer, on any node.
 
 Only the leader delivers messages, so a node registers each wait with the leader, either locally or
-over the peer connection (`crowd.peers.wire.Await`). The leader's side is ``crowd.delivery.awaited``,
+over the peer connection (`crowd.peers.wire.Await`). The leader's side is ``crowd.delivery.response_waiters``,
 and ``crowd.producers.waiting`` builds the HTTP response. A wait does not affect its message, which
 is already accepted.
 
@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 from twisted.internet.defer import Deferred, succeed
 
-from crowd.delivery.awaited import UNKNOWN, WaitResult
 from crowd.delivery.client_response import LOST, NO_MEMORY, gets_original_request, unavailable
+from crowd.delivery.response_waiters import UNKNOWN, WaitResult
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import PARTS_SINCE, ResponseReceiver, ResponseSender
 from crowd.peers.wire import (
@@ -34,7 +34,7 @@ from crowd.peers.wire import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.awaited import ResponseWaiters, State
+    from crowd.delivery.response_waiters import ResponseWaiters, State
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
 

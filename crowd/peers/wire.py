@@ -52,7 +52,7 @@ WITHIN_MS_MAX: Final = 60_000
 
 RESPONSE_HEADERS_MAX: Final = 256
 ANSWER_BYTES_MAX: Final = 1 << 20
-"""Limits on a consumer's response in one `AwaitEnded` (see `crowd.delivery.awaited`)."""
+"""Limits on a consumer's response in one `AwaitEnded` (see `crowd.delivery.response_waiters`)."""
 
 LEGACY_BODY_BYTES_MAX: Final = 64 << 10
 """Maximum response body accepted by a node that supports only log format 1 (version 0.1.0)."""

@@ -13,7 +13,7 @@ from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.delivery.credentials import Credentials
-from crowd.delivery.forms.form import replace_headers
+from crowd.delivery.formats.encoder import replace_headers
 from crowd.http.client.client import Client
 from crowd.http.client.endpoint import FilteredEndpoint, SecureEndpoint
 from crowd.http.client.failure import FailureKind

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.awaited import State
+    from crowd.delivery.response_waiters import State
     from crowd.http.server.fields import Field
     from crowd.http.server.reply import Reply
     from crowd.http.server.request import Request

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from crowd.delivery.planning.outcome import printable
+from crowd.delivery.scheduling.outcome import printable
 from crowd.tools.admin_port import best_port, optional_token, send
 from crowd.tools.dead import moment
 

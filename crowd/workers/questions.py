@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from twisted.internet.defer import Deferred, fail, succeed
 
-from crowd.delivery.awaited import UNKNOWN, WaitResult
+from crowd.delivery.response_waiters import UNKNOWN, WaitResult
 from crowd.ledger.standings import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import ConsumerId, MessageIds

@@ -237,7 +237,7 @@ class MessageFound(Value, frozen=True, tag=23):
 class WaitEnded(Value, frozen=True, tag=24):
     """To a worker: the result of wait ``number``.
 
-    The fields are those of `crowd.delivery.awaited.WaitResult`. ``unknown`` means that no result came
+    The fields are those of `crowd.delivery.response_waiters.WaitResult`. ``unknown`` means that no result came
     in time.
     """
 

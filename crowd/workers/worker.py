@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from crowd.delivery.awaited import UNKNOWN
+from crowd.delivery.response_waiters import UNKNOWN
 from crowd.model.errors import MalformedFrameError
 from crowd.model.idempotency import NO_KEY, DuplicateResult, GroupResult
 from crowd.model.metrics import MetricType, parse_sample
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.awaited import WaitResult
+    from crowd.delivery.response_waiters import WaitResult
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
     from crowd.producers.messages import MessageStatusSource, MessageStatusView

@@ -26,8 +26,8 @@ from twisted.internet.interfaces import ITCPTransport
 from zope.interface import implementer
 
 from crowd.config.file import definitions, from_text
-from crowd.delivery.courier import make_sender
 from crowd.delivery.dispatcher import Dispatcher
+from crowd.delivery.http_sender import make_sender
 from crowd.http.server.listener import ProducerFactory
 from crowd.node.messages import EngineMessageLog, EngineMessageStatuses
 from crowd.node.waits import EngineWaits

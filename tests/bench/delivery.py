@@ -36,9 +36,9 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
-from crowd.delivery.courier import make_sender
 from crowd.delivery.dispatcher import Dispatcher
-from crowd.delivery.planning.outcome import Answered
+from crowd.delivery.http_sender import make_sender
+from crowd.delivery.scheduling.outcome import Answered
 from crowd.http.client.delivery import BufferedExchange
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.pool import Pool

@@ -24,8 +24,8 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.epollreactor import EPollReactor
 
 from crowd.config.file import read_consumer
-from crowd.delivery.couriers import create_sender
-from crowd.delivery.planning.outcome import CONFIRMED
+from crowd.delivery.scheduling.outcome import CONFIRMED
+from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
 from tests.integration.destinations import SERVERS

@@ -22,10 +22,10 @@ from pathlib import Path
 import msgspec
 from twisted.internet.defer import Deferred, DeferredList
 
-from crowd.delivery.courier import make_sender
-from crowd.delivery.forms.form import RequestEncoder
-from crowd.delivery.forms.signing import Secret, parse_key
-from crowd.delivery.planning.outcome import Answered
+from crowd.delivery.formats.encoder import RequestEncoder
+from crowd.delivery.formats.signing import Secret, parse_key
+from crowd.delivery.http_sender import make_sender
+from crowd.delivery.scheduling.outcome import Answered
 from crowd.http.client.request import DeliveryMetadata, parse_destination
 from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry
 from crowd.model.message import Message, Position, decode_message, encode_message, message_id

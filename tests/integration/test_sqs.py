@@ -10,8 +10,8 @@ import pytest
 from twisted.internet.selectreactor import SelectReactor
 
 from crowd.config.file import from_text
-from crowd.delivery.couriers import create_sender
-from crowd.delivery.planning.outcome import CONFIRMED, Failed
+from crowd.delivery.scheduling.outcome import CONFIRMED, Failed
+from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position

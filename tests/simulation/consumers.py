@@ -1,6 +1,6 @@
 """Simulated consumers and their failure modes.
 
-`SimulatedCourier` replaces `crowd.delivery.courier`: it checks the leader lease just before
+`SimulatedCourier` replaces `crowd.delivery.http_sender`: it checks the leader lease just before
 sending, applies one deadline to the whole response, and fires once. A sent request arrives even if
 the sending process dies.
 """
@@ -10,8 +10,8 @@ from __future__ import annotations
 import msgspec
 from twisted.internet.defer import Deferred, succeed
 
-from crowd.delivery.planning.outcome import Answered, Failed
-from crowd.delivery.planning.trial import letter_number
+from crowd.delivery.scheduling.outcome import Answered, Failed
+from crowd.delivery.scheduling.retry_state import letter_number
 from crowd.http.client.failure import FailureKind
 from tests.simulation.manners import host_of
 

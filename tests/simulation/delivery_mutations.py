@@ -5,20 +5,20 @@ from __future__ import annotations
 from tests.simulation.front_mutations import FRONT
 from tests.simulation.mutation import Mutation
 
-BATCH_PLAN = "crowd/delivery/planning/batch_plan.py"
+BATCH_PLAN = "crowd/delivery/scheduling/batch_scheduler.py"
 OF_DISPATCHER = "tests/unit/delivery/test_dispatcher.py::"
 OF_BATCHES = "tests/unit/delivery/test_batches.py::"
-OF_PLAN = "tests/unit/delivery/planning/test_plan.py::"
+OF_PLAN = "tests/unit/delivery/scheduling/test_scheduler.py::"
 
 DELIVERY = (
     *FRONT,
     # --- Response classification ------------------------------------------------------------------
     Mutation(
-        "a 503 delivers", "only a 2xx delivers", "crowd/delivery/planning/outcome.py",
+        "a 503 delivers", "only a 2xx delivers", "crowd/delivery/scheduling/outcome.py",
         "if 200 <= answer.status <= 299:", "if True:",
     ),
     Mutation(
-        "a lost answer delivers", "unknown is not delivered", "crowd/delivery/planning/outcome.py",
+        "a lost answer delivers", "unknown is not delivered", "crowd/delivery/scheduling/outcome.py",
         "return Outcome.UNKNOWN if answer.kind in _MAY_HAVE_ARRIVED else Outcome.RETRY",
         "return Outcome.DELIVERED", seeds=100,
     ),
@@ -29,7 +29,7 @@ DELIVERY = (
     ),
     Mutation(
         "what was not sent ages", "a message ages from its first attempt on",
-        "crowd/delivery/planning/plan.py", "if not retry.attempts and retry.first_s != now_s:", "if False:",
+        "crowd/delivery/scheduling/scheduler.py", "if not retry.attempts and retry.first_s != now_s:", "if False:",
         test=OF_PLAN + "test_unsent_message_does_not_age",
     ),
     # --- Fairness between consumers ---------------------------------------------------------------
@@ -51,7 +51,7 @@ DELIVERY = (
     ),
     Mutation(
         "an answer asks for no turn", "what was delivered is settled, and what comes next is attempted",
-        "crowd/delivery/lane.py", "        self.needs_turn = True\n        rests = ", "        rests = ",
+        "crowd/delivery/pipeline.py", "        self.needs_turn = True\n        rests = ", "        rests = ",
     ),
     Mutation(
         "news ask for no turn", "what was accepted is attempted", "crowd/delivery/dispatcher.py",
@@ -75,213 +75,213 @@ DELIVERY = (
         "crowd/ledger/consumers.py", "                self.watermark = rows.last\n", "                pass\n",
     ),
     Mutation(
-        "the dead in line", "a letter that dies again waits for no room", "crowd/delivery/planning/endings.py",
+        "the dead in line", "a letter that dies again waits for no room", "crowd/delivery/scheduling/uncommitted_results.py",
         "            self.dead.insert(0, dead)\n", "            self.dead.append(dead)\n",
         profile="operators", alone="what finds no room is set aside, and a letter behind it goes at once; "
         "it is held up only by a message whose bytes are damaged",
     ),
     # --- Ordering ---------------------------------------------------------------------------------
     Mutation(
-        "no lines", "one of a key at a time", "crowd/delivery/planning/order.py",
+        "no lines", "one of a key at a time", "crowd/delivery/scheduling/order.py",
         "        if key not in self._lines:\n", "        if True:\n", profile="orders",
     ),
     Mutation(
-        "let the next go on a failure", "a retry blocks its key", "crowd/delivery/planning/backlog.py",
+        "let the next go on a failure", "a retry blocks its key", "crowd/delivery/scheduling/pending_queue.py",
         "        if retry.position > 0 and retry.position not in self.passed:\n            heappush(self.waiting, retry)\n",
         "        if retry.position > 0 and retry.position not in self.passed:\n            heappush(self.waiting, retry)\n"
         "            self.leave((retry.position,))\n", profile="orders",
     ),
     Mutation(
         "no lease of ordered consumers", "what the leader before sent has arrived",
-        "crowd/delivery/lane.py", "LEASE_S: Final = 1.5", "LEASE_S: Final = 0.0", profile="orders",
+        "crowd/delivery/pipeline.py", "LEASE_S: Final = 1.5", "LEASE_S: Final = 0.0", profile="orders",
         seeds=300,
     ),
     Mutation(
-        "another order at once", "a new order begins as a new leader does", "crowd/delivery/lane.py",
+        "another order at once", "a new order begins as a new leader does", "crowd/delivery/pipeline.py",
         "        if before is not None or settings.order.any:\n", "        if settings.order.any and before is None:\n",
         profile="orders", seeds=300,
     ),
     Mutation(
         "the dead let their key go at once", "dead is once the log has the letter",
-        "crowd/delivery/planning/plan.py",
+        "crowd/delivery/scheduling/scheduler.py",
         "                self.endings.add_dead(dead)\n            else:\n",
         "                self.endings.add_dead(dead)\n"
         "                self.backlog.leave((retry.position,))\n"
         "            else:\n", profile="orders",
     ),
     Mutation(
-        "letters beside their key", "of a key one thing at a time is under way", "crowd/delivery/planning/plan.py",
+        "letters beside their key", "of a key one thing at a time is under way", "crowd/delivery/scheduling/scheduler.py",
         "            if not self._defer_if_key_busy(retry):\n                return self._start(",
         "            if True:\n                return self._start(", profile="letters",
     ),
     Mutation(
-        "letters all at once", "letters of a key go one by one", "crowd/delivery/planning/letter_lines.py",
+        "letters all at once", "letters of a key go one by one", "crowd/delivery/scheduling/letter_ordering.py",
         "if self._lines.enter(retry.position, key):", "if self._lines.enter(retry.position, None):",
         profile="letters",
     ),
     Mutation(
-        "hold nothing", "a dead letter holds its key", "crowd/delivery/planning/plan.py",
+        "hold nothing", "a dead letter holds its key", "crowd/delivery/scheduling/scheduler.py",
         "if self.rules.holds_dead and backlog.lines is not None:", "if False:", profile="orders",
     ),
     Mutation(
-        "hold nothing from before", "a new leader learns which keys are held", "crowd/delivery/lane.py",
+        "hold nothing from before", "a new leader learns which keys are held", "crowd/delivery/pipeline.py",
         "self._keys_unknown = settings.order.any and settings.holds_dead", "self._keys_unknown = False",
         profile="orders",
     ),
     Mutation(
         "begin to hold at once", "letters from before hold once a definition says so",
-        "crowd/delivery/lane.py", " and not (begins_to_hold and self.plan.rules.order.any)\n", "\n", profile="orders", seeds=300,
+        "crowd/delivery/pipeline.py", " and not (begins_to_hold and self.plan.rules.order.any)\n", "\n", profile="orders", seeds=300,
     ),
     Mutation(
         "what holds is asked too early", "letters are read for their keys now and then, not in each turn",
-        "crowd/delivery/lane.py",
+        "crowd/delivery/pipeline.py",
         "        if now_s < self._read_from_s:\n            return\n        ledger = self._deps.ledger\n",
         "        ledger = self._deps.ledger\n",
         test=OF_DISPATCHER + "test_missing_letter_payloads_are_requested_at_a_limited_rate",
     ),
     Mutation(
         "what holds is asked before all is applied", "what a lane before buried holds its key",
-        "crowd/delivery/lane.py", " or ledger.applied_index < self._told", "",
+        "crowd/delivery/pipeline.py", " or ledger.applied_index < self._told", "",
         test=OF_DISPATCHER + "test_dead_letter_just_before_an_order_change_blocks_its_key",
     ),
     Mutation(
         "the first of several letters holds", "each letter of a key holds it",
-        "crowd/delivery/planning/backlog.py",
+        "crowd/delivery/scheduling/pending_queue.py",
         "if head is not None and head not in self.holding:", "if head is not None:",
         profile="orders", seeds=300,
     ),
     # --- Retry limits, backoff and rates ----------------------------------------------------------
     Mutation(
-        "no bound of attempts", "a message dies by its attempts", "crowd/delivery/planning/backoff.py",
+        "no bound of attempts", "a message dies by its attempts", "crowd/delivery/scheduling/backoff.py",
         "if self.attempts_max and attempts >= self.attempts_max:", "if False:", profile="trials",
     ),
     Mutation(
-        "no bound of age", "a message dies by its age", "crowd/delivery/planning/backoff.py",
+        "no bound of age", "a message dies by its age", "crowd/delivery/scheduling/backoff.py",
         'return "age" if age_s >= self.for_s else None', "return None", profile="trials",
     ),
     Mutation(
-        "attempts of an outage count", "an outage costs no message its life", "crowd/delivery/planning/death.py",
+        "attempts of an outage count", "an outage costs no message its life", "crowd/delivery/scheduling/dead_letter_policy.py",
         "counts=is_there(answer) and not heard_before", "counts=True",
         profile="trials",
     ),
     Mutation(
-        "what is dead waits", "a refusal for good is the end", "crowd/delivery/planning/death.py",
+        "what is dead waits", "a refusal for good is the end", "crowd/delivery/scheduling/dead_letter_policy.py",
         'return "answer" if isinstance(answer, Answered) else "undeliverable"', "return None",
         profile="letters",
     ),
     Mutation(
-        "no wait", "a failure is waited for", "crowd/delivery/planning/plan.py",
+        "no wait", "a failure is waited for", "crowd/delivery/scheduling/scheduler.py",
         "wait_s = 0.0 if is_split else self.rules.backoff.delay_s(attempts, draw)", "wait_s = 0.0",
         profile="trials",
     ),
     Mutation(
-        "begin each wait at the first", "waits grow", "crowd/delivery/planning/backoff.py",
+        "begin each wait at the first", "waits grow", "crowd/delivery/scheduling/backoff.py",
         "return self.ceiling_s(failures) * (1.0 - self.jitter * (1.0 - draw))",
         "return self.ceiling_s(1) * (1.0 - self.jitter * (1.0 - draw))", profile="trials",
     ),
     Mutation(
-        "remember nothing", "the next leader knows of failures", "crowd/delivery/reports.py",
+        "remember nothing", "the next leader knows of failures", "crowd/delivery/progress_reporter.py",
         "if scheduler.revision != self._saved_revision and (at_once or self._save_s <= now_s):",
         "if False:", profile="trials",
     ),
     Mutation(
-        "begin anew", "a new leader goes on where the last one was", "crowd/delivery/reports.py",
+        "begin anew", "a new leader goes on where the last one was", "crowd/delivery/progress_reporter.py",
         "    if command is None:\n        return None\n", "    if True:\n        return None\n",
         profile="trials",
     ),
     Mutation(
-        "another order forgets", "a lane takes up what the one before saw", "crowd/delivery/lane.py",
+        "another order forgets", "a lane takes up what the one before saw", "crowd/delivery/pipeline.py",
         "        if before is None:\n", "        if True:\n", profile="orders", seeds=300,
     ),
     Mutation(
-        "no Retry-After", "a consumer is asked when it wants to be", "crowd/delivery/planning/plan.py",
+        "no Retry-After", "a consumer is asked when it wants to be", "crowd/delivery/scheduling/scheduler.py",
         "not_before_s = now_s + (self._asked_s(answer) or 0.0)", "not_before_s = now_s", profile="trials",
     ),
     Mutation(
-        "any number at once", "concurrency", "crowd/delivery/planning/plan.py",
+        "any number at once", "concurrency", "crowd/delivery/scheduling/scheduler.py",
         "            return self.pace.limit\n", "            return 1_000\n",
     ),
     Mutation(
-        "any rate", "rate", "crowd/delivery/planning/plan.py",
+        "any rate", "rate", "crowd/delivery/scheduling/scheduler.py",
         "        return self.rate is None or self.rate.available(now_s)\n", "        return True\n",
     ),
     Mutation(
-        "no slow start", "an outage ends with one at once", "crowd/delivery/planning/concurrency.py",
+        "no slow start", "an outage ends with one at once", "crowd/delivery/scheduling/concurrency.py",
         "        self._set_limit(1, now_s)\n        self._slow_start = True\n",
         "        self._slow_start = True\n", profile="trials",
     ),
     # --- Circuit breaker --------------------------------------------------------------------------
     Mutation(
-        "nothing holds", "different messages that fail in a row hold a consumer", "crowd/delivery/planning/hold.py",
+        "nothing holds", "different messages that fail in a row hold a consumer", "crowd/delivery/scheduling/circuit_breaker.py",
         "if not (at_once or self._run >= enough or self._ratio_reached):", "if not at_once:",
         profile="trials",
     ),
     Mutation(
-        "one message holds", "a message that fails again and again counts once", "crowd/delivery/planning/hold.py",
+        "one message holds", "a message that fails again and again counts once", "crowd/delivery/scheduling/circuit_breaker.py",
         "is_new = position not in self._failed and not is_poison", "is_new = True",
-        test="tests/unit/delivery/planning/test_hold.py::test_repeated_rejections_of_one_message_count_once",
+        test="tests/unit/delivery/scheduling/test_circuit_breaker.py::test_repeated_rejections_of_one_message_count_once",
     ),
     Mutation(
-        "held for good", "a delivery ends a hold", "crowd/delivery/planning/hold.py",
+        "held for good", "a delivery ends a hold", "crowd/delivery/scheduling/circuit_breaker.py",
         '        self.held, self.why = False, ""\n', "", profile="trials",
     ),
     Mutation(
         "what fails alike dies", "a failure is its own only if another message was delivered",
-        "crowd/delivery/planning/death.py",
+        "crowd/delivery/scheduling/dead_letter_policy.py",
         "is_own = retry.position < 0 or delivered > max(0, before)", "is_own = True",
         profile="trials",
     ),
     Mutation(
-        "a line is given up", "an outage costs one dead letter at most", "crowd/delivery/planning/hold.py",
+        "a line is given up", "an outage costs one dead letter at most", "crowd/delivery/scheduling/circuit_breaker.py",
         "if is_over and not self._has_evicted:", "if is_over:", profile="trials", seeds=300,
     ),
     Mutation(
-        "probe at once", "probes wait", "crowd/delivery/planning/hold.py",
+        "probe at once", "probes wait", "crowd/delivery/scheduling/circuit_breaker.py",
         "now_s + max(self._first_s, least_s) if is_quick else self.until_s", "now_s", profile="trials",
     ),
     Mutation(
-        "probes wait alike", "the pause grows with the outage", "crowd/delivery/planning/hold.py",
+        "probes wait alike", "the pause grows with the outage", "crowd/delivery/scheduling/circuit_breaker.py",
         "(now_s - self.since_s) * PAUSE_SHARE", "0", profile="trials",
     ),
     Mutation(
-        "many probes", "one probe at a time", "crowd/delivery/planning/plan.py",
+        "many probes", "one probe at a time", "crowd/delivery/scheduling/scheduler.py",
         "        return 0 if self.hold.probing else self.rules.concurrency\n",
         "        return self.rules.concurrency\n", profile="trials",
     ),
     Mutation(
         "a hold is forgotten", "the next leader holds who was held after one failure",
-        "crowd/delivery/planning/plan.py",
+        "crowd/delivery/scheduling/scheduler.py",
         "self.hold.was_held = remembered is not None and remembered.held", "pass",
         test="tests/unit/delivery/test_scenarios.py::test_scenario[a-leader-dies-in-an-outage]",
     ),
     Mutation(
-        "probes go step by step", "a burst that is refused holds up no other for long", "crowd/delivery/planning/hold.py",
+        "probes go step by step", "a burst that is refused holds up no other for long", "crowd/delivery/scheduling/circuit_breaker.py",
         "self.leap = min(2 * self.leap, PROBE_SKIP_MAX)", "self.leap = 1",
         test="tests/unit/delivery/test_refusals.py::test_burst_of_rejections_delays_other_messages_only_briefly[many at once-422]",
     ),
     Mutation(
         "what was refused goes before all others", "what a consumer refuses takes turns with what it takes",
-        "crowd/delivery/planning/plan.py", "in_turns=self.hold.reopened_at_once", "in_turns=False",
+        "crowd/delivery/scheduling/scheduler.py", "in_turns=self.hold.reopened_at_once", "in_turns=False",
         test="tests/unit/delivery/test_refusals.py::test_burst_of_rejections_delays_other_messages_only_briefly[many at once-422]",
     ),
     Mutation(
         "much that is refused is never usual", "a consumer that refuses much goes on with the rest",
-        "crowd/delivery/planning/hold.py", "if was_back and is_there:", "if False:",
+        "crowd/delivery/scheduling/circuit_breaker.py", "if was_back and is_there:", "if False:",
         test="tests/unit/delivery/test_refusals.py::test_consumer_rejecting_nine_in_ten_gets_the_rest_promptly",
     ),
     Mutation(
-        "lose what a probe leapt over", "each message has its end", "crowd/delivery/planning/backlog.py",
+        "lose what a probe leapt over", "each message has its end", "crowd/delivery/scheduling/pending_queue.py",
         "self.probe_skipped += [", "[", profile="stretches",
     ),
     Mutation(
         "strays are called back", "what was refused goes behind what an outage kept",
-        "crowd/delivery/planning/backlog.py",
+        "crowd/delivery/scheduling/pending_queue.py",
         "if retry.not_before_s > now_s or retry.own >= POISON_FAILURES\n", "if retry.not_before_s > now_s\n",
         test="tests/unit/delivery/test_scenarios.py::test_scenario[a-stray-and-an-outage]",
     ),
     # --- AdminServices ------------------------------------------------------------------------------------
     Mutation(
-        "paused, and attempted", "a pause holds", "crowd/delivery/lane.py",
+        "paused, and attempted", "a pause holds", "crowd/delivery/pipeline.py",
         "            scheduler.set_paused(now_s, paused=paused)\n", "            pass\n",
         profile="operators",
     ),
@@ -303,12 +303,12 @@ DELIVERY = (
         seeds=300,
     ),
     Mutation(
-        "attempt what was skipped", "skipped is settled", "crowd/delivery/planning/backlog.py",
+        "attempt what was skipped", "skipped is settled", "crowd/delivery/scheduling/pending_queue.py",
         "        self.passed = passed\n", "        return\n", profile="operators",
         seeds=300,
         also=(
             (
-                "crowd/delivery/lane.py",
+                "crowd/delivery/pipeline.py",
                 "        if self._is_settled_meanwhile(position, again=attempt.number > 1):\n",
                 "        if False:\n",
             ),
@@ -320,29 +320,29 @@ DELIVERY = (
     ),
     # --- BufferedExchange window and backlog --------------------------------------------------------------
     Mutation(
-        "no window", "the cursor stays near the watermark", "crowd/delivery/planning/backlog.py",
+        "no window", "the cursor stays near the watermark", "crowd/delivery/scheduling/pending_queue.py",
         "            if position > self.watermark + WINDOW:\n                self._beyond = position\n"
         "                break\n", "", profile="straggling",
         also=(
             (
-                "crowd/delivery/planning/backlog.py",
+                "crowd/delivery/scheduling/pending_queue.py",
                 "        if max(self.cursor + 1, self._beyond) > self.watermark + WINDOW:\n",
                 "        if False:\n",
             ),
             (
-                "crowd/delivery/planning/backlog.py",
+                "crowd/delivery/scheduling/pending_queue.py",
                 "        return min(leap or self._load_size, self._load_size, self.watermark + WINDOW - self.cursor)\n",
                 "        return leap or self._load_size\n",
             ),
         ),
     ),
     Mutation(
-        "ask on past the window", "a full window asks for nothing", "crowd/delivery/planning/backlog.py",
+        "ask on past the window", "a full window asks for nothing", "crowd/delivery/scheduling/pending_queue.py",
         "        if max(self.cursor + 1, self._beyond) > self.watermark + WINDOW:\n",
         "        if self.cursor >= self.watermark + WINDOW:\n", profile="straggling",
     ),
     Mutation(
-        "park nothing", "one straggler pins nothing", "crowd/delivery/reports.py",
+        "park nothing", "one straggler pins nothing", "crowd/delivery/progress_reporter.py",
         "        scheduler.park(now_s, PARKED_MAX)\n", "", profile="straggling",
     ),
     Mutation(
@@ -361,11 +361,11 @@ DELIVERY = (
     ),
     # --- Letter lifecycle -------------------------------------------------------------------------
     Mutation(
-        "no bound of dead letters' bytes", "dead letters are bounded", "crowd/delivery/reports.py",
+        "no bound of dead letters' bytes", "dead letters are bounded", "crowd/delivery/progress_reporter.py",
         "            if kept_bytes > self.dead_bytes_max:\n", "            if False:\n", profile="letters",
     ),
     Mutation(
-        "bury as settled", "a dead message becomes a letter", "crowd/delivery/reports.py",
+        "bury as settled", "a dead message becomes a letter", "crowd/delivery/progress_reporter.py",
         "            if not self._propose(MakeLetters(owner, ordered, target)):\n                return False\n",
         "            ends = tuple((each.position, each.position) for each in ordered)\n"
         "            if not self._propose(Settle(owner, ends)):\n                return False\n",
@@ -377,12 +377,12 @@ DELIVERY = (
         profile="letters", seeds=300,
     ),
     Mutation(
-        "never concluded", "what was delivered again is gone", "crowd/delivery/planning/plan.py",
+        "never concluded", "what was delivered again is gone", "crowd/delivery/scheduling/scheduler.py",
         "            if number in self.backlog.letters_known:\n                self.endings.concluded.append(number)\n",
         "            del number\n", profile="letters",
     ),
     Mutation(
-        "replayed without saying so", "a replay says so", "crowd/delivery/lane.py",
+        "replayed without saying so", "a replay says so", "crowd/delivery/pipeline.py",
         'self._send(attempt, sender, stored, letter.position, replay=letter.state == "replay")',
         "self._send(attempt, sender, stored, letter.position)", profile="letters",
     ),
@@ -393,23 +393,23 @@ DELIVERY = (
         profile="letters",
     ),
     Mutation(
-        "attempt what was ordered elsewhere", "the order given last counts", "crowd/delivery/lane.py",
+        "attempt what was ordered elsewhere", "the order given last counts", "crowd/delivery/pipeline.py",
         "if letter is None or letter.target != self.consumer:", "if letter is None:",
         profile="letters", seeds=300,
     ),
     Mutation(
-        "a letter ages while it waits", "a letter ages from its first attempt on", "crowd/delivery/planning/backlog.py",
+        "a letter ages while it waits", "a letter ages from its first attempt on", "crowd/delivery/scheduling/pending_queue.py",
         "        return retry if retry.attempts else replace(retry, first_s=now_s, aged_s=aged_s)\n",
         "        return retry\n", profile="letters",
     ),
     Mutation(
-        "remember what has ended", "what is remembered still waits", "crowd/delivery/lane.py",
+        "remember what has ended", "what is remembered still waits", "crowd/delivery/pipeline.py",
         "tuple(filter(self._is_still_pending, remembered.trials))", "remembered.trials",
         test=OF_DISPATCHER + "test_settled_message_is_dropped_from_retry_state",
     ),
     Mutation(
         "forget what found no room", "the next leader knows the attempts of what found no room",
-        "crowd/delivery/planning/plan.py", "self.backlog.tried([*running, *self._unqueued_retries(), *dead])",
+        "crowd/delivery/scheduling/scheduler.py", "self.backlog.tried([*running, *self._unqueued_retries(), *dead])",
         "self.backlog.tried([*running, *self._unqueued_retries()])",
         test=OF_PLAN + "test_new_leader_retries_an_overflow_message",
     ),
@@ -515,29 +515,29 @@ DELIVERY = (
     ),
     Mutation(
         "gathered though settled", "what the watermark has passed is asked for before it is read",
-        "crowd/delivery/batch_lane.py",
+        "crowd/delivery/batch_pipeline.py",
         "if self._is_settled_meanwhile(position, again=retry.attempts > 0):",
         "if retry.attempts and self._deps.ledger.is_settled(self.consumer, position):",
         test=OF_BATCHES + "test_message_settled_before_batching_is_not_read",
     ),
     Mutation(
-        "reported though skipped", "what an operator skipped is not reported", "crowd/delivery/planning/endings.py",
+        "reported though skipped", "what an operator skipped is not reported", "crowd/delivery/scheduling/uncommitted_results.py",
         "        self.delivered = [position for position in self.delivered if position not in passed]\n", "",
         test=OF_DISPATCHER + "test_skipped_messages_are_not_settled_again",
     ),
     Mutation(
-        "reported after a skip", "what an operator skipped is not reported", "crowd/delivery/planning/plan.py",
+        "reported after a skip", "what an operator skipped is not reported", "crowd/delivery/scheduling/scheduler.py",
         "        if position not in self.backlog.passed:  #", "        if True:  #",
         test=OF_DISPATCHER + "test_skipped_messages_are_not_settled_again",
     ),
     Mutation(
         "a letter that came waits its turn", "in an outage a letter goes as soon as its bytes are here",
-        "crowd/delivery/planning/backlog.py", "due_s=first_s, not", "due_s=now_s, not",
+        "crowd/delivery/scheduling/pending_queue.py", "due_s=first_s, not", "due_s=now_s, not",
         test=OF_PLAN + "test_letter_probes_as_soon_as_its_payload_is_available",
     ),
     # --- Results for waiting producers ------------------------------------------------------------
     Mutation(
-        "dead before the log has it", "dead is told once the ledger shows it", "crowd/delivery/awaited.py",
+        "dead before the log has it", "dead is told once the ledger shows it", "crowd/delivery/response_waiters.py",
         "        self._cache_result(consumer, position, result, now_s, is_certain=False)\n",
         "        self._cache_result(consumer, position, result, now_s, is_certain=False)\n"
         "        self._notify(consumer, position, result)\n",
@@ -545,7 +545,7 @@ DELIVERY = (
     ),
     Mutation(
         "whatever is kept is certain", "who asks late hears what the ledger shows, too",
-        "crowd/delivery/awaited.py", "now_s, is_certain=False)\n", "now_s, is_certain=True)\n",
+        "crowd/delivery/response_waiters.py", "now_s, is_certain=False)\n", "now_s, is_certain=True)\n",
         profile="waiting",
     ),
     Mutation(

@@ -5,9 +5,9 @@ from __future__ import annotations
 from tests.simulation.mutation import Mutation
 
 LEDGER = "crowd/ledger/ledger.py"
-PIPELINE = "crowd/delivery/lane.py"
-PLAN = "crowd/delivery/planning/plan.py"
-BYPASS = "crowd/delivery/planning/breaker_bypass.py"
+PIPELINE = "crowd/delivery/pipeline.py"
+PLAN = "crowd/delivery/scheduling/scheduler.py"
+BYPASS = "crowd/delivery/scheduling/breaker_bypass.py"
 FAILOVER = "tests/unit/delivery/test_scenarios.py::test_scenario[oldest-first-after-a-failover]"
 
 FRONT = (
@@ -26,7 +26,7 @@ FRONT = (
     ),
     Mutation(
         "a rejection is settled first", "Settle does not overtake Reject",
-        "crowd/delivery/reports.py", "        if not self.rejections.propose_writes():\n",
+        "crowd/delivery/progress_reporter.py", "        if not self.rejections.propose_writes():\n",
         "        if not (self._settle() and self.rejections.propose_writes()):\n", profile="front",
     ),
     Mutation(
@@ -60,7 +60,7 @@ FRONT = (
     ),
     Mutation(
         "repeat a batch", "idempotent = false holds for batches too",
-        "crowd/delivery/planning/batch_plan.py", "repeatable=self.rules.idempotent,",
+        "crowd/delivery/scheduling/batch_scheduler.py", "repeatable=self.rules.idempotent,",
         "repeatable=True,", profile="front",
     ),
     Mutation(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from crowd.delivery.planning.backoff import DEFAULT_MAX_AGE_US
+from crowd.delivery.scheduling.backoff import DEFAULT_MAX_AGE_US
 from crowd.model.definition import (
     BatchLimits,
     Breaker,

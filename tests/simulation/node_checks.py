@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from crowd.delivery.planning import backlog
+from crowd.delivery.scheduling import pending_queue
 from crowd.model.errors import (
     DamagedError,
     DirectoryError,
@@ -43,7 +43,7 @@ class Bounded(Check):
         for pipeline in process.dispatcher._pipelines.values():
             plan = pipeline.plan
             flying = sum(place > 0 for place in plan._in_flight)  # excludes letters
-            window = backlog.WINDOW + len(plan.holding)  # dead messages are queued too
+            window = pending_queue.WINDOW + len(plan.holding)  # dead messages are queued too
             held[f"positions of {pipeline.definition.name}"] = (
                 flying + plan.waiting + plan.in_line + len(plan.endings.delivered), window,
             )  # fmt: skip

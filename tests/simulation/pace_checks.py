@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from crowd.delivery.planning.outcome import Answered, Failed
+from crowd.delivery.scheduling.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
 from crowd.model.quantity import rate_per_s
 from tests.simulation.check import Check

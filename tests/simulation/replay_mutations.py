@@ -40,21 +40,21 @@ REPLAYS = (
         "        return self._backlog_after\n", profile="replays", seeds=200,
     ),
     Mutation(
-        "a replay says nothing of it", "its requests say Crowd-Replay", "crowd/delivery/lane.py",
+        "a replay says nothing of it", "its requests say Crowd-Replay", "crowd/delivery/pipeline.py",
         "        replay = replay or self.is_replay\n", "", profile="replays", seeds=20,
     ),
     Mutation(
-        "a filter that lets all through", "only what has the text is sent", "crowd/delivery/sieve.py",
+        "a filter that lets all through", "only what has the text is sent", "crowd/delivery/replay_filter.py",
         "                    if not end.value:\n", "                    if False:\n", profile="replays", seeds=20,
     ),
     Mutation(
-        "a filter that leaves out all", "what has the text is sent", "crowd/delivery/sieve.py",
+        "a filter that leaves out all", "what has the text is sent", "crowd/delivery/replay_filter.py",
         "                    if not end.value:\n", "                    if True:\n", profile="replays", seeds=20,
     ),
     Mutation(
         "a filter that a change takes away", "it stays as it is while its consumer is redefined", "crowd/config/replays.py",
         "    options.REPLAY_OF.name,\n    options.REPLAY_TEXT.name,\n", "    options.REPLAY_OF.name,\n",
-        test="tests/unit/delivery/test_sieve.py::test_order_change_keeps_the_filter",
+        test="tests/unit/delivery/test_replay_filter.py::test_order_change_keeps_the_filter",
     ),
     Mutation(
         "a replay never goes", "the leader has it go once nothing is left of it", "crowd/replica/replay_expiry.py",

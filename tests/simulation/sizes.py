@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 
 from crowd.delivery import dispatcher
-from crowd.delivery.planning import backlog, hold, outcome
+from crowd.delivery.scheduling import circuit_breaker, outcome, pending_queue
 from crowd.ledger import definitions
 from crowd.replica import dependencies, format_version, proposer, relocation
 from crowd.storage import compaction, erasure
@@ -36,9 +36,9 @@ RELOCATION_READ_BYTES = 600
 _OWN = tuple(
     (module, name, getattr(module, name))
     for module, names in (
-        (backlog, ("WINDOW", "PARK_AT", "PARK_SPAN", "LINES_MAX", "READ_MAX", "FRESH_MAX")),
+        (pending_queue, ("WINDOW", "PARK_AT", "PARK_SPAN", "LINES_MAX", "READ_MAX", "FRESH_MAX")),
         (outcome, ("REFUSED_S", "MISPLACED_S")),
-        (hold, ("SACRIFICED_S",)),
+        (circuit_breaker, ("SACRIFICED_S",)),
         (dispatcher, ("EXPIRE_EVERY_S",)),
         (fetching, ("ASKED_AT_ONCE",)),
         (reconcile, ("ROWS_AT_ONCE",)),
@@ -58,13 +58,13 @@ _OWN = tuple(
 def use(plan):
     """Set crowd's module constants for a plan."""
     put_back()
-    backlog.WINDOW = plan.window
-    backlog.PARK_AT = plan.window // 2
-    backlog.PARK_SPAN = max(1, plan.window // 10)
+    pending_queue.WINDOW = plan.window
+    pending_queue.PARK_AT = plan.window // 2
+    pending_queue.PARK_SPAN = max(1, plan.window // 10)
     outcome.REFUSED_S, outcome.MISPLACED_S = REFUSED_S, MISPLACED_S
-    hold.SACRIFICED_S = SACRIFICED_S
-    backlog.LINES_MAX = max(2 * FRESH_MAX, min(plan.window, 10_000))
-    backlog.READ_MAX, backlog.FRESH_MAX = READ_MAX, FRESH_MAX
+    circuit_breaker.SACRIFICED_S = SACRIFICED_S
+    pending_queue.LINES_MAX = max(2 * FRESH_MAX, min(plan.window, 10_000))
+    pending_queue.READ_MAX, pending_queue.FRESH_MAX = READ_MAX, FRESH_MAX
     dispatcher.EXPIRE_EVERY_S = EXPIRE_EVERY_S
     fetching.ASKED_AT_ONCE = ASKED_AT_ONCE
     reconcile.ROWS_AT_ONCE = ROWS_AT_ONCE

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import math
 
-from crowd.delivery.planning.backoff import DEFAULT_MAX_AGE_US
-from crowd.delivery.planning.outcome import Answered
-from crowd.delivery.reports import SETTLE_PROPOSED_MAX
+from crowd.delivery.progress_reporter import SETTLE_PROPOSED_MAX
+from crowd.delivery.scheduling.backoff import DEFAULT_MAX_AGE_US
+from crowd.delivery.scheduling.outcome import Answered
 from crowd.http.client.failure import FailureKind
 from tests.simulation.check import Check
 from tests.simulation.front import NOT_IDEMPOTENT

@@ -16,7 +16,7 @@ ROOMS = (
     "crowd.workers",
     "crowd.node",
     "crowd.producers", "crowd.producers.door",
-    "crowd.delivery", "crowd.delivery.forms", "crowd.delivery.planning",
+    "crowd.delivery", "crowd.delivery.formats", "crowd.delivery.scheduling",
     "crowd.replica",
     "crowd.storage",
     "crowd.raft",
@@ -31,7 +31,7 @@ ROOMS = (
 """From the top: a room imports itself and those below it."""
 
 PURE = (
-    "crowd.config", "crowd.delivery.awaited", "crowd.delivery.forms", "crowd.delivery.planning",
+    "crowd.config", "crowd.delivery.response_waiters", "crowd.delivery.formats", "crowd.delivery.scheduling",
     "crowd.http.client.failure", "crowd.http.client.head", "crowd.http.client.odd_head",
     "crowd.http.client.reach", "crowd.http.client.request",
     "crowd.http.server.proxies", "crowd.ledger", "crowd.model", "crowd.producers.door",
@@ -53,12 +53,12 @@ SEAMS = {
     "OpenSSL": {"crowd.sockets.tls", "crowd.peers.tls", "crowd.http.client.tls", "crowd.http.server.tls"},
     "service_identity": {"crowd.peers.tls", "crowd.http.client.tls"},
     "cryptography": {
-        "crowd.sockets.tls", "crowd.peers.tls", "crowd.peers.certificates", "crowd.delivery.forms.signing", "crowd.producers.door.signatures", "crowd.http.server.proof",
+        "crowd.sockets.tls", "crowd.peers.tls", "crowd.peers.certificates", "crowd.delivery.formats.signing", "crowd.producers.door.signatures", "crowd.http.server.proof",
     },
     "google_crc32c": {"crowd.storage.journal", "crowd.storage.checkpoints"},
     "fcntl": {"crowd.storage.journal.filesystem", "crowd.tools.local_cluster"},
-    "threading": {"crowd.storage.journal.io_thread", "crowd.delivery.queues.kafka_line", "crowd.sockets.lookups"},
-    "confluent_kafka": {"crowd.delivery.queues.kafka_line"},
+    "threading": {"crowd.storage.journal.io_thread", "crowd.delivery.destinations.kafka_client", "crowd.sockets.lookups"},
+    "confluent_kafka": {"crowd.delivery.destinations.kafka_client"},
     "sqlite3": {"crowd.storage.letters.sqlite"},
     "httptools": {
         "crowd.http.server.request_parser", "crowd.http.client.connection", "crowd.tools.sink", "crowd.tools.sender"
@@ -69,9 +69,9 @@ SEAMS = {
     "werkzeug": {"crowd.config.kinds", "crowd.http.server.problems", "crowd.producers.route_doors", "crowd.producers.router", "crowd.producers.rules"},
     "prometheus_client": {"crowd.admin.scrape"},
     "tomllib": {"crowd.config.file", "crowd.tools.init", "crowd.tools.local_cluster"},
-    "asyncio": {"crowd.delivery.queues"},
-    "pika": {"crowd.delivery.queues.amqp", "crowd.delivery.queues.amqp_connection"},
-    "asyncpg": {"crowd.delivery.queues.postgresql"},
+    "asyncio": {"crowd.delivery.destinations"},
+    "pika": {"crowd.delivery.destinations.amqp", "crowd.delivery.destinations.amqp_connection"},
+    "asyncpg": {"crowd.delivery.destinations.postgresql"},
     "pickle": set(),
     "marshal": set(),
 }  # fmt: skip

@@ -18,7 +18,7 @@ from pysyncobj import SyncObj
 from service_identity.hazmat import verify_service_identity
 from treq.client import HTTPClient
 
-from crowd.delivery.planning.outcome import Answered
+from crowd.delivery.scheduling.outcome import Answered
 from crowd.model.definition import TlsFiles
 from tests.bench.cost import SCENARIOS, Workload
 from tests.unit.delivery.conftest import reactor

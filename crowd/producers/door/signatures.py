@@ -25,7 +25,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from crowd.config.policy import FORMS
-from crowd.delivery.forms.signing import SYMMETRIC, Secret
+from crowd.delivery.formats.signing import SYMMETRIC, Secret
 from crowd.model.errors import SecretUnreadableError
 from crowd.producers.door.asked import KnownProducer, Reason, Refused
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from crowd.delivery.planning.outcome import Answered
+from crowd.delivery.scheduling.outcome import Answered
 from crowd.model.definition import StatusRules
 from crowd.model.message import (
     RESPONSE_MARK,

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from crowd.delivery.dispatcher import Dispatcher
-from crowd.delivery.planning.outcome import Answered, Failed
+from crowd.delivery.scheduling.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
 from crowd.ledger import Ledger
 from crowd.model.command import (

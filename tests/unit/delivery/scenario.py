@@ -19,7 +19,7 @@ brackets, and a response names the first position. Times are seconds since the s
 
 from __future__ import annotations
 
-from crowd.delivery.planning.outcome import Answered, Failed
+from crowd.delivery.scheduling.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import Control, Purge, Replay
 from crowd.model.definition import BatchLimits, Breaker, DeadLetterRetention, Retry, StatusRules

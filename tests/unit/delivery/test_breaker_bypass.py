@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.planning.outcome import Failed
+from crowd.delivery.scheduling.outcome import Failed
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import Control
 from tests.unit.delivery.front import API, BUFFERED, Front, response

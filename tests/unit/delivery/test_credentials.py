@@ -14,7 +14,7 @@ from crowd.admin.consumers import plain
 from crowd.config.file import explain_file, from_text
 from crowd.config.options import LOGIN
 from crowd.delivery.credentials import Credentials
-from crowd.delivery.forms.form import replace_headers
+from crowd.delivery.formats.encoder import replace_headers
 from crowd.delivery.secrets import READ_EVERY_S
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
 from crowd.model.message import Message

@@ -10,17 +10,17 @@ from hypothesis import strategies as st
 from twisted.internet.task import Clock
 
 from crowd.delivery.dispatcher import DRAIN_S, EXPIRE_MAX, LEASE_POLL_S, SLICE_S
-from crowd.delivery.lane import BLOCKING_LETTERS_MAX, LEASE_S
-from crowd.delivery.planning import backlog
-from crowd.delivery.planning.endings import LETTER_RESULT_TIMEOUT_S
-from crowd.delivery.planning.outcome import Answered
-from crowd.delivery.reports import (
+from crowd.delivery.pipeline import BLOCKING_LETTERS_MAX, LEASE_S
+from crowd.delivery.progress_reporter import (
     LETTERS_BYTES_MAX,
     SAVE_STATE_EVERY_S,
     SETTLE_AT,
     SETTLE_EVERY_S,
     SETTLE_PROPOSED_MAX,
 )
+from crowd.delivery.scheduling import pending_queue as backlog
+from crowd.delivery.scheduling.outcome import Answered
+from crowd.delivery.scheduling.uncommitted_results import LETTER_RESULT_TIMEOUT_S
 from crowd.model.command import (
     Accept,
     Control,

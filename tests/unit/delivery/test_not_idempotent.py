@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from twisted.internet.defer import Deferred
 
-from crowd.delivery.planning.outcome import Failed
+from crowd.delivery.scheduling.outcome import Failed
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import Purge, Replay
 from crowd.model.definition import BatchLimits, DeadLetterRetention, StatusRules

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from crowd.delivery.planning.outcome import Answered, Failed
+from crowd.delivery.scheduling.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
 from crowd.model.definition import BatchLimits, Breaker, Retry
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.planning.outcome import Answered
+from crowd.delivery.scheduling.outcome import Answered
 from crowd.model.definition import BatchLimits, Retry, StatusRules
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
 

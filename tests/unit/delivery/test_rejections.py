@@ -6,7 +6,7 @@ import pytest
 
 from crowd.config.replays import new_replay
 from crowd.delivery.client_response import TOO_LARGE
-from crowd.delivery.planning.outcome import Answered
+from crowd.delivery.scheduling.outcome import Answered
 from crowd.ledger.standings import message_status_of
 from crowd.model.command import Replay
 from crowd.model.definition import BatchLimits

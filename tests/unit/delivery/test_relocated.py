@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.entries import KEPT_BYTES_MAX
-from crowd.delivery.planning.outcome import Answered
+from crowd.delivery.entry_cache import KEPT_BYTES_MAX
+from crowd.delivery.scheduling.outcome import Answered
 from crowd.model.command import Release, Relocate
 from crowd.model.definition import BatchLimits
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored

@@ -8,7 +8,7 @@ import traceback
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.delivery.forms.signing import SymmetricKey
+from crowd.delivery.formats.signing import SymmetricKey
 from crowd.delivery.secrets import FILE_BYTES_MAX, READ_AGAIN_S, READ_EVERY_S, Keyring
 from crowd.model.errors import SecretUnreadableError
 

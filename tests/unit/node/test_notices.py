@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from crowd.config.file import from_text
-from crowd.delivery.planning.outcome import Answered
+from crowd.delivery.scheduling.outcome import Answered
 from crowd.model.errors import BacklogFullError, ConfigurationError
 from crowd.node.notices import (
     DEBOUNCE_S,

@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from crowd.delivery.awaited import ResponseWaiters, WaitResult
+from crowd.delivery.response_waiters import ResponseWaiters, WaitResult
 from crowd.model.command import Define, RaiseFormat, Reject, Settle
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import ResponseReceiver

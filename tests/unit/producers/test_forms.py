@@ -8,7 +8,7 @@ import pytest
 
 from crowd.config import kinds
 from crowd.config.policy import Policy, RatePolicy
-from crowd.delivery.awaited import WaitResult
+from crowd.delivery.response_waiters import WaitResult
 from crowd.model.errors import BacklogFullError
 from crowd.model.idempotency import DuplicateResult
 from crowd.model.message import Position

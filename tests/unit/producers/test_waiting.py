@@ -8,7 +8,7 @@ from hashlib import sha256
 import pytest
 
 from crowd.config.policy import CertificatePolicy, CorsPolicy, KeyPolicy, Policy, RatePolicy
-from crowd.delivery.awaited import WaitResult
+from crowd.delivery.response_waiters import WaitResult
 from crowd.model.errors import NoQuorumError
 from crowd.model.idempotency import DuplicateResult
 from crowd.model.message import Position

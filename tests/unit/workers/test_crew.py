@@ -10,7 +10,7 @@ import pytest
 from twisted.logger import capturedLogs
 
 from crowd.config.file import from_text
-from crowd.delivery.awaited import WaitResult
+from crowd.delivery.response_waiters import WaitResult
 from crowd.model.errors import BacklogFullError, ConfigurationError, KeyReusedError, NoQuorumError
 from crowd.model.idempotency import DuplicateResult
 from crowd.model.message import decode_message

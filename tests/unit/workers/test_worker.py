@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
-from crowd.delivery.awaited import WaitResult
+from crowd.delivery.response_waiters import WaitResult
 from crowd.model.errors import BacklogFullError, KeyReusedError, MalformedFrameError, NoQuorumError
 from crowd.model.idempotency import DuplicateResult, GroupResult, keyed
 from crowd.model.message import MessageIds

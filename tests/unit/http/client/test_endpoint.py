@@ -19,8 +19,8 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.protocols.tls import TLSMemoryBIOFactory
 from zope.interface import implementer
 
-from crowd.delivery.courier import make_sender
-from crowd.delivery.planning.outcome import Answered, Failed
+from crowd.delivery.http_sender import make_sender
+from crowd.delivery.scheduling.outcome import Answered, Failed
 from crowd.http.client.endpoint import FilteredEndpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.reach import EgressFilter

@@ -17,7 +17,7 @@ from twisted.internet import defer, endpoints, protocol, reactor, task
 from twisted.trial.unittest import TestCase
 
 from crowd.config.policy import CertificatePolicy, CorsPolicy, KeyPolicy, Policy
-from crowd.delivery.awaited import WaitResult
+from crowd.delivery.response_waiters import WaitResult
 from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory, ProducerListener
 from crowd.ledger.standings import MessageStatus, PerConsumerStatus

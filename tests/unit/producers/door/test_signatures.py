@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from standardwebhooks import Webhook
 
 from crowd.config.policy import FORMS, KeyPolicy, Policy, SignaturePolicy, SignatureScheme
-from crowd.delivery.forms.signing import Secret
+from crowd.delivery.formats.signing import Secret
 from crowd.model.errors import SecretUnreadableError
 from crowd.producers.door.asked import AdmissionRequest, Admitted, Reason, Refused
 from crowd.producers.door.door import RouteAdmission
@@ -276,7 +276,7 @@ def test_signature_made_by_crowd_is_accepted():
     """Verification uses the public key (v1a, Ed25519)."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-    from crowd.delivery.forms.signing import parse_key, signature_headers
+    from crowd.delivery.formats.signing import parse_key, signature_headers
 
     private = Ed25519PrivateKey.from_private_bytes(b"k" * 32)
     own = parse_key(Secret(b"whsk_" + base64.b64encode(b"k" * 32)))

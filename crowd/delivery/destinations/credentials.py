@@ -1,0 +1,42 @@
+"""Credentials for a queue or database, loaded and refreshed by `crowd.delivery.secrets`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.config import options
+from crowd.delivery.credentials import usable
+from crowd.delivery.secrets import Keyring
+
+AGE_S: Final = 60.0
+"""Maximum age of a connection that gets new messages, even under steady traffic. Changes to DNS,
+credentials and certificates therefore take effect within a minute.
+"""
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.delivery.formats.signing import Secret
+    from crowd.model.definition import ConsumerDefinition
+
+
+class QueueLogin:
+    """A consumer's ``auth.user`` and ``auth.password``."""
+
+    def __init__(self, definition: ConsumerDefinition, seconds: Callable[[], float]) -> None:
+        """Secrets are read lazily. `seconds` is a monotonic clock."""
+        self._user = options.LOGIN.user.of(definition) or ""
+        password = options.LOGIN.password.of(definition)
+        # A secret reference contains a colon, and a literal user name does not.
+        references = [one for one in (password, self._user) if one is not None and ":" in one]
+        self._keyring: Keyring[Secret] = Keyring(references, seconds, parse=usable)
+
+    def current(self) -> tuple[str, str] | None:
+        """Return the user and password, or None if they are not configured.
+
+        Raises SecretUnreadableError if either cannot be read.
+        """
+        secrets = [secret.reveal().decode("utf-8", "replace") for secret in self._keyring.current()]
+        if not secrets:
+            return None
+        return (secrets[1] if len(secrets) > 1 else self._user), secrets[0]

@@ -1,0 +1,218 @@
+"""Sender for Kafka. ``crowd.delivery.destinations.kafka_client`` wraps the client and its thread.
+
+A broker refuses a whole record batch because of one record, and not every broker says which. So
+refused records are sent again within the same attempt, one per batch, and only that second result
+counts.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from functools import partial
+from ipaddress import ip_address
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import succeed
+
+from crowd.config.destinations.kafka import MECHANISM, SECURE, TOPIC, brokers_of
+from crowd.delivery.destinations.credentials import AGE_S, QueueLogin
+from crowd.delivery.destinations.kafka_client import FENCED, STOPPED, KafkaClient, KafkaRecord
+from crowd.delivery.destinations.record import RecordEncoder
+from crowd.delivery.scheduling.outcome import Failed
+from crowd.http.client.endpoint import CONNECT_S
+from crowd.http.client.failure import FailureKind
+from crowd.http.client.reach import EgressFilter
+from crowd.model.errors import SecretUnreadableError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from twisted.internet.defer import Deferred
+
+    from crowd.delivery.destinations.record import QueueRecord
+    from crowd.delivery.scheduling.outcome import Answer
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.message import Message
+
+_RECORD_BYTES_MAX: Final = 64 << 20
+"""Client-side size limit, above that of any encoded message, so that the topic's limit decides."""
+
+
+_EVENT: Final = re.compile(r"\Ace-")
+
+
+def record_of(queue_record: QueueRecord) -> KafkaRecord:
+    """Convert a record to a Kafka value, key and headers.
+
+    Header names are lower-cased, because they are case-sensitive in Kafka. Event attributes are
+    named as in the CloudEvents Kafka binding.
+    """
+    headers: list[tuple[str, str | bytes | None]] = [
+        ("crowd-message-id", queue_record.id.encode()),
+        ("crowd-position", b"%d" % queue_record.position),
+    ]
+    if queue_record.replay:
+        headers.append(("crowd-replay", b"1"))
+    for name, value in queue_record.headers:
+        headers.append((_EVENT.sub("ce_", name.lower()), value.encode("latin-1")))
+    return KafkaRecord(queue_record.body, queue_record.key, headers)
+
+
+def settings_of(definition: ConsumerDefinition, login: tuple[str, str] | None) -> dict[str, Any]:
+    """Return a consumer's librdkafka settings. `login` is the user and password, if any."""
+    tls_config = definition.proof
+    transport = "SSL" if definition.url.startswith(SECURE) else "PLAINTEXT"
+    settings = {
+        "bootstrap.servers": ",".join(
+            f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+            for host, port in brokers_of(definition.url)
+        ),
+        "client.id": f"crowd-{definition.name}",
+        "acks": "all",
+        # crowd does the retrying, possibly on a new leader, so no write may outlive its attempt.
+        "message.send.max.retries": 0,
+        "message.timeout.ms": definition.timeout_us // 1000,
+        # Lingering multiplies throughput, except in total order, where each message waits for the
+        # previous one.
+        "linger.ms": 0 if definition.order == "all" else 1,
+        "message.max.bytes": _RECORD_BYTES_MAX,
+        "socket.connection.setup.timeout.ms": int(CONNECT_S * 1000),
+        # An auto-created topic would have one replica and an arbitrary partition count.
+        "allow.auto.create.topics": False,
+        "topic.metadata.propagation.max.ms": 0,  # do not wait for a missing topic
+        "partitioner": "murmur2_random",  # same partitions as the Java producer
+        "enable.metrics.push": False,
+        "log_level": 0,  # `KafkaClient` handles the errors
+        "security.protocol": f"SASL_{transport}" if login else transport,
+        "ssl.ca.location": tls_config.authority,
+        "ssl.certificate.location": tls_config.certificate,
+        "ssl.key.location": tls_config.private_key,
+    }
+    if login is not None:
+        settings["sasl.mechanism"] = MECHANISM.of(definition)
+        settings["sasl.username"], settings["sasl.password"] = login
+    return {name: value for name, value in settings.items() if value is not None}
+
+
+def _egress_refusal(brokers: Sequence[tuple[str, int]], bounds: EgressFilter) -> str | None:
+    """Return why the egress filter forbids one of `brokers`, or None. Blocks on DNS lookups."""
+    for host, port in brokers:
+        try:
+            found = {
+                str(each[4][0]) for each in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            }
+        except OSError:
+            continue  # the client will report the lookup failure
+        for address in sorted(found):
+            reason = bounds.refusal(ip_address(address))
+            if reason is not None:
+                return f"{host}: {reason}"
+    return None
+
+
+class KafkaSender:
+    """A `ports.Courier` that produces to a Kafka topic."""
+
+    def __init__(
+        self, reactor: Any, definition: ConsumerDefinition,
+        may_send: Callable[[], bool], spent: Callable[[float], None],
+    ) -> None:  # fmt: skip
+        """Prepare without connecting. Raises ValueError if the definition is invalid.
+
+        See :func:`crowd.delivery.sender_factory.courier_to` for `may_send` and `spent`.
+        """
+        self._reactor, self._may_send, self._spent = reactor, may_send, spent
+        self._definition, self._topic = definition, TOPIC.of(definition) or ""
+        self._egress_refusal = partial(
+            _egress_refusal, brokers_of(definition.url), EgressFilter(definition.reach)
+        )
+        self._encoder = RecordEncoder(definition)
+        self._login = QueueLogin(definition, reactor.seconds)
+        self._known: tuple[str, str] | None = None  # the login that the clients use
+        self._lines: dict[
+            bool, KafkaClient
+        ] = {}  # the key is whether it sends one record per batch
+        self._is_closed = False
+
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
+        """Send one message. The Deferred fires with the result and never fails."""
+        return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
+
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
+        """Send a batch. The Deferred fires with one result per message, in order."""
+        records = [record_of(self._encoder.queue_record(*item)) for item in items]
+        return self._send(records, alone=False).addCallback(self._answered, records)
+
+    def _answered(
+        self, answers: list[Answer], records: list[KafkaRecord]
+    ) -> list[Answer] | Deferred[list[Answer]]:
+        """Resend refused records individually and return the final results."""
+        refused = [
+            number
+            for number, answer in enumerate(answers)
+            if isinstance(answer, Failed) and answer.kind is FailureKind.REFUSED
+        ]
+        if not refused:
+            return answers
+
+        def heard(final: list[Answer]) -> list[Answer]:
+            for number, answer in zip(refused, final, strict=True):
+                # FENCED would claim that nothing was sent, but other records may have been.
+                answers[number] = STOPPED if answer is FENCED else answer
+            return answers
+
+        return self._send([records[each] for each in refused], alone=True).addCallback(heard)
+
+    def _send(self, records: list[KafkaRecord], *, alone: bool) -> Deferred[list[Answer]]:
+        try:
+            client = self._line(alone=alone)
+        except SecretUnreadableError as error:
+            return succeed([Failed(FailureKind.UNSIGNED, str(error))] * len(records))
+        answered = client.send(records)
+        if self._is_closed:
+            client.finish()
+        return answered
+
+    def _line(self, *, alone: bool) -> KafkaClient:
+        """Return a usable client. Raises SecretUnreadableError if the login cannot be read."""
+        login = self._login.current()
+        if login != self._known:
+            self._known = login
+            self._finish()
+            self._lines.clear()
+        client = self._lines.get(alone)
+        if client is not None and client.made_s <= self._reactor.seconds() - AGE_S:
+            client.finish()
+        if client is None or client.is_over:
+            settings = settings_of(self._definition, login)
+            if alone:
+                settings["batch.num.messages"] = 1
+            client = self._lines[alone] = KafkaClient(
+                self._reactor,
+                self._topic,
+                settings,
+                self._egress_refusal,
+                self._may_send,
+                self._spent,
+            )
+        return client
+
+    def close(self) -> None:
+        """Close the clients once the attempts in flight have finished."""
+        self._is_closed = True
+        self._finish()
+
+    def abort(self) -> None:
+        """Abort the attempts in flight and close the clients."""
+        self.close()
+        for client in self._lines.values():
+            client.abort()
+
+    def _finish(self) -> None:
+        for client in self._lines.values():
+            client.finish()

@@ -1,0 +1,496 @@
+"""Sender for a PostgreSQL table, with idempotent inserts keyed by message id.
+
+A message is delivered once its INSERT has committed or has found the id already in the table.
+Errors are attributed to the message, the table or the server by their SQLSTATE (PostgreSQL
+documentation, appendix A).
+
+asyncpg implements the protocol, and ``crowd.http.client.endpoint`` applies the egress filter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import ssl
+from functools import lru_cache
+from operator import itemgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import asyncpg
+import msgspec
+
+from crowd.config.destinations.postgresql import TABLE, TLS, address
+from crowd.delivery.destinations.asyncio_bridge import asyncio_loop_for, run
+from crowd.delivery.destinations.credentials import AGE_S, QueueLogin
+from crowd.delivery.destinations.record import RecordEncoder, as_text
+from crowd.delivery.scheduling.outcome import CONFIRMED, Failed
+from crowd.http.client.endpoint import CONNECT_S, FilteredEndpoint
+from crowd.http.client.failure import FailureKind
+from crowd.http.client.reach import EgressFilter
+from crowd.model.definition import TlsFiles
+from crowd.model.errors import AttemptFailedError, SecretUnreadableError
+from crowd.sockets.tls import describe_verify_error
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from twisted.internet.defer import Deferred
+
+    from crowd.delivery.destinations.record import QueueRecord
+    from crowd.delivery.scheduling.outcome import Answer
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.message import Message
+
+CONNECTIONS_MAX: Final = 8
+"""Maximum connections per consumer. A server allows 100 in total by default, and with group commit
+more connections add little throughput. Use `batch` for that instead.
+"""
+
+CLOSE_S: Final = 1.0
+"""Time allowed for the server to cancel a connection's work when it is closed."""
+
+_TEXT: Final = frozenset({"text", "varchar"})
+_JSON: Final = frozenset({"json", "jsonb"})
+COLUMNS: Final = {
+    "id": _TEXT,
+    "position": frozenset({"int8"}),
+    "key": _TEXT,
+    "headers": _JSON,
+    "body": _TEXT | _JSON | {"bytea"},
+}
+"""The columns that are written, and the types allowed for each."""
+
+_DURABLE_COMMIT: Final = """
+    CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"""
+"""Forces a synchronous commit, so that a confirmed row survives a server crash."""
+
+_INSERT: Final = """
+    INSERT INTO {} (id, position, key, headers, body) VALUES ($1, $2, $3, $4, $5)
+    ON CONFLICT (id) DO NOTHING RETURNING {}"""
+
+_REPLICATED: Final = f"SELECT pg_logical_emit_message(true, 'crowd', ''), {_DURABLE_COMMIT}"
+"""Writes a few bytes of WAL, so that the commit waits until a synchronous standby, if there is one,
+has all earlier writes.
+"""
+
+_NEVER_FILLED: Final = """
+    SELECT NOT atthasdef AND attidentity = '' FROM pg_attribute WHERE attrelid = $1::regclass AND attname = $2"""
+"""Tests whether a column has neither a default nor an identity."""
+
+_IS_OWN_BACKEND: Final = "SELECT true WHERE pg_backend_pid() = {}"
+"""Tests whether statements run in the backend that handled the login, which a pooler breaks."""
+
+_NOBODY: Final = ("crowd", "")
+"""Login used without `auth`, for servers with trust or certificate authentication."""
+
+_KINDS: Final = {
+    "09": FailureKind.REFUSED,  # triggered action exception
+    "0A": FailureKind.MISPLACED,  # feature not supported by this table
+    "21": FailureKind.REFUSED,
+    "22": FailureKind.REFUSED,  # invalid data for the column
+    "2200H": FailureKind.MISPLACED,  # sequence exhausted
+    "23": FailureKind.REFUSED,  # constraint violation, other than a duplicate `id`
+    "25006": FailureKind.CONNECT,  # read-only: a standby, or a primary that became one
+    "28": FailureKind.MISPLACED,  # login
+    "38": FailureKind.REFUSED,  # a trigger in another language
+    "39": FailureKind.REFUSED,
+    "3D": FailureKind.MISPLACED,  # database does not exist
+    "3F": FailureKind.MISPLACED,  # schema does not exist
+    "40": FailureKind.BUSY,  # deadlock
+    "42": FailureKind.MISPLACED,  # missing table, column or privilege
+    "44": FailureKind.REFUSED,  # a view's CHECK OPTION
+    "53": FailureKind.BUSY,  # disk, memory or connections used up
+    "54": FailureKind.REFUSED,  # too large, mostly for an index
+    "55": FailureKind.BUSY,  # locked
+    "57": FailureKind.CONNECT,  # starting up, or shutting down
+    "57014": FailureKind.TIMEOUT,  # the server's statement timeout
+    "P0": FailureKind.REFUSED,  # RAISE in a trigger
+}
+"""Failure kinds by SQLSTATE or its two-character class. Anything else is `BROKEN`."""
+
+
+_POOLER_ERRORS: Final = tuple(
+    (re.compile(pattern), kind)
+    for pattern, kind in (
+        (
+            r"authentication failed|does not exist|no such (user|database)|SSL required",
+            FailureKind.MISPLACED,
+        ),
+        (r"no more connections allowed", FailureKind.BUSY),
+        (
+            r"query_wait_timeout|server login|cannot connect to server|is disabled|starting up|shutting down",
+            FailureKind.CONNECT,
+        ),
+    )
+)
+"""Failure kinds by PgBouncer's error text, since it uses one class 08 SQLSTATE for everything."""
+
+
+_MESSAGE_FAILURES: Final = frozenset({FailureKind.REFUSED, FailureKind.FENCED})
+"""Failures after which the connection can be reused."""
+
+_UNENCRYPTED: Final = re.compile("no encryption$|^SSL (is )?required")
+"""Matches the errors with which PostgreSQL and PgBouncer refuse a connection without TLS."""
+
+_READ_ONLY: Final = "the server is read-only"
+
+_ERRORS: Final[tuple[tuple[Any, FailureKind, str], ...]] = (
+    (SecretUnreadableError, FailureKind.UNSIGNED, ""),
+    (asyncpg.TargetServerAttributeNotMatched, FailureKind.CONNECT, _READ_ONLY),
+    (OSError, FailureKind.CONNECT, ""),
+    (Exception, FailureKind.BROKEN, ""),
+)
+"""Client-side errors: exception type, failure kind and replacement text. The first match wins."""
+
+
+def failed(error: Exception) -> Failed:
+    """Convert an exception to a delivery failure.
+
+    The error's DETAIL is omitted: it repeats the row, and failures are shown in places where
+    message contents must not be.
+    """
+    if isinstance(error, asyncpg.ConnectionDoesNotExistError) and isinstance(
+        error.__cause__, asyncpg.PostgresError | ssl.SSLError
+    ):
+        return failed(error.__cause__)  # the last error before the disconnect
+    if isinstance(error, asyncpg.PostgresError):
+        state = error.sqlstate or ""
+        reason = _READ_ONLY if state == "25006" else error.args[0]
+        kind = _KINDS.get(state) or _KINDS.get(state[:2], FailureKind.BROKEN)
+        if state.startswith("08"):
+            kind = next((kind for said, kind in _POOLER_ERRORS if said.search(reason)), kind)
+        if _UNENCRYPTED.search(reason):
+            reason += "; expected TLS: set postgresql.tls or tls.authority"
+        return Failed(kind, f"{reason} ({state})")
+    if isinstance(error, AttemptFailedError):
+        return Failed(FailureKind(error.kind), error.words)
+    if isinstance(error, ssl.SSLError):
+        return Failed(FailureKind.TLS, _describe_tls_error(error))
+    kind, reason = next(
+        (kind, reason) for type_, kind, reason in _ERRORS if isinstance(error, type_)
+    )
+    if kind is FailureKind.CONNECT and isinstance(error, OSError) and error.errno:
+        reason = os.strerror(error.errno)  # asyncio's own text is meant for developers
+    return Failed(kind, reason or str(error))
+
+
+def _describe_tls_error(error: ssl.SSLError) -> str:
+    """Describe a TLS error in the same terms as for HTTP consumers (docs/deliver.md)."""
+    if not isinstance(error, ssl.SSLCertVerificationError):
+        return (error.reason or str(error)).lower().replace("_", " ")
+    other = re.search("not valid for '(.*)'", error.verify_message)
+    return (
+        f"the certificate is not for {other[1]}"
+        if other
+        else describe_verify_error(error.verify_code, 0)
+    )
+
+
+class _TLSContext(ssl.SSLContext):
+    """A TLS context that verifies the name `host`, whichever address is connected to."""
+
+    host: str
+
+    def wrap_bio(self, *args: Any, **others: Any) -> ssl.SSLObject:
+        """Create a TLS session with `host` as the server name."""
+        others["server_hostname"] = self.host
+        return super().wrap_bio(*args, **others)
+
+
+def _tls_file_times(tls_config: TlsFiles) -> tuple[int, ...]:
+    """Return the modification time of each TLS file, or 0 if it is missing."""
+    named = (tls_config.authority, tls_config.certificate, tls_config.private_key)
+    paths = [Path(each) for each in named if each is not None]
+    return tuple(path.stat().st_mtime_ns if path.exists() else 0 for path in paths)
+
+
+@lru_cache(64)  # loading the system's CAs takes OpenSSL 70 ms
+def secure(host: str, tls_config: TlsFiles, changes: tuple[int, ...]) -> _TLSContext:
+    """Return a cached TLS context for `host`. The file times `changes` invalidate the cache.
+
+    Raises AttemptFailedError, naming the configuration key, if a file is unusable.
+    """
+    del changes
+    context = _TLSContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.host = host.removesuffix(".")
+    try:
+        if tls_config.authority is None:
+            context.load_default_certs()
+        else:
+            context.load_verify_locations(tls_config.authority)
+    except OSError as error:
+        raise _unusable("authority", tls_config.authority, error) from None
+    try:
+        if tls_config.certificate is not None:
+            context.load_cert_chain(tls_config.certificate, tls_config.private_key, password="")
+    except OSError as error:
+        raise _unusable("certificate", tls_config.certificate, error) from None
+    return context
+
+
+def _unusable(key: str, path: str | None, error: OSError) -> AttemptFailedError:
+    return AttemptFailedError(FailureKind.TLS, f"tls.{key} {path}: {error.strerror or error}")
+
+
+def _row(queue_record: QueueRecord, *, as_bytes: bool) -> tuple[Any, ...]:
+    headers: dict[str, str] = {}
+    for field, octets in queue_record.headers:
+        name, value = field.lower(), as_text(octets)
+        headers[name] = f"{headers[name]}, {value}" if name in headers else value  # RFC 9110, 5.3
+    try:
+        body = queue_record.body if as_bytes else queue_record.body.decode()
+    except UnicodeDecodeError:
+        reason = "the body is no UTF-8, and column body no bytea"
+        raise AttemptFailedError(FailureKind.REFUSED, reason) from None
+    key = None if queue_record.key is None else queue_record.key.decode("utf-8", "backslashreplace")
+    return queue_record.id, queue_record.position, key, msgspec.json.encode(headers).decode(), body
+
+
+class _Session:
+    """An authenticated connection and the table's column types as seen through it.
+
+    `is_lent` means that it goes through a pooler such as PgBouncer, which may run each transaction
+    on a different server connection. A named prepared statement could then be missing, or be
+    another client's and insert into the wrong table. So each INSERT is prepared unnamed, in the
+    transaction that executes it.
+    """
+
+    def __init__(
+        self, connection: Any, login: tuple[str, str], table: str, made_s: float, *, is_lent: bool
+    ) -> None:
+        self._connection = connection
+        self._is_pooled = is_lent
+        self._table = table
+        self._quoted = ".".join(f'"{part}"' for part in table.split("."))
+        self.login = login
+        self.made_s = made_s
+        self._insert: Any = None
+        self._prepared = 0  # counter for statement names
+        self._types: list[str] = []
+
+    @property
+    def is_over(self) -> bool:
+        """Whether either side has closed the connection."""
+        return bool(self._connection.is_closed())
+
+    async def _prepare(self) -> None:
+        """Prepare the INSERT and check the column types. Raises if one is missing or unsuitable.
+
+        This starts a transaction, which locks the table until a statement is executed.
+        """
+        self._prepared += 1
+        name = "" if self._is_pooled else f"crowd_{self._prepared}"
+        self._insert = await self._connection.prepare(
+            _INSERT.format(self._quoted, _DURABLE_COMMIT), name=name
+        )
+        self._types = [each.name for each in self._insert.get_parameters()]
+        for (name, fit), found in zip(COLUMNS.items(), self._types, strict=True):
+            if found not in fit:
+                reason = f"column {name} of {self._table} is {found}; expected {' or '.join(sorted(fit))}"
+                raise AttemptFailedError(FailureKind.MISPLACED, reason)
+
+    async def insert(self, records: Sequence[QueueRecord]) -> None:
+        """Insert all records atomically, or raise."""
+        try:
+            await self._write(records)
+        except (asyncpg.DataError, AttemptFailedError):
+            before = self._types
+            await self._prepare()
+            await self._connection.execute("SELECT true")
+            if self._types == before:
+                raise
+            await self._write(records)  # the column types have changed, so retry
+        except asyncpg.NotNullViolationError as error:
+            name = error.column_name
+            if name in COLUMNS or not await self._connection.fetchval(
+                _NEVER_FILLED, self._quoted, name
+            ):
+                raise
+            reason = f"column {name} of {self._table} is required and has no default; expected one, as crowd does not write it"
+            raise AttemptFailedError(FailureKind.MISPLACED, reason) from None
+
+    async def _write(self, records: Sequence[QueueRecord]) -> None:
+        if self._is_pooled or self._insert is None:
+            await self._prepare()
+        rows = [_row(queue_record, as_bytes=self._types[-1] == "bytea") for queue_record in records]
+        if len(await self._insert.fetchmany(rows)) < len(rows):
+            # Some rows already existed. The attempt that wrote them may have been cut off before
+            # the standby had them, so wait for it now.
+            await self._connection.execute(_REPLICATED)
+
+    def end(self) -> None:
+        """Close an idle connection."""
+        self._connection.terminate()
+
+    async def give_up(self) -> None:
+        """Cancel any running statement and close the connection."""
+        try:
+            await self._connection.close(timeout=CLOSE_S)
+        except Exception:  # noqa: BLE001  asyncpg then aborts the connection
+            return
+
+
+class PostgreSQLSender:
+    """A `ports.Courier` that inserts into one PostgreSQL table.
+
+    A batch is one transaction, so all its messages have the same result.
+    """
+
+    def __init__(
+        self, reactor: Any, definition: ConsumerDefinition,
+        may_send: Callable[[], bool], spent: Callable[[float], None],
+    ) -> None:  # fmt: skip
+        """Prepare without connecting. Raises ValueError if the definition is invalid.
+
+        See :func:`crowd.delivery.sender_factory.courier_to` for `may_send` and `spent`.
+        """
+        self._host, self._port, self._database = address(definition.url)
+        self._table = TABLE.of(definition) or ""
+        self._tls_config = definition.proof
+        self._is_secure = TLS.of(definition) or definition.proof != TlsFiles()
+        self._timeout_s = definition.timeout_us / 1e6
+        self._may_send = may_send
+        self._encoder = RecordEncoder(definition)
+        self._login = QueueLogin(definition, reactor.seconds)
+        bounds = EgressFilter(definition.reach)
+        self._endpoint = FilteredEndpoint(reactor, self._host, self._port, bounds)
+        self._loop = asyncio_loop_for(reactor)
+        self._loop.spent = spent
+        self._slots = asyncio.Semaphore(min(definition.concurrency, CONNECTIONS_MAX))
+        self._idle: list[_Session] = []
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._under_way: set[Deferred[Answer]] = set()
+        self._is_closed = False
+
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
+        """Insert one message. The Deferred fires with the result and never fails."""
+        return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
+
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
+        """Insert a batch. The Deferred fires with the same result for each message."""
+        answered = run(self._loop, self._attempt(items))
+        self._under_way.add(answered)
+
+        def done(answer: Answer) -> list[Answer]:
+            self._under_way.remove(answered)
+            return [answer] * len(items)
+
+        return answered.addCallback(done)
+
+    def close(self) -> None:
+        """Close idle connections now, and the others when their attempts finish."""
+        self._is_closed = True
+        self._close_idle()
+
+    def abort(self) -> None:
+        """Abort the attempts in flight and close all connections."""
+        self.close()
+        for answered in [*self._under_way]:
+            answered.cancel()
+
+    async def _attempt(self, items: Sequence[tuple[Message, DeliveryMetadata]]) -> Answer:
+        session: _Session | None = None
+        answer: Answer
+        late = Failed(FailureKind.BUSY, "no connection came free in time")
+        try:
+            async with asyncio.timeout(self._timeout_s), self._slots:
+                late = Failed(FailureKind.CONNECT, "no connection in time")
+                session = await self._session()
+                late = Failed(FailureKind.TIMEOUT, "no answer in time")
+                if self._may_send():  # the lease may expire during a connect or a process pause
+                    await session.insert([self._encoder.queue_record(*item) for item in items])
+                    answer = CONFIRMED
+                else:
+                    answer = Failed(FailureKind.FENCED, "this node may no longer lead")
+        except asyncio.CancelledError:
+            answer = Failed(FailureKind.STOPPED, "this node stops sending")
+        except TimeoutError:
+            answer = late
+        except Exception as error:  # noqa: BLE001  any error leaves the insert unconfirmed
+            answer = failed(error)
+        if session is None:
+            if isinstance(answer, Failed) and answer.kind is FailureKind.BROKEN:
+                # A server that refuses a certificate closes at once, so its TLS alert may be lost.
+                hint = "; it may ask for another tls.certificate" if self._is_secure else ""
+                reason = f"{answer.words}; the server's log may say why{hint}"
+                return Failed(FailureKind.CONNECT, reason)
+            return answer
+        if isinstance(answer, Failed) and answer.kind not in _MESSAGE_FAILURES:
+            run(self._loop, session.give_up())
+            self._close_idle()  # a problem with one connection usually affects all
+        else:
+            self._return_to_pool(session)
+        return answer
+
+    async def _session(self) -> _Session:
+        """Return an idle or new connection that uses the current credentials."""
+        login = self._login.current() or _NOBODY
+        while self._idle:
+            session = self._idle.pop()
+            is_old = session.made_s <= self._loop.time() - AGE_S
+            if session.login == login and not (is_old or session.is_over):
+                return session
+            session.end()
+        hosts = await self._endpoint.addresses().asFuture(self._loop)
+        # Pass every setting that asyncpg would otherwise read from PG* variables or dotfiles.
+        connection = await asyncpg.connect(
+            host=hosts,
+            port=self._port,
+            user=login[0],
+            password=login[1],
+            database=self._database,
+            ssl=self._is_secure
+            and secure(self._host, self._tls_config, _tls_file_times(self._tls_config)),
+            direct_tls=False,
+            target_session_attrs="read-write"
+            if len(hosts) > 1
+            else "any",  # a single read-only host fails the INSERT
+            statement_cache_size=0,  # avoids named prepared statements
+            krbsrvname="postgres",
+            gsslib="gssapi",
+            server_settings={"application_name": "crowd"},
+            timeout=CONNECT_S,
+            loop=self._loop,
+        )
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                found = await connection.execute(
+                    _IS_OWN_BACKEND.format(connection.get_server_pid())
+                )
+        except TimeoutError:
+            connection.terminate()
+            reason = "logged in, but no statement is carried out: a pooler may lack connections to its server"
+            raise AttemptFailedError(FailureKind.CONNECT, reason) from None
+        except BaseException:
+            connection.terminate()
+            raise
+        is_lent = found != "SELECT 1"
+        return _Session(connection, login, self._table, self._loop.time(), is_lent=is_lent)
+
+    def _return_to_pool(self, session: _Session) -> None:
+        if self._is_closed:
+            session.end()
+            return
+        self._idle.append(session)
+        if self._idle_timer is None:
+            self._idle_timer = self._loop.call_later(AGE_S, self._close_expired)
+
+    def _close_expired(self) -> None:
+        """Close idle connections older than `AGE_S`."""
+        self._idle_timer = None
+        late_s = self._loop.time() - AGE_S
+        for session in self._idle:
+            if session.made_s <= late_s:
+                session.end()
+        self._idle = [each for each in self._idle if not each.is_over]
+        if self._idle:
+            self._idle_timer = self._loop.call_later(AGE_S, self._close_expired)
+
+    def _close_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().end()

@@ -1,0 +1,73 @@
+"""Destination-independent encoding of a message as a record for a queue or table.
+
+The encoding is pure, so every attempt sends the same bytes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from crowd.config import options
+from crowd.delivery.formats.cloudevents import as_binary, as_structured
+from crowd.delivery.scheduling.order import ALL, Order
+
+if TYPE_CHECKING:
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.message import Message, Position
+
+
+class QueueRecord(msgspec.Struct, frozen=True, gc=False):
+    """One message, encoded for a queue or table.
+
+    ``key`` is the ordering key, if any: records with the same key are delivered in order.
+    ``headers`` are the producer's headers that the consumer's definition passes on. ``replay``
+    marks a requested redelivery.
+    """
+
+    id: str
+    position: Position
+    key: bytes | None
+    headers: tuple[tuple[str, str], ...]
+    body: bytes
+    replay: bool
+
+
+def as_text(value: str) -> str:
+    """Reinterpret a Latin-1 header value as UTF-8, or return it unchanged if it is not UTF-8."""
+    try:
+        return value.encode("latin-1").decode()
+    except UnicodeDecodeError:
+        return value
+
+
+class RecordEncoder:
+    """Encoder of one consumer's messages into records."""
+
+    def __init__(self, definition: ConsumerDefinition) -> None:
+        """Read the consumer's settings. Raises ValueError if its ``order`` is invalid."""
+        self._order = Order.from_text(definition.order)
+        self._passed = {name.lower().encode() for name in options.PASS_HEADERS.of(definition)}
+        self._event = {
+            "cloudevents-binary": as_binary,
+            "cloudevents-structured": as_structured,
+        }.get(definition.form)
+
+    def queue_record(self, message: Message, metadata: DeliveryMetadata) -> QueueRecord:
+        """Encode a message as a record."""
+        key = ALL if self._order.by == "all" else self._order.value(message)
+        passed = self._passed
+        if self._event is not None:
+            message = self._event(message, metadata)
+            passed = passed | {b"content-type"}
+        headers = tuple(
+            (name.decode("latin-1"), value.decode("latin-1"))
+            for name, value in message.headers
+            if name.lower() in passed
+            or (self._event is not None and name.lower().startswith(b"ce-"))
+        )
+        return QueueRecord(
+            metadata.id, metadata.position, key, headers, message.body, metadata.replay
+        )

@@ -1,0 +1,65 @@
+"""AWS Signature Version 4 request signing.
+
+Only the keys configured for the consumer are used; no metadata service is ever queried.
+`crowd.delivery.secrets` loads and refreshes them, and its invariant holds here too.
+
+Follows AWS's "Create a signed AWS API request". A test compares the signatures with botocore's.
+"""
+
+from __future__ import annotations
+
+import hmac
+from hashlib import sha256
+from time import gmtime, strftime
+from typing import TYPE_CHECKING, Final
+
+from crowd.delivery.credentials import usable
+from crowd.delivery.destinations.credentials import QueueLogin
+from crowd.delivery.secrets import Keyring
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from crowd.delivery.formats.signing import Secret
+    from crowd.model.definition import ConsumerDefinition
+
+_ALGORITHM: Final = "AWS4-HMAC-SHA256"
+
+
+class AccessKey:
+    """A consumer's access key: ``auth.user`` is its id, ``auth.password`` its secret."""
+
+    def __init__(
+        self, definition: ConsumerDefinition, token: str | None, seconds: Callable[[], float]
+    ) -> None:
+        """`token` optionally references a session token. `seconds` is a monotonic clock."""
+        self._login = QueueLogin(definition, seconds)
+        self._token: Keyring[Secret] = Keyring([token] if token else [], seconds, parse=usable)
+
+    def sign(
+        self, region: str, service: str, second: int, path: str, fields: Mapping[str, str],
+        body: bytes,
+    ) -> dict[str, str]:  # fmt: skip
+        """Return the headers of a signed POST to `path`: `fields` plus the signature headers.
+
+        `fields` must include `Host`. `second` is the Unix time, which may differ from the service's
+        clock by a few minutes. Raises SecretUnreadableError if a credential cannot be read.
+        """
+        key_id, secret = self._login.current() or ("", "")
+        stamp = strftime("%Y%m%dT%H%M%SZ", gmtime(second))
+        signed = {**fields, "X-Amz-Date": stamp}
+        for token in self._token.current():
+            signed["X-Amz-Security-Token"] = token.reveal().decode("latin-1")
+        scope = f"{stamp[:8]}/{region}/{service}/aws4_request"
+        lines = sorted((name.lower(), value.strip()) for name, value in signed.items())
+        names = ";".join(name for name, _ in lines)
+        headers = "".join(f"{name}:{value}\n" for name, value in lines)
+        request = f"POST\n{path}\n\n{headers}\n{names}\n{sha256(body).hexdigest()}"
+        text = "\n".join((_ALGORITHM, stamp, scope, sha256(request.encode("latin-1")).hexdigest()))
+        key = f"AWS4{secret}".encode()
+        for part in (*scope.split("/"), text):
+            key = hmac.digest(key, part.encode(), "sha256")
+        signed["Authorization"] = (
+            f"{_ALGORITHM} Credential={key_id}/{scope}, SignedHeaders={names}, Signature={key.hex()}"
+        )
+        return signed

@@ -1,0 +1,278 @@
+"""Sender for Amazon SQS, using the same HTTP client as other deliveries.
+
+Every request is a ``SendMessageBatch``, even for one message, so there is only one response format.
+``crowd.delivery.destinations.sigv4`` signs the requests. The limits come from the SQS "message quotas", and
+the responses from its API reference.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from base64 import b64encode
+from hashlib import sha256
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, gatherResults
+
+from crowd.config.destinations.sqs import SESSION_TOKEN, queue_of
+from crowd.delivery.destinations.record import RecordEncoder, as_text
+from crowd.delivery.destinations.sigv4 import AccessKey
+from crowd.delivery.http_sender import make_pool
+from crowd.delivery.scheduling.outcome import CONFIRMED, Failed
+from crowd.http.client.client import Client
+from crowd.http.client.delivery import BufferedExchange
+from crowd.http.client.failure import FailureKind
+from crowd.http.client.request import parse_destination
+from crowd.model.errors import AttemptFailedError, SecretUnreadableError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from crowd.config.destinations.sqs import Queue
+    from crowd.delivery.destinations.record import QueueRecord
+    from crowd.delivery.scheduling.outcome import Answer
+    from crowd.http.client.pool import Pool
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.message import Message
+
+COUNT_MAX: Final = 10
+BYTES_MAX: Final = 1 << 20
+"""Size limit of a request and of one message: bodies plus attribute names, types and values."""
+
+ANSWER_BYTES_MAX: Final = 64 << 10
+"""Response size limit: about 300 bytes per message, plus error text for refused ones."""
+
+_NO_TEXT: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
+"""Characters that SQS forbids, which are those that XML 1.0 forbids (section 2.2)."""
+
+_GROUP: Final = re.compile(rb"[\x21-\x7e]{1,128}\Z")
+
+_CODE: Final = re.compile(r"(\w+?)(?:Exception)?(?::|\Z)")
+"""Extracts the name from codes such as ``com.amazonaws.sqs#QueueDoesNotExist`` and
+``KMS.ThrottlingException``.
+"""
+
+_MESSAGE_ERRORS: Final = frozenset(
+    {"BatchRequestTooLong", "InvalidMessageContents", "InvalidParameterValue"}
+)
+_TRY_LATER: Final = re.compile("Throttl|Internal|Unavailable|LimitExceeded")
+
+
+class _SuccessfulEntry(msgspec.Struct):
+    id: str = msgspec.field(name="Id")
+
+
+class _FailedEntry(_SuccessfulEntry):
+    code: str = msgspec.field(name="Code")
+    message: str = msgspec.field(name="Message", default="")
+
+
+class _Result(msgspec.Struct):
+    """Body of a 200 response, with a result for each message."""
+
+    taken: list[_SuccessfulEntry] = msgspec.field(name="Successful", default_factory=list)
+    refused: list[_FailedEntry] = msgspec.field(name="Failed", default_factory=list)
+
+
+class _Error(msgspec.Struct):
+    """Body of an error response, which applies to the whole request."""
+
+    code: str = msgspec.field(name="__type")
+    message: str = ""
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """One ``SendMessageBatch`` entry: its ``fields``, and its ``size`` as SQS counts it."""
+
+    fields: dict[str, Any]
+    size: int
+
+
+def entry_of(queue_record: QueueRecord, *, is_fifo: bool, replay: str) -> Entry:
+    """Convert a record to an SQS entry. `replay` makes a replay's deduplication id distinct."""
+    attributes: dict[str, str] = {}
+    for name, octets in queue_record.headers:
+        if value := _NO_TEXT.sub("\ufffd", as_text(octets)):  # attribute values must not be empty
+            there = attributes.get(name.lower())
+            attributes[name.lower()] = value if there is None else f"{there}, {value}"
+    attributes["crowd-message-id"] = queue_record.id
+    attributes["crowd-position"] = str(queue_record.position)
+    try:
+        text = queue_record.body.decode("utf-8")
+    except UnicodeDecodeError:
+        text = ""
+    if not text or _NO_TEXT.search(text):
+        # SQS forbids empty bodies, and base64 decoders ignore a newline (RFC 2045, 6.8).
+        text = b64encode(queue_record.body).decode("ascii") or "\n"
+        attributes["crowd-encoding"] = "base64"
+    if queue_record.replay:
+        attributes["crowd-replay"] = "1"
+    fields: dict[str, Any] = {
+        "MessageBody": text,
+        "MessageAttributes": {
+            name: {"DataType": "String", "StringValue": value} for name, value in attributes.items()
+        },
+    }
+    if is_fifo:
+        # SQS drops messages that repeat a deduplication id within five minutes.
+        fields["MessageDeduplicationId"] = (
+            f"{queue_record.id}-{replay}" if queue_record.replay else queue_record.id
+        )
+        fields["MessageGroupId"] = _group(queue_record)
+    counted = "".join((text, *attributes, *attributes.values())).encode("utf-8")
+    return Entry(fields, len(counted) + len("String") * len(attributes))
+
+
+def _group(queue_record: QueueRecord) -> str:
+    """Return the FIFO message group: the ordering key or id, hashed if SQS would refuse it."""
+    key = queue_record.id.encode("ascii") if queue_record.key is None else queue_record.key
+    return key.decode("ascii") if _GROUP.match(key) else sha256(key).hexdigest()
+
+
+def split_requests(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
+    """Split entries, in order, into requests within the limits. An oversized one goes alone."""
+    request: list[Entry] = []
+    size = 0
+    for entry in entries:
+        if request and (len(request) == COUNT_MAX or size + entry.size > BYTES_MAX):
+            yield request
+            request, size = [], 0
+        request.append(entry)
+        size += entry.size
+    yield request
+
+
+def failure_of(status: int, code: str, reason: str) -> Failed:
+    """Classify an SQS error for a message or a request.
+
+    Unknown errors are attributed to the consumer, so that they never dead-letter a message.
+    """
+    found = _CODE.search(code)
+    name = found[1] if found else code
+    kind = FailureKind.MISPLACED
+    if name in _MESSAGE_ERRORS:
+        kind = FailureKind.REFUSED
+    elif status >= 500 or status == 429 or _TRY_LATER.search(name):
+        kind = FailureKind.BUSY
+    # Keep only the first line: signature errors echo the request, including the session token.
+    return Failed(kind, ": ".join(filter(None, (name, reason.partition("\n")[0].rstrip(".")))))
+
+
+class SQSSender:
+    """A `ports.Courier` that sends to one SQS queue."""
+
+    def __init__(
+        self, pool: Pool, definition: ConsumerDefinition, queue: Queue, host: str, path: str,
+        key: AccessKey, wall_s: Callable[[], float],
+    ) -> None:  # fmt: skip
+        """Post to `path`, with `host` as the Host header. `wall_s` gives Unix time for signing."""
+        self._pool = pool
+        self._client = Client(pool)
+        self._encoder = RecordEncoder(definition)
+        self._name = definition.name
+        self._queue = queue
+        self._host = host
+        self._path = path
+        self._key = key
+        self._wall_s = wall_s
+
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
+        """Send one message. The Deferred fires with the result and never fails."""
+        return self.attempt_batch([(message, metadata)]).addCallback(lambda answers: answers[0])
+
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
+        """Send a batch in as many requests as needed, and fire with one result per message."""
+        entries = [
+            entry_of(
+                self._encoder.queue_record(*item), is_fifo=self._queue.is_fifo, replay=self._name
+            )
+            for item in items
+        ]
+        asked = [Deferred.fromCoroutine(self._send(request)) for request in split_requests(entries)]
+        return gatherResults(asked).addCallback(lambda answers: list(chain(*answers)))
+
+    async def _send(self, entries: list[Entry]) -> list[Answer]:
+        """Send one request and return the result of each entry."""
+        if entries[0].size > BYTES_MAX:
+            reason = f"{entries[0].size} bytes, with attributes; SQS takes {BYTES_MAX}"
+            return [Failed(FailureKind.REFUSED, reason)]
+        body = msgspec.json.encode({
+            "QueueUrl": self._queue.url,
+            "Entries": [{"Id": str(n), **entry.fields} for n, entry in enumerate(entries)],
+        })  # fmt: skip
+        try:
+            response = await self._client.ask(
+                BufferedExchange(self._head(body), body, ANSWER_BYTES_MAX)
+            )
+        except SecretUnreadableError as error:
+            return [Failed(FailureKind.UNSIGNED, str(error))] * len(entries)
+        except AttemptFailedError as error:
+            return [Failed(FailureKind(error.kind), error.words)] * len(entries)
+        answers = _parse_results(response.original.code, response.original.body, len(entries))
+        if len(entries) > 1 and answers[0] is answers[-1] and _is_refused(answers[0]):
+            # One entry is invalid or the total is too large for this queue: send them singly.
+            return [answer for entry in entries for answer in await self._send([entry])]
+        return answers
+
+    def _head(self, body: bytes) -> bytes:
+        fields = {
+            "Host": self._host,
+            "Content-Type": "application/x-amz-json-1.0",
+            "X-Amz-Target": "AmazonSQS.SendMessageBatch",
+        }
+        region, second = self._queue.region, int(self._wall_s())
+        signed = self._key.sign(region, "sqs", second, self._path, fields, body)
+        lines = [f"{name}: {value}\r\n" for name, value in signed.items()]
+        head = f"POST {self._path} HTTP/1.1\r\n{''.join(lines)}Content-Length: {len(body)}\r\n\r\n"
+        return head.encode("latin-1")
+
+    def close(self) -> None:
+        """Refuse new attempts and let those in flight finish."""
+        self._pool.close()
+
+    def abort(self) -> None:
+        """Abort the attempts in flight."""
+        self._pool.abort()
+
+
+def _parse_results(status: int, body: bytes, count: int) -> list[Answer]:
+    """Parse a response into `count` results. A request-level error repeats one object."""
+    try:
+        if status != 200:
+            error = msgspec.json.decode(body, type=_Error)
+            return [failure_of(status, error.code, error.message)] * count
+        result = msgspec.json.decode(body, type=_Result)
+    except msgspec.MsgspecError:
+        if status != 200:
+            return [failure_of(status, "", f"answered {status}")] * count
+        return [Failed(FailureKind.MALFORMED, "answered 200 without a result of SQS")] * count
+    found: dict[str, Answer] = {one.id: CONFIRMED for one in result.taken}
+    found |= {one.id: failure_of(200, one.code, one.message) for one in result.refused}
+    untold = Failed(FailureKind.MALFORMED, "answered 200, and nothing of this message")
+    return [found.get(str(n), untold) for n in range(count)]
+
+
+def _is_refused(answer: Answer) -> bool:
+    return isinstance(answer, Failed) and answer.kind is FailureKind.REFUSED
+
+
+def make_sender(
+    reactor: Any,
+    definition: ConsumerDefinition,
+    may_send: Callable[[], bool],
+    spent: Callable[[float], None],
+    wall_s: Callable[[], float] = time.time,
+) -> SQSSender:
+    """Return an SQS sender. See `crowd.delivery.sender_factory.courier_to` for the arguments."""
+    queue = queue_of(definition)
+    destination = parse_destination(queue.endpoint, None)
+    pool = make_pool(reactor, destination, definition, may_send, spent)
+    key = AccessKey(definition, SESSION_TOKEN.of(definition), reactor.seconds)
+    host, path = destination.authority.decode("ascii"), destination.prefix.decode("ascii") + "/"
+    return SQSSender(pool, definition, queue, host, path, key, wall_s)

@@ -1,0 +1,39 @@
+"""Sender for the ``void:`` destination, which discards messages."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from twisted.internet.defer import succeed
+
+from crowd.delivery.scheduling.outcome import CONFIRMED
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from twisted.internet.defer import Deferred
+
+    from crowd.delivery.scheduling.outcome import Answer
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.message import Message
+
+
+class VoidSender:
+    """A `ports.Courier` that reports every message as delivered without sending it."""
+
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
+        """Report the message as delivered."""
+        del message, metadata
+        return succeed(CONFIRMED)
+
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
+        """Report every message as delivered."""
+        return succeed([CONFIRMED] * len(items))
+
+    def close(self) -> None:
+        """Do nothing, since no attempt is ever in flight."""
+
+    def abort(self) -> None:
+        """Do nothing."""

@@ -1,0 +1,202 @@
+"""Encoding of a message as a CloudEvent, in binary or structured mode.
+
+Follows CloudEvents 1.0.2: the core specification, the JSON format (3.1: data, data_base64) and the
+HTTP binding (3.1.3.2: percent-encoding in headers).
+
+A message that was posted as an event keeps its attributes and gains crowd's extensions. The event
+is identical on every attempt; the attempt number is in the Crowd-Attempt header.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from crowd.delivery.formats.cloudevents_parser import data_of, parse_event
+from crowd.delivery.formats.json_body import (
+    compact,
+    content_coding,
+    header,
+    is_json_type,
+    media_type,
+    quoted,
+)
+from crowd.http.client.request import origin_form
+from crowd.model.cloudevent import EVENT, encode_header_value
+
+if TYPE_CHECKING:
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.message import Message
+
+TYPE: Final = b"crowd.message"
+"""Event type of messages that were not posted as events. It is generic because crowd does not know
+their meaning.
+"""
+
+# Headers that describe the body, and become wrong when it is replaced.
+_BODY_HEADERS: Final = frozenset(
+    {b"content-type", b"content-encoding", b"content-md5", b"content-digest", b"repr-digest",
+     b"digest"}
+)  # fmt: skip
+_encode: Final = msgspec.json.Encoder().encode
+_YEAR_9999_US: Final = 253_402_300_800_000_000  # RFC 3339 has four digits for a year
+
+_AUTHORITY = re.compile(rb"[A-Za-z0-9._~!$&'()*+,;=:\[\]%-]+\Z")
+_NOT_IN_PATH = re.compile(rb"[^A-Za-z0-9._~!$&'()*+,;=:@/%-]|%(?![0-9A-Fa-f]{2})")
+_NOT_VISIBLE = re.compile(rb"[^\x21-\x7e]")
+
+
+def attributes(message: Message, metadata: DeliveryMetadata) -> list[tuple[bytes, bytes]]:
+    """Return ASCII attributes, except datacontenttype, for a message that is not an event."""
+    target = origin_form(message.target)
+    found = [
+        (b"specversion", b"1.0"),
+        (b"id", metadata.id.encode("ascii")),
+        (b"source", _source(message, target)),
+        (b"type", TYPE),
+        (b"subject", _NOT_VISIBLE.sub(_percent_encode, target)),
+        *_extensions(message, metadata),
+    ]
+    if 0 <= message.received_us < _YEAR_9999_US:
+        seconds, micros = divmod(message.received_us, 1_000_000)
+        found.append((b"time", b"%b.%06dZ" % (_format_second(seconds), micros)))
+    return found
+
+
+def _extensions(message: Message, metadata: DeliveryMetadata) -> list[tuple[bytes, bytes]]:
+    """Return crowd's extension attributes, which every event gets."""
+    return [(b"crowdposition", b"%d" % metadata.position), (b"crowdmethod", message.method)]
+
+
+def event_json(message: Message, metadata: DeliveryMetadata) -> bytes:
+    """Return the event in the JSON format, on one line.
+
+    An event that was posted in this format only gains crowd's extensions. Otherwise a JSON body
+    with a JSON Content-Type, or with none, is embedded as ``data``, and any other non-empty body as
+    ``data_base64``. A body that the producer encoded stays encoded, and the ``contentencoding``
+    extension names the encoding.
+    """
+    event = parse_event(message)
+    content_type, coding = media_type(message), content_coding(message)
+    if event is None:
+        members = _members(attributes(message, metadata))
+    else:
+        said = event.attributes if event.members is None else event.members
+        members = [b"%b:%b" % (_encode(name), _encode(value)) for name, value in said.items()]
+        members += _members(_extensions(message, metadata))
+        if event.members is not None:
+            return b"{%b}" % b",".join(members)
+    if content_type is not None:
+        members.append(b'"datacontenttype":' + quoted(content_type))
+    if coding is not None:
+        members.append(b'"contentencoding":' + quoted(coding))
+    body = message.body
+    if body:
+        data = None
+        if coding is None and _may_be_json(message, content_type):
+            data = compact(body)
+        if data is not None:
+            members.append(b'"data":' + data)
+        else:
+            members.append(b'"data_base64":"%b"' % b64encode(body))
+    return b"{%b}" % b",".join(members)
+
+
+def _members(pairs: list[tuple[bytes, bytes]]) -> list[bytes]:
+    """Return attributes as members of a JSON object."""
+    text = b",".join([b'"%b":"%b"' % pair for pair in pairs])
+    if b"\\" in text or text.count(b'"') != 4 * len(pairs):  # rare, so check all pairs at once
+        return [b'"%b":%b' % (name, quoted(value)) for name, value in pairs]
+    return [text]
+
+
+def as_structured(message: Message, metadata: DeliveryMetadata) -> Message:
+    """Return the message as a structured-mode POST, keeping its unrelated headers."""
+    return msgspec.structs.replace(
+        message,
+        method=b"POST",
+        headers=(*_unrelated_headers(message), (b"Content-Type", EVENT)),
+        body=event_json(message, metadata),
+    )
+
+
+def as_binary(message: Message, metadata: DeliveryMetadata) -> Message:
+    """Return the message as a binary-mode POST: attributes in headers, body unchanged.
+
+    For an event that was posted in structured mode, the body becomes the event's data.
+    """
+    event = parse_event(message)
+    if event is None:
+        pairs = attributes(message, metadata)
+    else:
+        pairs = [
+            (name.encode("ascii"), text.encode("utf-8")) for name, text in event.attributes.items()
+        ]
+        pairs += _extensions(message, metadata)
+    added = [(b"ce-" + name, encode_header_value(value)) for name, value in pairs]
+    if event is not None and event.members is not None:
+        content_type, body = data_of(event.members)
+        if content_type is not None:
+            added.insert(0, (b"Content-Type", content_type.encode("ascii")))
+        headers = (*_unrelated_headers(message), *added)
+        return msgspec.structs.replace(message, method=b"POST", headers=headers, body=body)
+    kept = (
+        (name, value)
+        for name, value in message.headers
+        # Attributes must not be empty, so drop an empty Content-Type.
+        if not (lowered := name.lower()).startswith(b"ce-")
+        and (value or lowered != b"content-type")
+    )
+    return msgspec.structs.replace(message, method=b"POST", headers=(*kept, *added))
+
+
+def _unrelated_headers(message: Message) -> list[tuple[bytes, bytes]]:
+    """Return the headers that neither describe the body nor carry event attributes."""
+    return [
+        (name, value)
+        for name, value in message.headers
+        if (lowered := name.lower()) not in _BODY_HEADERS and not lowered.startswith(b"ce-")
+    ]
+
+
+def _may_be_json(message: Message, content_type: bytes | None) -> bool:
+    if content_type is not None:
+        return is_json_type(content_type)
+    return not header(message, b"content-type")  # an unprintable Content-Type is not JSON
+
+
+def _source(message: Message, target: bytes) -> bytes:
+    """Return the URI that the message was posted to; only the path if Host is unusable."""
+    path = _NOT_IN_PATH.sub(_percent_encode, target.partition(b"?")[0])
+    host = header(message, b"host")
+    if host is not None and _AUTHORITY.match(host):
+        return b"%b://%b%b" % (message.scheme, host, path)
+    return b"/." + path if path.startswith(b"//") else path  # "//" would start an authority
+
+
+def _percent_encode(match: re.Match[bytes]) -> bytes:
+    return b"%%%02X" % match[0][0]
+
+
+@lru_cache(maxsize=64)  # the messages of a batch span only a few seconds
+def _format_second(seconds: int) -> bytes:
+    """Format a Unix time before the year 10000 as ``1970-01-01T00:00:00``.
+
+    Years start in March, so that the leap day comes last. They are grouped in eras of 400 years
+    (146,097 days), after which the Gregorian calendar repeats.
+    """
+    days, rest = divmod(seconds, 86_400)
+    era, day = divmod(days + 719_468, 146_097)  # since 0000-03-01
+    year = (day - day // 1_460 + day // 36_524 - day // 146_096) // 365
+    day -= 365 * year + year // 4 - year // 100
+    month = (5 * day + 2) // 153  # counted from March; every five months have 153 days
+    date = day - (153 * month + 2) // 5 + 1
+    month = month + 3 if month < 10 else month - 9
+    year += 400 * era + (month <= 2)
+    return b"%04d-%02d-%02dT%02d:%02d:%02d" % (
+        year, month, date, rest // 3_600, rest // 60 % 60, rest % 60,
+    )  # fmt: skip

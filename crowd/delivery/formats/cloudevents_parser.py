@@ -1,0 +1,125 @@
+"""Parser for messages that were posted as CloudEvents 1.0, in binary or structured mode.
+
+Only messages that were marked as possible events on ingestion are parsed. Content-Type selects the
+mode (HTTP binding, section 3). Anything without version 1.0, an id, a source and a type is treated
+as an ordinary message.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from crowd.delivery.formats.json_body import (
+    compact,
+    content_coding,
+    header,
+    is_json_type,
+    media_type,
+)
+from crowd.model.cloudevent import EVENT, decode_header_value
+from crowd.model.coding import TooLargeError, decode
+from crowd.model.message import EVENT_MARK
+
+if TYPE_CHECKING:
+    from crowd.model.message import Message
+
+DECODED_BYTES_MAX: Final = 4 << 20
+"""Maximum decompressed size of an event, limited because decoding blocks the reactor."""
+
+_NAME: Final = re.compile(r"[a-z0-9]+\Z")
+_CROWD_ATTRIBUTES: Final = ("crowdposition", "crowdmethod")
+_REQUIRED: Final = ("id", "source", "type")
+_DATA: Final = ("datacontenttype", "data", "data_base64")
+_TYPE: Final = re.compile(r"[\x21-\x7e](?:[\x20-\x7e]*[\x21-\x7e])?\Z")
+_members_of: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class PostedEvent(msgspec.Struct, frozen=True, gc=False):
+    """A parsed event. ``attributes`` keeps the original order and omits those about the data.
+
+    ``members`` is the whole JSON object of a structured event. Neither includes crowd's own
+    extensions.
+    """
+
+    attributes: dict[str, str]
+    members: dict[str, msgspec.Raw] | None = None
+
+
+def parse_event(message: Message) -> PostedEvent | None:
+    """Parse a message as an event, or return None if it is not one."""
+    if EVENT_MARK not in message.headers:
+        return None
+    content_type = media_type(message)
+    if content_type is not None and content_type.partition(b";")[0].strip().lower() == EVENT:
+        return _parse_structured(message)
+    if header(message, b"ce-specversion") is None:
+        return None
+    found: dict[str, str] = {}
+    for field, value in message.headers:
+        lowered = field.lower()
+        if lowered.startswith(b"ce-"):
+            found.setdefault(lowered[3:].decode("latin-1"), _text(value))
+    if content_coding(message) is not None:
+        found.pop("contentencoding", None)  # the Content-Encoding header takes precedence
+    return _validate(found, None)
+
+
+def data_of(members: dict[str, msgspec.Raw]) -> tuple[str | None, bytes]:
+    """Return the Content-Type and bytes of a structured event's data."""
+    said = _value(members.get("datacontenttype"))
+    content_type = said if isinstance(said, str) and _TYPE.match(said) else None
+    encoded, data = _value(members.get("data_base64")), members.get("data")
+    if isinstance(encoded, str):
+        try:
+            return content_type, b64decode(encoded, validate=True)
+        except ValueError:
+            return content_type, encoded.encode("utf-8")
+    if data is None:
+        return content_type, b""
+    if content_type is None:  # defaults to JSON (JSON format, 3.1)
+        return "application/json", bytes(data)
+    text = None if is_json_type(content_type.encode("ascii")) else _value(data)
+    return content_type, text.encode("utf-8") if isinstance(text, str) else bytes(data)
+
+
+def _parse_structured(message: Message) -> PostedEvent | None:
+    body, coding = message.body, (content_coding(message) or b"identity").strip().lower()
+    try:
+        if coding != b"identity":
+            body = decode(body, coding, DECODED_BYTES_MAX)
+        members = _members_of(compact(body) or b"")
+    except (KeyError, TooLargeError, ValueError):  # msgspec's errors are ValueErrors
+        return None
+    found = {}
+    for name, raw in members.items():
+        value = None if name in _DATA else _value(raw)
+        if isinstance(value, str) or (isinstance(value, int) and name not in _REQUIRED):
+            # Use the JSON text, so that a boolean (an int in Python) becomes `true`.
+            found[name] = value if isinstance(value, str) else bytes(raw).decode("ascii")
+    return _validate(found, {n: raw for n, raw in members.items() if n not in _CROWD_ATTRIBUTES})
+
+
+def _validate(found: dict[str, str], members: dict[str, msgspec.Raw] | None) -> PostedEvent | None:
+    if found.get("specversion") != "1.0":
+        return None
+    if not all(map(found.get, _REQUIRED)):
+        return None
+    left_out = (*_DATA, *_CROWD_ATTRIBUTES)
+    attributes = {n: v for n, v in found.items() if _NAME.match(n) and n not in left_out}
+    return PostedEvent(attributes, members)
+
+
+def _text(value: bytes) -> str:
+    """Decode an attribute from a header value, keeping it verbatim if it is not UTF-8."""
+    try:
+        return decode_header_value(value)
+    except UnicodeDecodeError:
+        return value.decode("latin-1")
+
+
+def _value(raw: msgspec.Raw | None) -> Any:
+    return None if raw is None else msgspec.json.decode(raw)

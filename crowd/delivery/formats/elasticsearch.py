@@ -1,0 +1,95 @@
+"""Elasticsearch's bulk API format, which OpenSearch and others also accept.
+
+See "Bulk index or delete documents" in the Elasticsearch reference. Each message is an ``index``
+action with the message id as the document id, which makes redelivery idempotent.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from crowd.delivery.formats.json_body import compact, wrapped
+from crowd.delivery.scheduling.outcome import Answered, Failed
+from crowd.http.client.failure import FailureKind
+from crowd.model.command import DETAIL_LENGTH_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.delivery.scheduling.outcome import Answer
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.message import Message
+
+MEDIA_TYPE: Final = b"application/x-ndjson"
+
+PATH: Final = b"/_bulk"
+
+_RESPONSE_BASE_BYTES: Final = 64 << 10
+_RESPONSE_ITEM_BYTES: Final = 2 << 10  # a success takes 200 bytes, an error rarely 1,000
+_RESPONSE_BYTES_MAX: Final = 16 << 20
+
+
+def answer_bytes_max(count: int) -> int:
+    """Return the response size limit for a batch of `count` messages."""
+    return min(_RESPONSE_BASE_BYTES + count * _RESPONSE_ITEM_BYTES, _RESPONSE_BYTES_MAX)
+
+
+class _Item(msgspec.Struct, frozen=True, rename={"id": "_id"}):
+    status: Annotated[int, Meta(ge=100, le=599)]
+    id: str | None = None
+    error: msgspec.Raw = msgspec.Raw()
+
+
+class _BulkResponse(msgspec.Struct, frozen=True):
+    errors: bool
+    items: list[dict[str, _Item]] = msgspec.field(default_factory=list)
+
+
+_decode = msgspec.json.Decoder(_BulkResponse).decode
+
+
+def lines(message: Message, metadata: DeliveryMetadata) -> bytes:
+    """Return a message's action line and document line, each ending in a newline.
+
+    A document must be an object. A body that is a JSON object is compacted to one line, and any
+    other is wrapped by `crowd.delivery.formats.json_body.wrapped`.
+    """
+    document = compact(message.body)
+    if document is None or not document.startswith(b"{"):
+        document = wrapped(message)
+    return b'{"index":{"_id":"%b"}}\n%b\n' % (metadata.id.encode("ascii"), document)
+
+
+def answers(
+    items: Sequence[tuple[Message, DeliveryMetadata]], answer: Answered, body: bytes
+) -> list[Answer]:
+    """Return the per-message results of a 2xx bulk response, in batch order.
+
+    If the body cannot be matched to the batch, every outcome is unknown and all messages are
+    retried under the same ids.
+    """
+    try:
+        bulk = _decode(body)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return _fail_all(items, "no bulk answer, or one that is too long")
+    if not bulk.errors:
+        return [answer] * len(items)
+    if len(bulk.items) != len(items):
+        return _fail_all(
+            items, f"a bulk answer with {len(bulk.items)} items to {len(items)} messages"
+        )
+    found: list[Answer] = []
+    for (_, metadata), results in zip(items, bulk.items, strict=True):
+        result = next(iter(results.values()), None)
+        if result is None or result.id not in {None, metadata.id}:
+            return _fail_all(items, "a bulk answer whose items are not the batch's")
+        excerpt = bytes(result.error)[:DETAIL_LENGTH_MAX]
+        found.append(Answered(result.status, answer.retry_after_s, excerpt))
+    return found
+
+
+def _fail_all(items: Sequence[tuple[Message, DeliveryMetadata]], reason: str) -> list[Answer]:
+    return [Failed(FailureKind.MALFORMED, reason)] * len(items)

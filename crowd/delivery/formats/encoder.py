@@ -1,0 +1,128 @@
+"""Construction of outgoing requests according to a consumer's definition.
+
+The steps are pure and run in this order: convert to an event, compress, sign the final bytes,
+replace the producer's credentials with crowd's, and build the request head. A consumer that enables
+none of them gets the original request (I9).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeAlias
+
+import msgspec
+
+from crowd.config.kinds import header_key
+from crowd.delivery.formats import batch as batches
+from crowd.delivery.formats import elasticsearch
+from crowd.delivery.formats.cloudevents import as_binary, as_structured
+from crowd.delivery.formats.compression import as_gzipped, gzipped
+from crowd.delivery.formats.signing import as_signed, signature_headers
+from crowd.http.client.request import request_head, target_at
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.delivery.formats.batch import Items
+    from crowd.delivery.formats.signing import Key
+    from crowd.delivery.scheduling.outcome import Answer
+    from crowd.http.client.request import DeliveryMetadata, HTTPAddress
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.message import Message
+
+
+Fields: TypeAlias = tuple[tuple[bytes, bytes], ...]
+
+
+class EncodedRequest(msgspec.Struct, frozen=True, gc=False):
+    """A serialized request. ``head`` includes the final empty line.
+
+    ``answer_bytes_max`` is the number of bytes of the response body to keep.
+    """
+
+    head: bytes
+    body: bytes
+    answer_bytes_max: int = 0
+
+
+class RequestEncoder:
+    """Request encoder for one consumer."""
+
+    def __init__(self, definition: ConsumerDefinition, destination: HTTPAddress) -> None:
+        self._batch = definition.batch
+        self._destination = destination
+        self._gzip = definition.gzip
+        self._event = {
+            "request": None,
+            "cloudevents-binary": as_binary,
+            "cloudevents-structured": as_structured,
+        }[definition.form]
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the consumer gets the producer's own request, not an event or a batch."""
+        return self._event is None and self._batch is None
+
+    @property
+    def has_results_in_body(self) -> bool:
+        """Whether the per-message results are in the response body."""
+        return self._batch is not None and self._batch.form == "bulk"
+
+    def target(self, message: Message | None) -> bytes:
+        """Return the request target for `message`, or for a batch if `message` is None."""
+        if message is not None:
+            return target_at(self._destination, message.target)
+        assert self._batch is not None, "the consumer takes no batches"
+        return batches.batch_target(self._batch.form, self._destination)
+
+    def request(
+        self, message: Message, metadata: DeliveryMetadata, keys: Sequence[Key] = (), now_s: int = 0,
+        own: Fields = (),
+    ) -> EncodedRequest:  # fmt: skip
+        """Return the request for one message, signed with each of `keys`.
+
+        `now_s` is the Unix time for the signatures. `own` are crowd's credential headers.
+        """
+        if self._event is not None:
+            message = self._event(message, metadata)
+        if self._gzip:
+            message = as_gzipped(message)
+        if keys:
+            message = as_signed(message, keys, metadata.id.encode("ascii"), now_s)
+        if own:
+            message = replace_headers(message, own)
+        return EncodedRequest(request_head(message, self._destination, metadata), message.body)
+
+    def batch(
+        self, items: Items, keys: Sequence[Key] = (), now_s: int = 0, own: Fields = ()
+    ) -> EncodedRequest:
+        """Return the request for a non-empty batch. The consumer must have batching enabled."""
+        batch = self._batch
+        assert batch is not None, "the consumer takes no batches"
+        if self._event is not None and batch.form != "cloudevents":
+            # that format converts by itself
+            items = [(self._event(message, naming), naming) for message, naming in items]
+        body = batches.batch_body(batch.form, items)
+        extra = list(own)
+        if self._gzip and (smaller := gzipped(body)) is not None:
+            body = smaller
+            extra.append((b"Content-Encoding", b"gzip"))
+        if keys:
+            extra += signature_headers(keys, batches.batch_id(items), now_s, body)
+        head = batches.batch_head(batch, self._destination, items, len(body), extra)
+        wanted = elasticsearch.answer_bytes_max(len(items)) if batch.form == "bulk" else 0
+        return EncodedRequest(head, body, wanted)
+
+    def answers(self, items: Items, answer: Answer, body: bytes) -> list[Answer]:
+        """Return one result per message. `body` is the part of the response that was read."""
+        assert self._batch is not None, "the consumer takes no batches"
+        return batches.answers(self._batch, items, answer, body)
+
+
+def replace_headers(message: Message, own: Fields) -> Message:
+    """Return the message with the headers `own` replacing the producer's of the same names.
+
+    `X_Api_Key` counts as `X-Api-Key`, since a server that conflates them might trust either.
+    """
+    names = {header_key(name.decode("latin-1")) for name, _ in own}
+    kept = (pair for pair in message.headers if header_key(pair[0].decode("latin-1")) not in names)
+    return msgspec.structs.replace(message, headers=(*kept, *own))

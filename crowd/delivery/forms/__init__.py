@@ -1,4 +1,0 @@
-"""Delivery formats: pure transformations of the original request (docs/reference/forms.md).
-
-``crowd.delivery.forms.form`` combines them according to a consumer's definition.
-"""

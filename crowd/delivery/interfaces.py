@@ -1,0 +1,234 @@
+"""Interfaces that delivery needs from the ledger, the engine and the senders.
+
+All calls are made in the reactor thread.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from twisted.internet.defer import Deferred
+
+    from crowd.delivery.scheduling.outcome import Answer
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.command import Command, Index, StoreRetryStates
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.errors import DamagedEntryError
+    from crowd.model.message import ConsumerId, Message, MessageIds, Position, SkippedPositions
+
+
+class RunView(Protocol):
+    """A run of consecutive messages within one log entry."""
+
+    @property
+    def first(self) -> Position:
+        """The first message's position."""
+
+    @property
+    def last(self) -> Position:
+        """The last message's position."""
+
+    @property
+    def index(self) -> Index:
+        """The entry's index."""
+
+    @property
+    def offset(self) -> int:
+        """The first message's zero-based offset in the entry."""
+
+
+class ConsumerView(Protocol):
+    """A consumer's state in the ledger."""
+
+    @property
+    def definition(self) -> ConsumerDefinition:
+        """The delivery settings. Redefining the consumer replaces this object."""
+
+    @property
+    def replay_of(self) -> str | None:
+        """The name of the consumer that this one is a replay for, if it is a replay."""
+
+    @property
+    def paused(self) -> bool:
+        """Whether an operator has paused the consumer."""
+
+    @property
+    def backlog(self) -> int:
+        """Number of unsettled messages."""
+
+    @property
+    def passed(self) -> SkippedPositions:
+        """The operator's most recent skip. All positions up to it are settled."""
+
+    @property
+    def news(self) -> int:
+        """A counter that changes whenever an applied entry may affect the consumer."""
+
+
+class LetterView(Protocol):
+    """A message that the ledger keeps outside its consumer's backlog."""
+
+    @property
+    def consumer(self) -> ConsumerId:
+        """The original consumer, which may differ from `target`."""
+
+    @property
+    def position(self) -> Position:
+        """The original message's position, which identifies it."""
+
+    @property
+    def state(self) -> str:
+        """``dead``, ``parked`` or ``replay``."""
+
+    @property
+    def target(self) -> ConsumerId:
+        """The consumer to deliver to, if the letter awaits delivery."""
+
+
+class LedgerView(Protocol):
+    """The dispatcher's read-only view of the ledger."""
+
+    ids: MessageIds
+    applied_index: Index
+    released_index: Index
+    format: int
+
+    @property
+    def tip(self) -> Position:
+        """The last message's position."""
+
+    @property
+    def consumers(self) -> Mapping[ConsumerId, ConsumerView]:
+        """Every consumer that was ever defined."""
+
+    def pending(self, consumer: ConsumerId, after: Position, limit: int) -> list[Position]:
+        """Return the next `limit` unsettled positions above `after`, ascending.
+
+        The result may be shorter, but is empty only if there are none.
+        """
+
+    def is_settled(self, consumer: ConsumerId, position: Position) -> bool:
+        """Return whether a position needs no attempt."""
+
+    def is_rejected(self, position: Position) -> bool:
+        """Return whether the API rejected a write while its client was waiting."""
+
+    def final_outcome(
+        self, consumer: ConsumerId, position: Position
+    ) -> Literal["delivered", "rejected", "dead", "settled"] | None:
+        """Return a message's recorded final state for a consumer, or None if it is pending."""
+
+    def settled_of(
+        self, consumer: ConsumerId, positions: Collection[Position]
+    ) -> Sequence[Position]:
+        """Return the settled positions among one or more that were previously pending."""
+
+    def watermark(self, consumer: ConsumerId) -> Position:
+        """Return the position up to and including which all messages are settled."""
+
+    def run(self, position: Position) -> RunView:
+        """Return the log location of the run of messages that contains `position`."""
+
+    @property
+    def letters(self) -> Mapping[int, LetterView]:
+        """Every letter by its number."""
+
+    def letters_due(self, consumer: ConsumerId, after: int, limit: int) -> Sequence[int]:
+        """Return up to `limit` numbers of letters to attempt, above `after` and ascending.
+
+        These are the consumer's parked letters, and any consumer's letters that are replayed to it.
+        """
+
+    def letters_of(self, consumer: ConsumerId, after: int, limit: int) -> Sequence[int]:
+        """Return up to `limit` of a consumer's letters in any state, above `after` and ascending."""
+
+    def expired(self, log_time_us: int, limit: int) -> Sequence[int]:
+        """Return up to `limit` dead letters that have expired at `log_time_us`, ascending."""
+
+    def is_letter(self, consumer: ConsumerId, position: Position) -> bool:
+        """Return whether a consumer has a letter of this position, in whatever state."""
+
+    def has_room_for_letters(self, count: int, detail_bytes: int) -> bool:
+        """Return whether `count` more letters with `detail_bytes` of error text fit."""
+
+    def dead_bytes(self, consumer: ConsumerId) -> int:
+        """Return the total size of a consumer's letters."""
+
+    def remembered(self, consumer: ConsumerId) -> StoreRetryStates | None:
+        """Return the consumer's most recently replicated retry state, if any."""
+
+
+class MemberFormats(Protocol):
+    """Which log formats the members support."""
+
+    def obstacle(self, version: int) -> str:
+        """Return which members prevent raising the log to this format; empty if none does."""
+
+
+class Leadership(Protocol):
+    """Leader-only operations, implemented by the engine."""
+
+    @property
+    def formats(self) -> MemberFormats:
+        """The members' log formats."""
+
+    def may_attempt(self) -> bool:
+        """Return whether this node holds the leader lease. Called before every attempt."""
+
+    def messages(self, index: int) -> tuple[bytes, ...]:
+        """Return the stored messages of an accepted entry, in order.
+
+        May read from disk. Raises DamagedEntryError if the entry is corrupt.
+        """
+
+    def letter(self, number: int) -> bytes | None:
+        """Return a letter's stored message, or None if it is missing on this node."""
+
+    def log_time_us(self) -> int:
+        """Return the current log time, in microseconds since 1970."""
+
+    def damaged(self, error: DamagedEntryError) -> None:
+        """Request the repair of a corrupt entry, after which it can be read."""
+
+    def proposed_index(self) -> Index:
+        """Return the log index of the most recently proposed command."""
+
+    def propose(self, command: Command) -> bool:
+        """Append a command to the log; return False if this node is not the leader.
+
+        The command is not durable on return. Either it is applied in proposal order, or this node
+        loses leadership and the dispatcher is notified.
+        """
+
+
+class MessageSender(Protocol):
+    """Sends messages to one consumer."""
+
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
+        """Make one attempt. The Deferred fires once, in bounded time, and never fails."""
+
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
+        """Make one attempt with a non-empty batch, for a consumer that receives batches.
+
+        The Deferred fires once, in bounded time, with one Answer per message in order, and never
+        fails. If one response applies to the whole batch, all items are the same object
+        (`crowd.delivery.scheduling.outcome.is_shared`).
+        """
+
+    def close(self) -> None:
+        """Let attempts in flight finish, and start no more."""
+
+    def abort(self) -> None:
+        """Abort the attempts in flight."""
+
+
+class SenderFactory(Protocol):
+    """Creates the sender for a consumer's definition."""
+
+    def __call__(self, definition: ConsumerDefinition) -> MessageSender:
+        """Return a sender; raise ValueError if the definition's address is invalid."""

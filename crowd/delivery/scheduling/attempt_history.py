@@ -1,0 +1,127 @@
+"""Recent attempt history, used to explain why a message has not been delivered.
+
+The history is only in the leader's memory, so a new leader starts with none. Failures and
+deliveries are stored separately, or a busy consumer's deliveries would evict another's failures.
+``crowd.delivery.wait_reasons`` interprets the history.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from crowd.delivery.scheduling.outcome import Answered
+
+if TYPE_CHECKING:
+    from crowd.delivery.scheduling.outcome import Answer
+    from crowd.model.message import ConsumerId, Position
+
+FAILED_MAX: Final = 2_000
+"""Most recently failed messages kept: about 5 MB with their attempts."""
+
+PER_MESSAGE_MAX: Final = 5
+"""Attempts kept per message. Repeated failures are mostly alike."""
+
+PIECE_BYTES_MAX: Final = 200
+"""Response body bytes kept: enough for an error message."""
+
+DELIVERED_MAX: Final = 10_000
+"""Deliveries kept: about 2 MB, or ten seconds at 1,000 per second."""
+
+RECENT_ATTEMPTS_MAX: Final = 12
+"""Recent attempts shown in each consumer's status."""
+
+SPAN_S: Final = 10.0
+"""Throughput is averaged over one to two times this interval."""
+
+
+class AttemptRecord(msgspec.Struct, frozen=True, gc=False):
+    """An attempt's result, its end time on the leader's clock, and whether it succeeded."""
+
+    at_s: float
+    answer: Answer
+    is_done: bool
+
+
+class AttemptHistory:
+    """Recent attempts of all consumers."""
+
+    def __init__(self) -> None:
+        self._failed: OrderedDict[tuple[ConsumerId, Position], tuple[AttemptRecord, ...]] = (
+            OrderedDict()
+        )
+        self._delivered: deque[tuple[ConsumerId, Position, AttemptRecord]] = deque(
+            maxlen=DELIVERED_MAX
+        )
+
+    def note(self, consumer: ConsumerId, position: Position, tried: AttemptRecord) -> None:
+        """Record an attempt. On the hot path: a delivery costs half a microsecond."""
+        if tried.is_done:
+            self._delivered.append((consumer, position, tried))
+            return
+        key = consumer, position
+        before = self._failed.pop(key, ())
+        self._failed[key] = (*before[1 - PER_MESSAGE_MAX :], tried)
+        if len(self._failed) > FAILED_MAX:
+            self._failed.popitem(last=False)
+
+    def last_failure(self, consumer: ConsumerId, position: Position) -> Answer | None:
+        """Return a message's most recent failure, if it is still recorded."""
+        failed = self._failed.get((consumer, position))
+        return None if failed is None else failed[-1].answer
+
+    def at(self, position: Position) -> dict[ConsumerId, tuple[AttemptRecord, ...]]:
+        """Return a message's attempts by consumer, oldest first. Takes about 1 ms."""
+        found = {
+            whose: tried for (whose, which), tried in self._failed.items() if which == position
+        }
+        for whose, which, tried in self._delivered:
+            if which == position:
+                found[whose] = (*found.get(whose, ()), tried)
+        return found
+
+    def clear(self) -> None:
+        """Discard the history when this node loses leadership."""
+        self._failed.clear()
+        self._delivered.clear()
+
+
+def make_attempt_record(answer: Answer, now_s: float, *, is_done: bool) -> AttemptRecord:
+    """Return the record of an attempt that just ended, with the response body truncated."""
+    if isinstance(answer, Answered) and (
+        answer.whole is not None or len(answer.piece) > PIECE_BYTES_MAX
+    ):
+        answer = replace(answer, whole=None, piece=answer.piece[:PIECE_BYTES_MAX])
+    return AttemptRecord(now_s, answer, is_done)
+
+
+class RecentActivity:
+    """One consumer's recent attempts and throughput.
+
+    Throughput is computed from two samples of the delivery count.
+    """
+
+    def __init__(self, now_s: float) -> None:
+        self.since_s = now_s
+        self.tried: deque[AttemptRecord] = deque(maxlen=RECENT_ATTEMPTS_MAX)
+        self._older = self._newer = (now_s, 0)
+
+    @property
+    def last(self) -> AttemptRecord | None:
+        """The most recent attempt."""
+        return self.tried[-1] if self.tried else None
+
+    def look(self, now_s: float, delivered: int) -> None:
+        """Sample the delivery count if a sample is due. Call on every dispatcher run."""
+        since_s = now_s - self._newer[0]
+        if since_s >= SPAN_S:
+            now = (now_s, delivered)
+            self._older, self._newer = now if since_s >= 2 * SPAN_S else self._newer, now
+
+    def per_s(self, now_s: float, delivered: int) -> float:
+        """Return the current throughput in messages per second."""
+        at_s, before = self._older
+        return round((delivered - before) / max(1.0, now_s - at_s), 1)

@@ -1,0 +1,334 @@
+"""Classification of delivery attempt results.
+
+Defines which responses deliver a message, how long a rejected message is retried, and which
+failures are independent of the message. Status codes follow RFC 9110, section 15, and Retry-After
+follows section 10.2.3. The rules are tabulated in docs/deliver.md.
+"""
+
+from __future__ import annotations
+
+from email.utils import mktime_tz, parsedate_tz
+from enum import Enum
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import msgspec
+
+from crowd.config import options
+from crowd.delivery.scheduling.redirect import is_login_page
+from crowd.http.client.failure import FailureKind
+from crowd.model.command import DETAIL_LENGTH_MAX
+from crowd.model.definition import StatusRules
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.model.definition import ConsumerDefinition
+
+RETRY_AFTER_DIGITS_MAX: Final = 9
+"""A Retry-After of ten digits is more than thirty years, and is ignored."""
+
+
+class Outcome(Enum):
+    """The effect of an attempt on its message.
+
+    UNKNOWN means that the consumer may have processed it. It is retried like RETRY, because
+    delivery is at least once (I4), but counted separately as a possible duplicate. HOLD is retried
+    and opens the breaker at once. DEAD is not retried: the operator configured that for the status,
+    or the message cannot be turned into a request.
+    """
+
+    DELIVERED = "delivered"
+    RETRY = "retry"
+    HOLD = "hold"
+    DEAD = "dead"
+    UNKNOWN = "unknown"
+
+
+class Answered(msgspec.Struct, frozen=True, gc=False):
+    """A complete response from a consumer.
+
+    - `retry_after_s`: the Retry-After delay, if any.
+    - `piece`: up to 1,024 bytes of the body; empty for a 2xx.
+    - `whole`: the headers and body, if a producer is waiting and they are not too large.
+    - `leads_to`: a redirect's target, for display.
+    - `is_done`: a 302 or 303 that indicates success (Post/Redirect/Get).
+    - `takes_none`: a bulk request was rejected entirely, whatever the status means for one message.
+    - `dropped`: why a waiting client cannot get the response.
+    """
+
+    status: int
+    retry_after_s: float | None = None
+    piece: bytes = b""
+    whole: tuple[tuple[tuple[bytes, bytes], ...], bytes] | None = None
+    leads_to: str = ""
+    is_done: bool = False
+    takes_none: bool = False
+    dropped: str = ""
+
+
+class Failed(msgspec.Struct, frozen=True, gc=False):
+    """An attempt that got no response, with a human-readable reason."""
+
+    kind: FailureKind
+    words: str
+
+
+Answer: TypeAlias = Answered | Failed
+
+CONFIRMED: Final = Answered(200)
+"""The response that stands for an acknowledgement by a queue or a database table."""
+
+_MAY_HAVE_ARRIVED: Final = frozenset(
+    {FailureKind.TIMEOUT, FailureKind.BROKEN, FailureKind.MALFORMED, FailureKind.STOPPED}
+)
+_LOCAL_FAILURES: Final = frozenset(
+    {FailureKind.FENCED, FailureKind.STOPPED, FailureKind.UNDELIVERABLE}
+)
+_CONSUMER_WIDE: Final = frozenset(
+    {FailureKind.CONNECT, FailureKind.TLS, FailureKind.UNSIGNED, FailureKind.MISPLACED}
+)
+_PERMANENT: Final = frozenset({FailureKind.UNDELIVERABLE, FailureKind.REFUSED})
+_OPENS_BREAKER: Final = frozenset({FailureKind.UNSIGNED, FailureKind.MISPLACED})
+_TRY_LATER: Final = frozenset({408, 425, 429})  # Request Timeout, Too Early, Too Many Requests
+_AFTER_A_WRITE: Final = frozenset({302, 303})
+_OVERLOAD: Final = frozenset({429, 503})
+_UNAVAILABLE: Final = _TRY_LATER | {502, 503, 504}  # plus gateway errors
+
+REFUSED: Final = frozenset({400, 409, 410, 413, 415, 422})
+"""Statuses that usually concern the message's content, though one replica may be at fault."""
+
+MISPLACED: Final = frozenset({401, 403, 404, 405, 407, 421})
+"""Authentication and routing errors. Like redirects, they may affect one message, or all messages
+during a deployment.
+"""
+
+REFUSED_S: Final = 60.0
+MISPLACED_S: Final = 3_600.0
+"""Minimum retry time for a message rejected with such a status."""
+
+REFUSALS: Final = 8
+"""Minimum rejections, while other messages are delivered, before dead-lettering. If one of two
+replicas rejects everything, one message in 256 reaches this by chance.
+"""
+
+
+class StatusOverrides(StatusRules, frozen=True):
+    """A consumer's status overrides: `StatusRules`, plus the statuses that count as delivered."""
+
+    done: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, definition: ConsumerDefinition) -> StatusOverrides:
+        """Return the overrides in a consumer's definition."""
+        said = definition.answers
+        return cls(said.retry, said.hold, said.dead, options.DONE.of(definition))
+
+
+_NO_OVERRIDES: Final = StatusOverrides()
+
+
+def outcome_of(answer: Answer, answers: StatusOverrides = _NO_OVERRIDES) -> Outcome:
+    """Return the outcome of an attempt for its message.
+
+    The overrides in `answers` take precedence over the defaults, but a 2xx always delivers.
+    """
+    if isinstance(answer, Answered):
+        if 200 <= answer.status <= 299:
+            return Outcome.DELIVERED
+        named = _override_for(answer.status, answers)
+        if named is Outcome.DELIVERED and answer.takes_none:
+            return Outcome.RETRY
+        return named or (Outcome.DELIVERED if answer.is_done else Outcome.RETRY)
+    if answer.kind in _PERMANENT:
+        return Outcome.DEAD
+    if answer.kind in _OPENS_BREAKER:
+        return Outcome.HOLD  # affects every message alike
+    return Outcome.UNKNOWN if answer.kind in _MAY_HAVE_ARRIVED else Outcome.RETRY
+
+
+def _override_for(status: int, answers: StatusOverrides) -> Outcome | None:
+    """Return the override for a status, if any. An exact match takes precedence over a class."""
+    if answers is _NO_OVERRIDES:
+        return None
+    exact = str(status)
+    for text in (exact, exact[0] + "xx"):
+        if text in answers.done:
+            return Outcome.DELIVERED
+        if text in answers.retry:
+            return Outcome.RETRY
+        if text in answers.hold:
+            return Outcome.HOLD
+        if text in answers.dead:
+            return Outcome.DEAD
+    return None
+
+
+def refused_for_s(answer: Answer, answers: StatusOverrides, *, letter: bool) -> float | None:
+    """Return the age at which this rejection dead-letters; None leaves it to `retry.for`.
+
+    A `letter` has failed before, and the operator wants a quick result: it fails at once on a
+    content error, and after a minute on an authentication or routing error.
+    """
+    if not isinstance(answer, Answered) or _override_for(answer.status, answers) is Outcome.RETRY:
+        return None
+    if answer.status in REFUSED:
+        return 0.0 if letter else REFUSED_S
+    if is_misplaced(answer):
+        return REFUSED_S if letter else MISPLACED_S
+    return None
+
+
+def is_final(answer: Answer, answers: StatusOverrides) -> bool:
+    """Return whether an unsuccessful response is passed on to a waiting producer.
+
+    True for 3xx and 4xx, except "try later" statuses and those with an override.
+    """
+    return (
+        isinstance(answer, Answered)
+        and 300 <= answer.status <= 499
+        and answer.status not in _TRY_LATER
+        and _override_for(answer.status, answers) is None
+    )
+
+
+def is_rejection(answer: Answer, answers: StatusOverrides) -> bool:
+    """Return whether a response tells its client that the write was not done.
+
+    A 302 or 303 usually follows a successful write, unless it leads to a login page.
+    """
+    if not isinstance(answer, Answered) or outcome_of(answer, answers) is Outcome.DELIVERED:
+        return False
+    if answer.status in _AFTER_A_WRITE:
+        return is_login_page(answer.leads_to)
+    return 300 <= answer.status <= 499
+
+
+def may_have_been_processed(answer: Answer, answers: StatusOverrides) -> bool:
+    """Return whether the consumer may have done the work of a failed attempt (RFC 9110, 9.2.2).
+
+    A status that `answers` names has the meaning that the operator gave it.
+    """
+    if not isinstance(answer, Answered):
+        return answer.kind in _MAY_HAVE_ARRIVED
+    if _override_for(answer.status, answers) is not None:
+        return False
+    if answer.status in _AFTER_A_WRITE:
+        return not is_login_page(answer.leads_to)
+    return answer.status >= 500 and answer.status not in {502, 503}
+
+
+def is_consumer_wide(answer: Answer) -> bool:
+    """Return whether any message would have failed this way: nothing reached the consumer."""
+    return isinstance(answer, Failed) and answer.kind in _CONSUMER_WIDE
+
+
+def is_local_failure(answer: Answer) -> bool:
+    """Return whether a failure is local, and so no evidence of the consumer's health."""
+    return isinstance(answer, Failed) and answer.kind in _LOCAL_FAILURES
+
+
+def is_overload(answer: Answer) -> bool:
+    """Return whether a result indicates that the consumer is overloaded."""
+    if isinstance(answer, Answered):
+        return answer.status in _OVERLOAD
+    return answer.kind in {FailureKind.TIMEOUT, FailureKind.BUSY}
+
+
+def is_throttling(answer: Answer) -> bool:
+    """Return whether a response explicitly requests less load: 429, or 503 with Retry-After.
+
+    A plain 503 or a timeout may have other causes.
+    """
+    return isinstance(answer, Answered) and (
+        answer.status == 429 or (answer.status == 503 and answer.retry_after_s is not None)
+    )
+
+
+def is_there(answer: Answer) -> bool:
+    """Return whether the consumer itself responded, with no gateway error or "try later"."""
+    if isinstance(answer, Answered):
+        return answer.status not in _UNAVAILABLE
+    return answer.kind is FailureKind.REFUSED
+
+
+def is_message_specific(answer: Answer, answers: StatusOverrides) -> bool:
+    """Return whether a response is probably specific to the request's content."""
+    return is_final(answer, answers) and not is_misplaced(answer)
+
+
+def may_be_content_error(answer: Answer) -> bool:
+    """Return whether a batch may have failed because of one of its messages.
+
+    False for "try later", authentication and routing errors, and requests that never arrived.
+    """
+    if isinstance(answer, Answered):
+        return answer.status not in _TRY_LATER | _OVERLOAD and not is_misplaced(answer)
+    return answer.kind in _MAY_HAVE_ARRIVED or answer.kind is FailureKind.REFUSED
+
+
+def is_misplaced(answer: Answer) -> bool:
+    """Return whether a response is a redirect, or an authentication or routing error."""
+    return isinstance(answer, Answered) and (
+        answer.status in MISPLACED or 300 <= answer.status <= 399
+    )
+
+
+def in_words(answer: Answer) -> str:
+    """Return a one-line, human-readable description of an attempt's result."""
+    if answer is CONFIRMED:
+        return "confirmed"
+    if isinstance(answer, Answered):
+        if not answer.leads_to:
+            return f"answered {answer.status}"
+        return printable(f"answered {answer.status}, which leads to {answer.leads_to}")
+    return printable(f"{answer.kind}: {answer.words}")
+
+
+def last_words(answer: Answer) -> str:
+    """Return the error text to store with a dead letter.
+
+    This is the start of the response body or the failure reason, in at most `DETAIL_LENGTH_MAX` printable
+    characters.
+    """
+    if isinstance(answer, Answered):
+        return printable(answer.piece.decode("utf-8", "replace"))
+    return in_words(answer)
+
+
+def printable(text: str) -> str:
+    """Return `text` as one line without control characters, safe for display.
+
+    Each run of whitespace and unprintable characters becomes one space. The result is truncated to
+    `DETAIL_LENGTH_MAX` characters.
+    """
+    shown = "".join(character if character.isprintable() else " " for character in text)
+    return " ".join(shown.split())[:DETAIL_LENGTH_MAX]
+
+
+def retry_after_s(value: bytes | None, date: bytes | None) -> float | None:
+    """Return a Retry-After header's delay in seconds; None if it is absent or invalid.
+
+    An HTTP date is measured against the response's own Date header, so clock skew has no effect.
+    """
+    if value is None:
+        return None
+    value = value.strip()
+    if value.isdigit():
+        return float(value) if len(value) <= RETRY_AFTER_DIGITS_MAX else None
+    if date is None:
+        return None
+    try:
+        # A date without a zone, as asctime's, is taken for UTC (RFC 9110, 5.6.7).
+        then, now = (parsedate_tz(each.decode("ascii")) for each in (value, date))
+        return None if then is None or now is None else max(0.0, mktime_tz(then) - mktime_tz(now))
+    except (ValueError, TypeError, OverflowError):
+        return None
+
+
+def is_shared(answers: Sequence[Answer]) -> bool:
+    """Return whether the messages of a batch of two or more share one response.
+
+    Such a response may concern only one of them, so none may be dead-lettered before it has been
+    attempted alone.
+    """
+    return len(answers) > 1 and all(answer is answers[0] for answer in answers)

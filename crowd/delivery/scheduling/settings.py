@@ -1,0 +1,54 @@
+"""Scheduler settings, parsed from a consumer's definition."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from crowd.config import options
+from crowd.delivery.scheduling.backoff import Backoff
+from crowd.delivery.scheduling.order import Order
+from crowd.delivery.scheduling.outcome import StatusOverrides
+from crowd.model.definition import BatchLimits
+from crowd.model.definition import Breaker as BreakerDefinition
+
+if TYPE_CHECKING:
+    from crowd.model.definition import ConsumerDefinition
+
+
+class SchedulerSettings(msgspec.Struct, frozen=True):
+    """Scheduler settings. `holds_dead` means that a dead letter blocks its key.
+
+    `batch` is None for one request per message. A totally ordered consumer gets batches of one:
+    otherwise a message would be attempted before its predecessor is done.
+    """
+
+    backoff: Backoff
+    concurrency: int
+    adaptive: bool = False
+    breaker: BreakerDefinition = BreakerDefinition()
+    answers: StatusOverrides = StatusOverrides()
+    order: Order = Order()
+    holds_dead: bool = False
+    batch: BatchLimits | None = None
+    idempotent: bool = True
+
+    @classmethod
+    def from_definition(cls, definition: ConsumerDefinition) -> SchedulerSettings:
+        """Return a definition's settings; raise ValueError if its order is invalid."""
+        order, batch = Order.from_text(definition.order), definition.batch
+        if batch is not None and order.by == "all":
+            batch = replace(batch, count=1)
+        return cls(
+            Backoff.from_definition(definition.retry),
+            definition.concurrency,
+            definition.adaptive,
+            definition.breaker,
+            StatusOverrides.of(definition),
+            order,
+            definition.on_dead == "hold",
+            batch,
+            options.IDEMPOTENT.of(definition),
+        )

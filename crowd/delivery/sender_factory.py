@@ -1,0 +1,57 @@
+"""Factory that selects a consumer's sender by URL scheme.
+
+Client libraries are imported on demand, so a node that only delivers over HTTP loads none of them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from crowd.config.destinations import destination_of
+from crowd.delivery.http_sender import make_sender
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.delivery.interfaces import MessageSender
+    from crowd.model.definition import ConsumerDefinition
+
+
+def create_sender(
+    reactor: Any,
+    definition: ConsumerDefinition,
+    may_send: Callable[[], bool],
+    spent: Callable[[float], None],
+) -> MessageSender:
+    """Return a sender for a consumer; raise ValueError if this node cannot create one.
+
+    `may_send` is called before each write and returns whether this node is still the leader.
+    `spent` receives the seconds of reactor time that the sender uses.
+    """
+    destination = destination_of(definition.url)
+    if destination is None:
+        return make_sender(reactor, definition, may_send, spent)
+    if destination.lack:
+        raise ValueError(destination.lack)
+    scheme = definition.url.partition(":")[0]
+    if scheme == "void":
+        from crowd.delivery.destinations.void import VoidSender  # noqa: PLC0415
+
+        return VoidSender()
+    if scheme.startswith("kafka"):
+        from crowd.delivery.destinations.kafka import KafkaSender  # noqa: PLC0415
+
+        return KafkaSender(reactor, definition, may_send, spent)
+    if scheme in {"amqp", "amqps"}:
+        from crowd.delivery.destinations.amqp import AMQPSender  # noqa: PLC0415
+
+        return AMQPSender(reactor, definition, may_send, spent)
+    if scheme == "sqs":
+        from crowd.delivery.destinations import sqs  # noqa: PLC0415
+
+        return sqs.make_sender(reactor, definition, may_send, spent)
+    if scheme == "postgresql":
+        from crowd.delivery.destinations.postgresql import PostgreSQLSender  # noqa: PLC0415
+
+        return PostgreSQLSender(reactor, definition, may_send, spent)
+    raise ValueError(f"found the url {definition.url}; this version of crowd has no courier for it")

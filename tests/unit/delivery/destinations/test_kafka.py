@@ -1,0 +1,373 @@
+"""The Kafka sender against a mock cluster: record encoding and failure classification."""
+
+from __future__ import annotations
+
+import re
+import socket
+import ssl
+import sys
+
+import msgspec
+import pytest
+
+pytest.importorskip("confluent_kafka")
+
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+
+from crowd.cli import main
+from crowd.config.file import read_consumer
+from crowd.delivery.destinations.kafka import KafkaSender, record_of
+from crowd.delivery.destinations.record import QueueRecord
+from crowd.delivery.scheduling.outcome import CONFIRMED
+from crowd.delivery.sender_factory import create_sender
+from crowd.http.client.failure import FailureKind
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.definition import ConsumerDefinition, EgressRules, Retry, TlsFiles
+from crowd.model.message import Message, Position
+from crowd.peers.certificates import make_authority, make_node
+from tests.unit.delivery.destinations.kafka_brokers import Brokers, Door
+
+MESSAGE = Message(
+    b"POST", b"/leads", ((b"Content-Type", b"application/json"), (b"X-Shop", b"7")),
+    b'{"shop": 7}', 1, b"192.0.2.1", b"https",
+)  # fmt: skip
+
+
+@pytest.fixture
+def brokers():
+    made = Brokers()
+    made.make("leads")
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def sender(reactor, brokers):
+    """Return a factory of senders, which are aborted when the test ends."""
+    made = []
+
+    def make(address=None, *, options=(), may_send=lambda: True, scheme="kafka", **fields):
+        retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+        url = f"{scheme}://{address or brokers.address}"
+        definition = ConsumerDefinition(
+            "c", url, None, (), 4, None, 4_000_000, "none", "now", retry, 10**9, "refuse",
+            options=tuple(sorted({"kafka.topic": '"leads"', **dict(options)}.items())),
+        )  # fmt: skip
+        definition = msgspec.structs.replace(definition, **fields)
+        made.append(KafkaSender(reactor, definition, may_send, lambda _: None))
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.abort()
+
+
+def naming(number=9):
+    return DeliveryMetadata(f"0123abcd-{number:016}", Position(number), 1)
+
+
+def until(reactor, condition, seconds=15):
+    late = reactor.seconds() + seconds
+    while not condition():
+        assert reactor.seconds() < late, "not in time"
+        reactor.iterate(0.02)
+
+
+def attempt(reactor, sender, *bodies):
+    """Run one attempt and return its result, or a list of results if `bodies` are given."""
+    found = []
+    if bodies:
+        items = [
+            (msgspec.structs.replace(MESSAGE, body=body), naming(number))
+            for number, body in enumerate(bodies, 1)
+        ]
+        sender.attempt_batch(items).addBoth(found.append)
+    else:
+        sender.attempt(MESSAGE, naming()).addBoth(found.append)
+    until(reactor, lambda: found)
+    return found[0]
+
+
+def records(address, count, seconds=15):
+    """Read up to `count` records from the topic, waiting at most `seconds`."""
+    consumer = Consumer({"bootstrap.servers": address, "group.id": "tests"})
+    consumer.assign([TopicPartition("leads", part, OFFSET_BEGINNING) for part in range(3)])
+    try:
+        return consumer.consume(count, timeout=seconds)
+    finally:
+        consumer.close()
+
+
+def test_record_has_the_body_key_and_passed_headers(reactor, brokers, sender):
+    sent = sender(order="json:/shop", options=[("pass_headers", '["X-Shop"]')])
+    assert attempt(reactor, sent) is CONFIRMED
+    (record,) = records(brokers.address, 1)
+    assert (record.value(), record.key()) == (MESSAGE.body, b"7")
+    assert record.headers() == [
+        ("crowd-message-id", naming().id.encode()), ("crowd-position", b"9"), ("x-shop", b"7"),
+    ]  # fmt: skip
+
+
+def test_event_attributes_follow_the_cloudevents_kafka_binding(reactor, brokers, sender):
+    assert attempt(reactor, sender(form="cloudevents-binary")) is CONFIRMED
+    (record,) = records(brokers.address, 1)
+    headers = dict(record.headers())
+    assert record.key() is None
+    assert headers["ce_id"] == naming().id.encode()
+    assert headers["content-type"] == b"application/json"
+
+
+def test_replayed_record_has_crowd_replay_header():
+    queue_record = QueueRecord("0123abcd-9", Position(9), None, (), b"", replay=True)
+    assert ("crowd-replay", b"1") in record_of(queue_record).headers
+
+
+def test_empty_body_is_an_empty_value_not_a_tombstone(reactor, brokers, sender):
+    """In a compacted topic, a record without a value deletes its key."""
+    assert attempt(reactor, sender(order="all"), b"") == [CONFIRMED]
+    (record,) = records(brokers.address, 1)
+    assert (record.value(), record.key()) == (b"", b"all")
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        (KafkaError.TOPIC_AUTHORIZATION_FAILED, FailureKind.MISPLACED),
+        (KafkaError.NOT_ENOUGH_REPLICAS, FailureKind.BUSY),
+        (KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND, FailureKind.BROKEN),
+        (KafkaError.REQUEST_TIMED_OUT, FailureKind.TIMEOUT),
+    ],
+)
+def test_broker_error_maps_to_failure_kind(reactor, brokers, sender, error, kind):
+    sent = sender()
+    brokers.refuse(error)
+    answer = attempt(reactor, sent)
+    assert answer.kind is kind
+    assert answer.words.startswith("topic leads: ")
+    assert attempt(reactor, sent) is CONFIRMED  # the error is not sticky
+
+
+@pytest.mark.parametrize("error", [KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_RECORD])
+def test_rejected_record_does_not_fail_the_rest_of_its_batch(reactor, brokers, sender, error):
+    """The broker rejects the whole batch, and each record is then resent alone."""
+    sent = sender()
+    assert attempt(reactor, sent) is CONFIRMED  # connect first, so the next records share a batch
+    brokers.refuse(error)
+    bodies = [b"%d" % number for number in range(20)]
+    assert attempt(reactor, sent, *bodies) == [CONFIRMED] * 20
+    found = [record.value() for record in records(brokers.address, 22, seconds=2)]
+    assert sorted(found) == sorted([MESSAGE.body, *bodies])
+
+
+def test_record_rejected_alone_fails_as_refused(reactor, brokers, sender):
+    brokers.refuse(KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.MSG_SIZE_TOO_LARGE)
+    assert attempt(reactor, sender()).kind is FailureKind.REFUSED
+
+
+def test_missing_topic_is_not_created_and_works_once_it_exists(reactor, brokers, sender):
+    sent = sender(options=[("kafka.topic", '"later"')])
+    answer = attempt(reactor, sent)
+    assert answer.kind is FailureKind.MISPLACED
+    assert answer.words == "topic later: Unknown topic or partition"
+    brokers.make("later")
+    assert attempt(reactor, sent) is CONFIRMED
+
+
+def test_down_broker_fails_fast_and_is_reconnected(reactor, brokers, sender):
+    sent = sender()
+    brokers.set_down(1)
+    began_s = reactor.seconds()
+    answer = attempt(reactor, sent)
+    assert answer.kind is FailureKind.CONNECT
+    assert (
+        answer.words
+        == f"{brokers.address}: Connect to {brokers.address} failed: Connection refused"
+    )
+    assert reactor.seconds() - began_s < 3
+    brokers.set_up(1)
+    assert attempt(reactor, sent) is CONFIRMED
+
+
+def test_one_reachable_bootstrap_address_is_enough(reactor, brokers, sender):
+    with socket.socket() as nobody:
+        nobody.bind(("127.0.0.1", 0))  # bound but not listening
+        gone = f"127.0.0.1:{nobody.getsockname()[1]}"
+        assert attempt(reactor, sender(f"{gone},{brokers.address}")) is CONFIRMED
+
+
+def test_denied_address_is_not_connected_to(reactor, sender):
+    answer = attempt(reactor, sender(reach=EgressRules(deny=("127.0.0.0/8",))))
+    assert answer.kind is FailureKind.CONNECT
+    assert "127.0.0.0/8 of reach.deny" in answer.words
+
+
+def test_nothing_is_written_without_a_lease(reactor, brokers, sender):
+    assert attempt(reactor, sender(may_send=lambda: False)).kind is FailureKind.FENCED
+
+
+def test_queued_records_are_dropped_when_the_lease_expires(reactor, brokers, sender):
+    leads = [True]
+    sent, found = sender(may_send=lambda: leads[0]), []
+    brokers.delay(500)
+    sent.attempt(MESSAGE, naming()).addBoth(found.append)
+    until(reactor, lambda: sent._lines[False]._producer)
+    leads[0] = False
+    until(reactor, lambda: found, seconds=1)
+    assert found[0].kind is FailureKind.STOPPED
+    brokers.delay(0)
+    leads[0] = True
+    assert attempt(reactor, sent, b"later") == [CONFIRMED]
+    assert [record.value() for record in records(brokers.address, 2, seconds=2)] == [b"later"]
+
+
+def test_missing_client_error_names_the_package_to_install(
+    reactor, sender, tmp_path, monkeypatch, capfd
+):
+    assert main(["init", "--nodes", "1", str(tmp_path / "cluster")]) == 0
+    file = next(tmp_path.rglob("*.toml"))
+    table = '\n[[consumer]]\nname = "k"\nurl = "kafka://k1"\nkafka = { topic = "leads" }\n'
+    file.write_text(file.read_text() + table)
+    monkeypatch.setitem(sys.modules, "confluent_kafka", None)  # simulate a missing package
+    words = "found no confluent_kafka for Kafka; pip install 'crowd-door[kafka]'"
+    assert main(["check", str(file)]) == 0
+    assert f"consumer k: {words}" in capfd.readouterr().err
+    definition = read_consumer(
+        {"name": "k", "url": "kafka://k1", "kafka": {"topic": "a"}}, "t", None
+    )
+    with pytest.raises(ValueError, match=re.escape(words)):  # this error halts the pipeline
+        create_sender(reactor, definition, lambda: True, lambda _: None)
+
+
+def test_abort_ends_attempts_in_flight(reactor, brokers, sender):
+    sent, found = sender(), []
+    sent.attempt(MESSAGE, naming()).addBoth(found.append)
+    sent.abort()
+    until(reactor, lambda: found, seconds=2)
+
+
+@pytest.fixture
+def door(brokers):
+    """Return a factory of TLS and SASL proxies in front of the broker."""
+    made = []
+
+    def make(**how):
+        made.append(Door(brokers.address, **how))
+        brokers.advertise(made[-1].port)
+        return f"127.0.0.1:{made[-1].port}"
+
+    yield make
+    for each in made:
+        each.shutdown()
+        each.server_close()
+
+
+def test_wrong_password_fails_and_changed_password_is_reloaded(reactor, sender, door, tmp_path):
+    secret = tmp_path / "password"
+    secret.write_text("wrong\n")
+    options = [("auth.user", '"alice"'), ("auth.password", f'"file:{secret}"')]
+    sent = sender(door(login=(b"alice", b"right")), options=options)
+    answer = attempt(reactor, sent)
+    assert answer.kind is FailureKind.MISPLACED
+    assert "authentication" in answer.words.lower()
+    assert "wrong" not in answer.words
+    secret.write_text("right\n")
+    sent._login._keyring._read_at_s = 0.0  # as if a minute had passed
+    assert attempt(reactor, sent) is CONFIRMED
+    secret.unlink()
+    sent._login._keyring._read_at_s = 0.0
+    assert attempt(reactor, sent).kind is FailureKind.UNSIGNED
+
+
+@pytest.mark.parametrize("mechanism", ["SCRAM-SHA-256", "SCRAM-SHA-512"])
+def test_scram_login_needs_the_right_password(reactor, sender, door, monkeypatch, mechanism):
+    options = [
+        ("auth.password", '"env:CROWD_TEST_SCRAM"'),
+        ("auth.user", '"alice"'),
+        ("kafka.mechanism", f'"{mechanism}"'),
+    ]
+    address = door(login=(b"alice", b"right"))
+    monkeypatch.setenv("CROWD_TEST_SCRAM", "wrong")
+    assert attempt(reactor, sender(address, options=options)).kind is FailureKind.MISPLACED
+    monkeypatch.setenv("CROWD_TEST_SCRAM", "right")
+    assert attempt(reactor, sender(address, options=options)) is CONFIRMED
+
+
+def test_client_is_replaced_after_its_maximum_age(reactor, brokers, sender, door, monkeypatch):
+    """Otherwise it would miss new certificates and DNS changes while any broker responds."""
+    monkeypatch.setattr("crowd.delivery.destinations.kafka.AGE_S", 0.0)
+    before = brokers.address
+    sent = sender(door())
+    for number in range(3):
+        sent.attempt(MESSAGE, naming(number))
+        assert attempt(reactor, sent) is CONFIRMED
+    monkeypatch.setattr("crowd.delivery.destinations.kafka.AGE_S", 60.0)
+    line = sent._line(alone=False)
+    assert attempt(reactor, sent) is CONFIRMED
+    assert sent._line(alone=False) is line
+    assert len(records(before, 7)) == 7
+
+
+@pytest.mark.parametrize(
+    ("scheme", "words"),
+    [
+        ("kafka", "they may want TLS (kafka+ssl://), or a login"),
+        ("kafka+ssl", "no TLS at that port"),
+    ],
+)
+def test_silent_disconnect_suggests_a_tls_or_login_mismatch(
+    reactor, sender, door, tmp_path, scheme, words
+):
+    made = make_node(*make_authority("inside"), "inside", "broker", ["127.0.0.1"])
+    (tmp_path / "broker.pem").write_bytes(b"".join(made))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "broker.pem")
+    address = door(context=context if scheme == "kafka" else None)
+    answer = attempt(reactor, sender(address, scheme=scheme))
+    assert answer.kind is FailureKind.CONNECT
+    assert words in answer.words
+
+
+def test_tls_requires_the_right_ca(reactor, sender, door, tmp_path):
+    """SASL authentication runs over the TLS connection."""
+    authority, other = make_authority("inside"), make_authority("elsewhere")
+    (tmp_path / "ca.pem").write_bytes(authority[0])
+    (tmp_path / "other.pem").write_bytes(other[0])
+    made = make_node(*authority, "inside", "broker", ["127.0.0.1"])
+    (tmp_path / "broker.pem").write_bytes(b"".join(made))
+    (tmp_path / "password").write_text("right")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "broker.pem")
+    address = door(context=context, login=(b"alice", b"right"))
+    options = [("auth.user", '"alice"'), ("auth.password", f'"file:{tmp_path}/password"')]
+
+    def tried(file):
+        proof = TlsFiles(authority=str(tmp_path / file))
+        sent = sender(address, scheme="kafka+ssl", options=options, proof=proof)
+        return attempt(reactor, sent)
+
+    assert tried("ca.pem") is CONFIRMED
+    wrong = tried("other.pem")
+    assert wrong.kind is FailureKind.TLS
+    assert "verif" in wrong.words
+    missing = tried("missing.pem")
+    assert missing.kind is FailureKind.TLS
+    assert "ssl.ca.location" in missing.words
+
+
+def test_one_down_broker_of_three_delays_only_its_partitions(reactor, sender):
+    brokers = Brokers(3)
+    try:
+        brokers.make("leads")
+        sent, found = sender(brokers.address, order="json:/n"), []
+        assert attempt(reactor, sent) is CONFIRMED
+        brokers.set_down(1)
+        for number in range(60):
+            message = msgspec.structs.replace(MESSAGE, body=b'{"n": %d}' % number)
+            sent.attempt(message, naming(number)).addBoth(found.append)
+        until(reactor, lambda: len(found) >= 20)
+        brokers.set_up(1)
+        until(reactor, lambda: len(found) == 60)
+        assert set(found) == {CONFIRMED}
+    finally:
+        sent.abort()
+        brokers.close()

@@ -1,0 +1,77 @@
+"""Encoding a message as a record for a queue or a table."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from crowd.config.file import from_text
+from crowd.delivery.destinations.record import RecordEncoder
+from crowd.delivery.scheduling.outcome import CONFIRMED, Outcome, in_words, outcome_of
+from crowd.delivery.sender_factory import create_sender
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.message import Message
+
+BODY = '{"shop": "Zoë", "n": 1}'.encode()
+MESSAGE = Message(
+    b"POST",
+    b"/leads?a=1",
+    ((b"content-type", b"application/json"), (b"Authorization", b"secret"), (b"X-Shop", b"7")),
+    BODY,
+    1_700_000_000_000_000,
+    b"192.0.2.1",
+    b"http",
+)
+
+
+def consumer(lines=""):
+    return from_text(f"[[consumer]]\nname = 'a'\nurl = 'void:'\n{lines}", "file").consumers[0]
+
+
+def queue_record(lines="", **naming):
+    naming = DeliveryMetadata("0123abcd-0000000000000007", 7, 3, **naming)
+    return RecordEncoder(consumer(lines)).queue_record(MESSAGE, naming)
+
+
+def test_record_has_original_body_and_only_passed_headers():
+    plain = queue_record()
+    assert (plain.id, plain.position, plain.body) == ("0123abcd-0000000000000007", 7, BODY)
+    assert plain.headers == (("content-type", "application/json"),)
+    assert queue_record("pass_headers = ['x-shop']").headers == (("X-Shop", "7"),)
+
+
+@pytest.mark.parametrize(
+    ("order", "key"),
+    [("none", None), ("all", b"all"), ("path", b"/leads"), ("header:x-shop", b"7"),
+     ("json:/shop", '"Zoë"'.encode()), ("json:/none", None)],
+)  # fmt: skip
+def test_record_carries_the_ordering_key(order, key):
+    assert queue_record(f"order = '{order}'").key == key
+
+
+def test_record_is_identical_across_attempts_and_flags_replays():
+    again = RecordEncoder(consumer()).queue_record(
+        MESSAGE, DeliveryMetadata("0123abcd-0000000000000007", 7, 9)
+    )
+    assert again == queue_record()
+    assert queue_record(replay=True).replay
+
+
+def test_record_uses_the_configured_cloudevents_mode():
+    binary = queue_record("form = 'cloudevents-binary'")
+    assert dict(binary.headers)["ce-id"] == binary.id
+    assert binary.body == BODY
+    structured = queue_record("form = 'cloudevents-structured'")
+    assert json.loads(structured.body)["data"] == json.loads(BODY)
+    assert structured.headers == (("Content-Type", "application/cloudevents+json"),)
+
+
+def test_void_destination_confirms_everything(reactor):
+    sender = create_sender(reactor, consumer(), lambda: True, lambda _: None)
+    naming, answers = DeliveryMetadata("0123abcd-0000000000000007", 7, 1), []
+    sender.attempt(MESSAGE, naming).addCallback(answers.append)
+    sender.attempt_batch([(MESSAGE, naming)] * 2).addCallback(answers.extend)
+    assert answers == [CONFIRMED] * 3
+    assert outcome_of(answers[0]) is Outcome.DELIVERED
+    assert in_words(answers[0]) == "confirmed"

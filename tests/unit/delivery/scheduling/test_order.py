@@ -1,0 +1,105 @@
+"""Ordering keys: extraction from messages, and per-key queues."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from crowd.delivery.scheduling.order import ALL, KEY_BYTES, KeyQueues, Order
+from crowd.model.message import Message, Position
+
+
+def message(target=b"/leads", headers=(), body=b""):
+    return Message(b"POST", target, headers, body, 1, b"192.0.2.1", b"http")
+
+
+def same(text, one, other):
+    """Return whether two messages share an ordering key, or None if either has no key."""
+    order = Order.from_text(text)
+    keys = order.key(one), order.key(other)
+    return None if None in keys else keys[0] == keys[1]
+
+
+def test_order_all_gives_every_message_one_key():
+    assert Order.from_text("all").key(message()) == ALL
+
+
+def test_path_key_ignores_query_and_target_form():
+    assert same("path", message(b"/a?x=1"), message(b"/a?x=2"))
+    assert same("path", message(b"/a"), message(b"http://example.net/a?x"))
+    assert not same("path", message(b"/a"), message(b"/a/"))
+
+
+def test_header_key_is_the_header_value():
+    """Names are case-insensitive, repeated headers are joined, and no header means no key."""
+    one = message(headers=((b"X-Shop", b"7"),))
+    assert same("header:x-shop", one, message(headers=((b"x-SHOP", b"7"),)))
+    assert not same("header:X-Shop", one, message(headers=((b"X-Shop", b"8"),)))
+    twice = message(headers=((b"X-Shop", b"7"), (b"X-Shop", b"8")))
+    assert same("header:X-Shop", twice, message(headers=((b"X-Shop", b"7, 8"),)))
+    assert same("header:X-Shop", one, message()) is None
+
+
+@pytest.mark.parametrize(
+    ("pointer", "one", "other", "are"),
+    [
+        ("/id", b'{"id":1}', b'{"x":0, "id" : 1}', True),
+        ("/id", b'{"id":1}', b'{"id":"1"}', False),
+        ("/id", b'{"id":1}', b'{"id":2}', False),
+        ("/id", b'{"id":null}', b'{"id":null}', True),
+        ("/a/0/b", b'{"a":[{"b":"x"}]}', b'{"a":[{"b":"x"},2]}', True),
+        ("/a~1b/~0", b'{"a/b":{"~":1}}', b'{"a/b":{"~":1}}', True),
+        ("", b'{"a":1,"b":2}', b'{"b":2,"a":1}', True),
+        ("/id", b'{"id":1}', b'{"other":1}', None),
+        ("/id", b'{"id":1}', b"no json", None),
+        ("/id", b'{"id":1}', b"", None),
+        ("/id", b'{"id":1}', b"[" * 100_000, None),
+        ("/id", b'{"id":1}', b'\xff{"id":1}', None),
+        ("/1", b"[1,2]", b"[1]", None),
+        ("/01", b"[1,2]", b"[1,2]", None),
+        ("/-", b"[1,2]", b"[1,2]", None),
+    ],
+)
+def test_json_key_is_the_value_at_the_pointer(pointer, one, other, are):
+    """Invalid JSON or a missing value gives no key, so the message is unordered."""
+    assert same(f"json:{pointer}", message(body=one), message(body=other)) is are
+
+
+@given(st.binary() | st.recursive(
+    st.none() | st.booleans() | st.integers() | st.text(),
+    lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
+).map(lambda value: json.dumps(value).encode()), st.sampled_from(["/a", "", "/0/0", "/~0"]))  # fmt: skip
+def test_any_body_has_a_fixed_size_key_or_none(body, pointer):
+    key = Order.from_text(f"json:{pointer}").key(message(body=body))
+    assert key is None or len(key) == KEY_BYTES
+
+
+@pytest.mark.parametrize("text", ["", "some", "path:x", "header:", "json:a", "all:all"])
+def test_invalid_order_is_rejected(text):
+    with pytest.raises(ValueError, match="is no order"):
+        Order.from_text(text)
+
+
+@given(st.lists(st.tuples(st.sampled_from([None, b"a", b"b", b"c"]), st.booleans()), max_size=60))
+def test_each_key_releases_one_message_at_a_time_in_order(steps):
+    lines, heads, queued, seen = KeyQueues(), [], {}, {}
+    for number, (key, leaves) in enumerate(steps, 1):
+        position = Position(number)
+        queued.setdefault(key, []).append(position)
+        if lines.enter(position, key):
+            heads.append((position, key))
+        assert len(lines) == sum(len(line) for k, line in queued.items() if k is not None)
+        if leaves and heads:
+            gone, key_gone = heads.pop(0)
+            queued[key_gone].remove(gone)
+            seen.setdefault(key_gone, []).append(gone)
+            head = lines.leave(gone)
+            if head is not None:
+                heads.append((head, key_gone))
+        named = [k for _, k in heads if k is not None]
+        assert len(named) == len(set(named)), "one of a key at a time"
+        assert set(named) == {k for k, line in queued.items() if line and k is not None}
+    assert all(order == sorted(order) for order in seen.values())

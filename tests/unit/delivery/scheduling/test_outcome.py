@@ -1,0 +1,256 @@
+"""Classification of consumer responses and transport failures into delivery outcomes."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from crowd.delivery.scheduling.outcome import (
+    REFUSALS,
+    Answered,
+    Failed,
+    Outcome,
+    StatusOverrides,
+    in_words,
+    is_final,
+    is_overload,
+    is_there,
+    is_throttling,
+    last_words,
+    may_be_content_error,
+    outcome_of,
+    refused_for_s,
+    retry_after_s,
+)
+from crowd.delivery.wait_reasons import cause_of
+from crowd.http.client.failure import FailureKind
+from crowd.model.command import DETAIL_LENGTH_MAX
+
+TABLE = """
+    what happened            by default  as configured
+    200 201 204 299          delivered   delivered
+    300 301 304 307 399      retry       retry
+    400 405 409 410 413      retry       dead
+    415 418 422 451 499      retry       dead
+    401                      retry       dead
+    403                      retry       retry
+    404                      retry       hold
+    408 425                  retry       retry
+    429                      retry       hold
+    500 502 504 599          retry       dead
+    503                      retry       retry
+    600 999                  retry       retry
+    connect tls fenced       retry       retry
+    timeout broken           unknown     unknown
+    malformed stopped        unknown     unknown
+    unsigned misplaced       hold        hold
+    busy                     retry       retry
+    undeliverable refused    dead        dead
+"""
+CONFIGURED = StatusOverrides(
+    retry=("3xx", "403", "408", "425", "503"), hold=("404", "429"), dead=("4xx", "5xx")
+)
+
+
+def table():
+    for line in TABLE.strip().splitlines()[1:]:
+        *happened, default, configured = line.split()
+        for what in happened:
+            answer = Answered(int(what)) if what.isdigit() else Failed(FailureKind(what), "why")
+            yield pytest.param(answer, StatusOverrides(), Outcome(default), id=f"{what}-default")
+            yield pytest.param(answer, CONFIGURED, Outcome(configured), id=f"{what}-configured")
+
+
+@pytest.mark.parametrize(("answer", "answers", "outcome"), list(table()))
+def test_outcome_of_each_response_by_default_and_as_configured(answer, answers, outcome):
+    """The table mirrors docs/deliver.md."""
+    assert outcome_of(answer, answers) is outcome
+
+
+PAGE = (Path(__file__).parents[4] / "docs/deliver.md").read_text("utf-8")
+LOOK_AT = {
+    "refused": "what you said of the message",
+    "credentials": "`auth` and `headers`",
+    "misplaced": "`url` and `path`",
+    "asked_to_wait": "`rate`",
+    "fails": "your log",
+}
+TRIED = {
+    None: "1 day",
+    60.0: f"{REFUSALS} refusals, and 1 minute at least",
+    3_600.0: f"{REFUSALS} refusals, and 1 hour at least",
+}
+
+
+@pytest.mark.parametrize("status", range(300, 600))
+def test_manual_documents_handling_of_each_error_status(status):
+    """Checks the retry duration and the advice of `crowd why` for each status."""
+    rows = [line.split(" | ") for line in PAGE.splitlines() if line.startswith("| ")]
+    rows = [row for row in rows if len(row) == 5 and "is tried again" in row[1]]
+    exact = [row for row in rows if str(status) in re.findall(r"\d{3}", row[0])]
+    (row,) = exact or [row for row in rows if f"{status // 100}xx" in row[0]]
+    answer = Answered(status)
+    kind, _ = cause_of(answer, "shop")
+    assert row[2] == TRIED[refused_for_s(answer, StatusOverrides(), letter=False)]
+    assert row[4] == LOOK_AT[kind] + " |"
+
+
+@given(
+    st.integers(200, 999),
+    st.builds(
+        StatusOverrides,
+        *[st.lists(st.sampled_from(["3xx", "4xx", "5xx", "404", "503"])).map(tuple)] * 3,
+    ),
+)
+def test_only_2xx_counts_as_delivered(status, answers):
+    delivered = outcome_of(Answered(status), answers) is Outcome.DELIVERED
+    assert delivered == (status // 100 == 2)
+
+
+def test_same_site_redirect_is_delivered_unless_configured_otherwise():
+    """Post/Redirect/Get: the form was accepted, and the redirect names the result page."""
+    done = Answered(303, leads_to="http://shop.example/thanks", is_done=True)
+    assert outcome_of(done) is Outcome.DELIVERED
+    assert outcome_of(done, StatusOverrides(dead=("303",))) is Outcome.DEAD
+    elsewhere = Answered(302, leads_to="http://login.example/")
+    assert outcome_of(elsewhere) is Outcome.RETRY
+    assert in_words(elsewhere) == "answered 302, which leads to http://login.example/"
+
+
+def test_answers_done_marks_a_status_as_delivered():
+    """Example: a consumer returns 409 for an order that it already has."""
+    answers = StatusOverrides(retry=("429",), dead=("4xx",), done=("409",))
+    assert outcome_of(Answered(409), answers) is Outcome.DELIVERED
+    assert outcome_of(Answered(404), answers) is Outcome.DEAD
+    assert (
+        outcome_of(Answered(429), StatusOverrides(retry=("429",), done=("4xx",))) is Outcome.RETRY
+    )
+    assert not is_final(Answered(409), answers)
+
+
+def test_answers_done_does_not_apply_to_a_rejected_bulk_request():
+    """`done = ["404"]` applies to a single message, not to a missing index."""
+    refused = Answered(404, takes_none=True)
+    assert outcome_of(refused, StatusOverrides(done=("4xx",))) is Outcome.RETRY
+    assert outcome_of(refused, StatusOverrides(dead=("4xx",))) is Outcome.DEAD
+
+
+def test_exact_status_takes_precedence_over_its_class():
+    answers = StatusOverrides(retry=("409",), dead=("4xx",))
+    assert outcome_of(Answered(409), answers) is Outcome.RETRY
+    assert outcome_of(Answered(404), answers) is Outcome.DEAD
+
+
+@pytest.mark.parametrize(
+    ("answer", "answers", "message_s", "letter_s"),
+    [
+        (Answered(400), StatusOverrides(), 60, 0),
+        (Answered(422), StatusOverrides(), 60, 0),
+        (Answered(422), StatusOverrides(retry=("4xx",)), None, None),
+        (Answered(404), StatusOverrides(), 3_600, 60),
+        (Answered(301), StatusOverrides(), 3_600, 60),
+        (Answered(402), StatusOverrides(), None, None),
+        (Answered(429), StatusOverrides(), None, None),
+        (Answered(500), StatusOverrides(), None, None),
+        (Failed(FailureKind.TIMEOUT, ""), StatusOverrides(), None, None),
+    ],
+)
+def test_retry_duration_of_a_rejected_message_by_status(answer, answers, message_s, letter_s):
+    """Content errors are final after a minute; auth and routing errors after an hour.
+
+    The hour covers the gap of a deployment.
+    """
+    assert refused_for_s(answer, answers, letter=False) == message_s
+    assert refused_for_s(answer, answers, letter=True) == letter_s
+
+
+def test_only_non_retryable_responses_are_final_for_a_waiting_producer():
+    final = [
+        status
+        for status in (302, 400, 401, 404, 402, 451)
+        if is_final(Answered(status), StatusOverrides())
+    ]
+    assert final == [302, 400, 401, 404, 402, 451]
+    again = (Answered(408), Answered(429), Answered(500), Failed(FailureKind.TIMEOUT, ""))
+    assert not any(is_final(answer, StatusOverrides()) for answer in again)
+    assert not is_final(Answered(409), StatusOverrides(retry=("409",)))
+
+
+def test_batch_is_split_only_for_content_related_failures():
+    """One message can cause a 400 or a 500, but not a 401 or a 503."""
+    assert all(
+        map(may_be_content_error, (Answered(400), Answered(500), Failed(FailureKind.BROKEN, "")))
+    )
+    others = (
+        Answered(401),
+        Answered(302),
+        Answered(503),
+        Answered(429),
+        Failed(FailureKind.TLS, ""),
+    )
+    assert not any(map(may_be_content_error, others))
+
+
+@given(st.binary(max_size=3_000) | st.text(max_size=3_000).map(str.encode))
+def test_stored_error_text_is_one_short_printable_line(piece):
+    words = last_words(Answered(400, None, piece))
+    assert len(words) <= DETAIL_LENGTH_MAX
+    assert words.isprintable()
+
+
+def test_stored_error_text_comes_from_response_body_or_failure():
+    assert last_words(Answered(422, None, b'{"error":\n\t"no such \xc3\xa9tat"}\x1b[2J')) == (
+        '{"error": "no such état"} [2J'
+    )
+    assert last_words(Failed(FailureKind.CONNECT, "refused")) == "connect: refused"
+
+
+@pytest.mark.parametrize(
+    ("value", "date", "seconds"),
+    [
+        (None, None, None),
+        (b"120", None, 120.0),
+        (b" 7 ", None, 7.0),
+        (b"-1", None, None),
+        (b"soon", None, None),
+        (b"9" * 40, None, None),
+        (b"Fri, 31 Dec 1999 23:59:59 GMT", None, None),
+        (b"Fri, 31 Dec 1999 23:59:59 GMT", b"Fri, 31 Dec 1999 23:59:29 GMT", 30.0),
+        (b"Fri, 31 Dec 1999 23:59:29 GMT", b"Fri, 31 Dec 1999 23:59:59 GMT", 0.0),
+        (b"Friday, 31-Dec-99 23:59:59 GMT", b"Fri, 31 Dec 1999 23:59:29 GMT", 30.0),
+        (b"Fri Dec 31 23:59:59 1999", b"Fri, 31 Dec 1999 23:59:29 GMT", 30.0),
+    ],
+)
+def test_retry_after_is_seconds_or_a_date_relative_to_the_date_header(value, date, seconds):
+    """Clock skew on either side must not change the delay."""
+    assert retry_after_s(value, date) == seconds
+
+
+@given(st.binary(max_size=60), st.binary(max_size=60))
+def test_any_retry_after_parses_to_a_delay_or_none(value, date):
+    seconds = retry_after_s(value, date)
+    assert seconds is None or seconds >= 0
+
+
+def test_only_429_and_503_with_retry_after_request_a_slowdown():
+    """A plain 503 or a timeout may have causes that lower concurrency does not fix."""
+    assert is_throttling(Answered(429))
+    assert is_throttling(Answered(503, 0.0))
+    late = Failed(FailureKind.TIMEOUT, "late")
+    assert not any(map(is_throttling, (Answered(503), Answered(500, 1.0), late)))
+    assert all(map(is_overload, (Answered(429), Answered(503), late)))
+
+
+@pytest.mark.parametrize(
+    ("answer", "there"),
+    [(Answered(status), True) for status in (400, 500, 501, 505, 599, 600)]
+    + [(Answered(status), False) for status in (408, 425, 429, 502, 503, 504)]
+    + [(Failed(kind, ""), kind is FailureKind.REFUSED) for kind in FailureKind],
+)
+def test_which_responses_show_that_the_consumer_is_up(answer, there):
+    """A proxy's 502, 503 or 504 does not show that the consumer is up."""
+    assert is_there(answer) is there

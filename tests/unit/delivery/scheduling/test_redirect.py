@@ -1,0 +1,204 @@
+"""Redirect classification: which redirects count as delivered, and the reason for the rest."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from crowd.delivery.scheduling.redirect import ERROR_WORDS, LEADS_TO_MAX, LOGIN_WORDS, read_redirect
+from crowd.http.client.request import parse_destination
+from crowd.model.message import Message
+
+FORM = "application/x-www-form-urlencoded"
+API = parse_destination("http://10.0.0.5:8080/app", None)
+
+
+def message(target=b"/order?n=1", scheme=b"https", **fields):
+    """Return a producer's request to https://shop.example."""
+    headers = {"Host": "shop.example", "Content_Type": FORM, **fields}
+    pairs = tuple((k.replace("_", "-").encode(), v.encode()) for k, v in headers.items())
+    return Message(b"POST", target, pairs, b"", 1, b"192.0.2.1", scheme)
+
+
+def read(location, status=303, asked=None, destination=API):
+    asked = asked or message()
+    locations = [location] if isinstance(location, bytes) else location
+    return read_redirect(status, locations, destination, destination.prefix + asked.target, asked)
+
+
+@pytest.mark.parametrize(
+    ("location", "leads_to"),
+    [
+        (b"/thanks", "http://10.0.0.5:8080/thanks"),
+        (b"thanks?order=17#top", "http://10.0.0.5:8080/app/thanks"),
+        (b"../x/./y", "http://10.0.0.5:8080/x/y"),
+        (b"?sent=1", "http://10.0.0.5:8080/app/order"),
+        (b"/app/order?n=1", "http://10.0.0.5:8080/app/order"),  # the request's own path
+        (b"http://10.0.0.5:8080/thanks", "http://10.0.0.5:8080/thanks"),
+        (b"http://10.0.0.5/", "http://10.0.0.5/"),
+        (b"http://10.0.0.5:3000/", "http://10.0.0.5:3000/"),  # any port
+        (b"https://10.0.0.5:443", "https://10.0.0.5/"),
+        (b"//10.0.0.5/thanks", "http://10.0.0.5/thanks"),
+        (b"https://shop.example/thanks", "https://shop.example/thanks"),
+        # the producer's original URL
+        (b"https://shop.example/order", "https://shop.example/order"),
+        (b"HTTP://Shop.Example.:80/thanks", "http://shop.example./thanks"),
+        (b"https://me:secret@shop.example/thanks", "https://shop.example/thanks"),
+        ("/danke-schön".encode(), "http://10.0.0.5:8080/danke-sch%C3%B6n"),
+        (b"/danke-sch\xf6n", "http://10.0.0.5:8080/danke-sch%EF%BF%BDn"),
+        (b" /thanks ", "http://10.0.0.5:8080/thanks"),
+        ([b"/thanks", b"/thanks"], "http://10.0.0.5:8080/thanks"),
+        (b"/a b\x1b[2J", "http://10.0.0.5:8080/a%20b%1B%5B2J"),
+    ],
+)  # fmt: skip
+@pytest.mark.parametrize("status", [302, 303])
+def test_redirect_to_own_page_counts_as_delivered(location, leads_to, status):
+    """Post/Redirect/Get, however the application spells its own address."""
+    assert read(location, status) == (leads_to, "")
+
+
+@pytest.mark.parametrize(
+    ("location", "leads_to", "why_not"),
+    [
+        (b"https://elsewhere.example/thanks", "https://elsewhere.example/thanks", "another host"),
+        (b"//elsewhere.example/x", "http://elsewhere.example/x", "another host"),
+        (b"/\\elsewhere.example/x", "http://elsewhere.example/x", "another host"),
+        (b"https://www.shop.example/", "https://www.shop.example/", "another host"),
+        (b"https://10.0.0.5@elsewhere.example/", "https://elsewhere.example/", "another host"),
+        (b"myapp://shop.example/done", "myapp:", "another host"),
+        (b"mailto:boss@shop.example", "mailto:", "another host"),
+        (b"/login?next=/order", "http://10.0.0.5:8080/login", "a login page"),
+        (b"/sorry.html", "http://10.0.0.5:8080/sorry.html", "tells of an error"),
+        (b"/app/order/", "http://10.0.0.5:8080/app/order/", "a slash behind it"),
+        (b"https://shop.example/order/?n=1", "https://shop.example/order/", "a slash behind it"),
+        (b"https://10.0.0.5/app/order?n=1", "https://10.0.0.5/app/order", "over https"),
+        (b"https://10.0.0.5/app/order", "https://10.0.0.5/app/order", "over https"),
+        ([], "", "does not say where"),
+        (b"", "", "does not say where"),
+        ([b"/a", b"/b"], "", "several places"),
+        (b"http://[::1/x", "", "no address"),
+        (b"http://shop.example:port/x", "", "no address"),
+    ],
+)
+def test_other_location_is_not_delivered_and_gives_a_reason(location, leads_to, why_not):
+    found = read(location, 302)
+    assert found.leads_to == leads_to
+    assert why_not in found.why_not
+
+
+@pytest.mark.parametrize("status", [300, 301, 305, 307, 308])
+def test_only_302_and_303_can_count_as_delivered(status):
+    """301 means that the URL is wrong; 307 and 308 ask for the request to be sent elsewhere."""
+    found = read(b"/thanks", status)
+    assert found.leads_to == "http://10.0.0.5:8080/thanks"
+    assert "302 or 303" in found.why_not
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        b"/login", b"/wp-login.php?redirect_to=%2F", b"/users/sign_in", b"/accounts/login/?next=/order",
+        b"/Account/Login?ReturnUrl=%2Forder", b"/user-login", b"/userlogin", b"/loginform", b"/log-in",
+        b"/signin", b"/sign-in", b"/SignIn", b"/sso/start", b"/sso", b"/saml2/SSOService.php", b"/auth/realms/x",
+        b"/oauth2/start", b"/oauth/authorize", b"/authenticate", b"/?auth=1", b"/?error=1&login", b"/%6Cogin",
+        b"/?next=%2Fauth", b"/auth0", b"/api/auth.php", b"/session/new", b"/sessions/new", b"/Account/LogOn",
+    ],
+)  # fmt: skip
+def test_login_pages_are_detected(place):
+    assert "login" in read(place).why_not
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        b"/authors", b"/authors/17", b"/author", b"/authority", b"/authentic-pizza", b"/blog/inventory",
+        b"/blog-index", b"/bloginfo", b"/log-index", b"/orders/assorted", b"/espresso", b"/lasso", b"/signing/done",
+        b"/design-inspiration", b"/catalog-in-stock", b"/thanks?ref=blogindex", b"/plugin", b"/logging",
+        b"/thanks?token=eyJhbGciOiJIUzI1NiJ9.x9sso4k",
+    ],
+)  # fmt: skip
+def test_paths_resembling_login_pages_are_not_flagged(place):
+    """A false positive would submit the order twice."""
+    assert read(place).why_not == ""
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        b"/500.html", b"/503", b"/404.php", b"/error/17", b"/Error?aspxerrorpath=/orders", b"/maintenance",
+        b"/maintenance.html", b"/sorry", b"/contact?error=email", b"/status/unavailable", b"/Wartungsarbeiten",
+    ],
+)  # fmt: skip
+def test_error_pages_are_detected(place):
+    """Proxies redirect there during an outage; counting that as delivered loses messages."""
+    assert "error" in read(place).why_not
+
+
+@pytest.mark.parametrize(
+    "place", [b"/orders/500", b"/thanks?order=503", b"/downloads/thanks", b"/"]
+)
+def test_paths_resembling_error_pages_are_not_flagged(place):
+    assert read(place).why_not == ""
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_done"),
+    [
+        ("multipart/form-data; boundary=x", True), (FORM.upper(), True), ("application/json", False),
+        ("text/plain", False), ("", False),
+    ],
+)  # fmt: skip
+def test_redirect_counts_as_delivered_only_for_form_posts(kind, is_done):
+    """A redirect of a JSON request comes from a proxy or a wrong URL."""
+    assert (read(b"/thanks", asked=message(Content_Type=kind)).why_not == "") == is_done
+
+
+@pytest.mark.parametrize("words", [LOGIN_WORDS, ERROR_WORDS])
+def test_login_and_error_keywords_are_documented(words):
+    page = (Path(__file__).parents[4] / "docs/internals/http.md").read_text("utf-8")
+    assert " ".join(f"`{word}`" for word in words) in page.splitlines()
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"X_Forwarded_Host": "shop.example"},
+        {"X_Forwarded_Host": "shop.example:8443, inner"},
+        {"X_Forwarded_Host": "[::1, SHOP.example"},
+    ],
+)
+def test_x_forwarded_host_counts_as_own_host(fields):
+    """A load balancer in front of crowd may have rewritten Host."""
+    asked = message(Host="crowd.internal", **fields)
+    assert read(b"https://shop.example/thanks", asked=asked).why_not == ""
+
+
+def test_https_upgrade_is_detected_only_for_http_requests():
+    place = b"https://shop.example/order"
+    assert read(place, asked=message(scheme=b"http")).why_not
+    assert not read(place, asked=message(scheme=b"http", X_Forwarded_Proto="https")).why_not
+
+
+def test_ipv6_locations_are_resolved():
+    api = parse_destination("http://[::1]:8080", None)
+    assert read(b"http://[::1]/x", destination=api) == ("http://[::1]/x", "")
+    assert read(b"x", destination=api) == ("http://[::1]:8080/x", "")
+
+
+def test_redirect_of_a_batch_is_not_delivered():
+    assert "only a form" in read_redirect(303, [b"/thanks"], API, b"/app").why_not
+
+
+@given(
+    st.lists(st.binary(max_size=300), max_size=2),
+    st.binary(max_size=30),
+    st.sampled_from([302, 307]),
+)
+def test_any_location_yields_a_short_printable_url(locations, host, status):
+    asked = Message(b"POST", b"/x", ((b"Host", host),), b"", 1, b"", b"http")
+    leads_to, _ = read_redirect(status, locations, API, b"/x", asked)
+    assert len(leads_to) <= LEADS_TO_MAX
+    assert all("!" <= character <= "~" for character in leads_to)

@@ -1,0 +1,47 @@
+"""The LRU cache of decoded log entries."""
+
+from __future__ import annotations
+
+from crowd.delivery.entry_cache import DecodedEntryCache
+from crowd.model.command import Index
+
+
+def test_an_entry_is_read_once_for_all_its_messages():
+    reads = []
+
+    def read(index):
+        reads.append(index)
+        return (b"a", b"b", b"c")
+
+    entries = DecodedEntryCache(read)
+    assert [entries.message(Index(7), n) for n in (0, 1, 2, 1)] == [b"a", b"b", b"c", b"b"]
+    assert reads == [7]
+
+
+def test_cache_is_limited_and_evicts_least_recently_used():
+    """I7: the cache does not grow with the number of deliveries."""
+    reads = []
+
+    def read(index):
+        reads.append(index)
+        return (bytes(936),)  # 1,000 bytes with overhead
+
+    entries = DecodedEntryCache(read, bytes_max=3_000)
+    for index in (1, 2, 3, 1, 4, 1, 2):
+        entries.message(Index(index), 0)
+    assert reads == [1, 2, 3, 4, 2]
+    assert entries._bytes == 3_000
+
+
+def test_one_entry_is_cached_however_large():
+    """A 16 MiB message is then read once for all consumers."""
+    reads = []
+
+    def read(index):
+        reads.append(index)
+        return (bytes(1_000_000),)
+
+    entries = DecodedEntryCache(read, bytes_max=10)
+    entries.message(Index(1), 0)
+    entries.message(Index(1), 0)
+    assert reads == [1]

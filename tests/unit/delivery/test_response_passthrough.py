@@ -1,0 +1,240 @@
+"""Response passthrough: which consumer responses reach the producer, and their effects."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.delivery.client_response import complete_result
+from crowd.delivery.response_passthrough import RECHECK_MAX, REGISTER_WAIT_S
+from crowd.delivery.response_waiters import UNKNOWN
+from crowd.delivery.scheduling.outcome import Answered
+from crowd.model.command import Control, Skip
+from crowd.model.definition import StatusRules
+from crowd.model.message import RESPONSE_MARK, ConsumerId, Position, wait_mark
+from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
+
+FIRST = ConsumerId(1)
+MADE = Answered(201, whole=(((b"Location", b"/orders/1"),), b"made"))
+REFUSED = Answered(422, whole=(((b"A", b"b"),), b"no"))
+RESULTS = {
+    201: [complete_result("delivered", 201, *MADE.whole)],
+    422: [complete_result("rejected", 422, *REFUSED.whole)],
+}
+
+
+def posted(body=b"x"):
+    """Return a message whose producer waits for the first consumer's response."""
+    return stored(body, headers=((b"X-A", b"b"), RESPONSE_MARK, wait_mark(FIRST)))
+
+
+def started(answer, **definition):
+    """Return a leader whose consumer responds with `answer()`."""
+    definition.setdefault("answers", StatusRules())
+    node = Node(Cluster(consumer("c", **definition)), answer=lambda *_: answer())
+    node.dispatcher.lead()
+    return node
+
+
+def ask(node, position=1, within_s=10.0, who="a"):
+    told, now_s = [], node.cluster.clock.seconds()
+    end = node.cluster.ledger.final_outcome(FIRST, Position(position))
+    node.dispatcher.awaited.ask(
+        FIRST, Position(position), who, told.append, now_s, now_s + within_s, end
+    )
+    return told
+
+
+@pytest.mark.parametrize("answer", [MADE, REFUSED])
+@pytest.mark.parametrize("late_s", [0.0, 0.05])
+def test_response_returned_to_the_producer_settles_the_message(answer, late_s):
+    """This holds even if the response arrives before the producer's node asks for it."""
+    node = started(lambda: answer)
+    node.cluster.accept(posted())
+    node.pass_s(late_s)
+    told = ask(node)
+    node.pass_s(0.1)
+    assert told == RESULTS[answer.status]
+    node.pass_s(3600, step=10)
+    assert len(node.attempts) == 1
+    assert not node.cluster.ledger.letters
+    assert node.cluster.ledger.watermark(FIRST) == 1
+
+
+@pytest.mark.parametrize("answer", [MADE, REFUSED])
+def test_i3_response_is_returned_only_after_commit(answer):
+    """Otherwise the next leader could resend a request whose response the producer has."""
+    node = started(lambda: answer)
+    node.cluster.held = True
+    node.cluster.accept(posted())
+    told = ask(node)
+    node.pass_s(1)
+    assert (told, len(node.attempts)) == ([], 1)
+    node.cluster.commit()
+    node.pass_s(0.1)
+    assert told == RESULTS[answer.status]
+
+
+def test_response_is_returned_even_if_ledger_reports_only_settled():
+    """After a skip, the ledger no longer distinguishes delivered from settled."""
+    node = started(lambda: REFUSED)
+    node.cluster.append(Control(FIRST, "pause"))
+    node.cluster.accept(b"x")
+    node.cluster.append(Skip(FIRST, 1))
+    node.cluster.append(Control(FIRST, "resume"))
+    node.cluster.accept(posted())
+    told = ask(node, 2)
+    node.pass_s(0.1)
+    assert told == RESULTS[422]
+
+
+def test_rejection_without_a_waiter_is_retried():
+    node = started(lambda: REFUSED)
+    node.cluster.accept(posted())
+    node.pass_s(REGISTER_WAIT_S / 2)
+    assert node.cluster.ledger.watermark(FIRST) == 0
+    node.pass_s(5)
+    assert len(node.attempts) > 1
+    assert not node.cluster.ledger.letters
+
+
+def test_rejection_at_the_deadline_is_not_returned():
+    """The producer gets crowd's own response at that moment."""
+    node = started(lambda: (REFUSED, 2.0))
+    node.cluster.accept(posted())
+    told = ask(node, within_s=2.0)
+    node.pass_s(2.1)
+    assert told == [UNKNOWN]
+    assert node.cluster.ledger.watermark(FIRST) == 0
+
+
+def test_rejection_of_an_old_message_does_not_wait_for_a_waiter():
+    """Nobody waits for old messages, so their rejections must not occupy a concurrency slot."""
+    node = started(lambda: REFUSED, concurrency=1)
+    node.cluster.append(Control(FIRST, "pause"))
+    node.cluster.accept(*(posted() for _ in range(5)))
+    node.pass_s(3)
+    node.cluster.accept(b"x")
+    node.pass_s(3)
+    node.cluster.append(Control(FIRST, "resume"))
+    node.pass_s(0.1)
+    assert len(node.attempts) >= 5
+
+
+def test_waiter_is_released_immediately_when_message_is_retried():
+    answers = iter([DOWN, MADE])
+    node = started(lambda: next(answers))
+    node.cluster.accept(posted())
+    assert ask(node) == [UNKNOWN]
+    node.pass_s(3)
+    assert ask(node) == RESULTS[201]
+
+
+@pytest.mark.parametrize("status", [408, 425, 429, 500, 503])
+def test_retryable_response_is_not_returned_to_the_producer(status):
+    node = started(lambda: (Answered(status, whole=((), b"")), 0.1))
+    node.cluster.accept(posted())
+    told = ask(node)
+    node.pass_s(0.2)
+    assert told == [UNKNOWN]
+
+
+def test_returned_rejections_keep_the_breaker_closed():
+    """Ten invalid forms say nothing about the next one."""
+    node = started(lambda: REFUSED)
+    for position in range(1, 31):
+        node.cluster.accept(posted())
+        told = ask(node, position)
+        node.pass_s(0.1)
+        assert told == RESULTS[422]
+    assert node.dispatcher.progress()[0].breaker == "closed"
+
+
+@pytest.mark.parametrize("early", [True, False])
+def test_producer_does_not_wait_while_the_breaker_is_open(early):
+    """Producers that explicitly asked to wait still do, whether or not the message is applied."""
+    node = started(lambda: DOWN)
+    for _ in range(10):
+        node.cluster.accept(b"x")
+    node.pass_s(0.2)
+    assert node.dispatcher.progress()[0].breaker == "open"
+    if early:
+        told, waits = ask(node, 11), ask(node, 12)
+    node.cluster.accept(posted(), stored(b"x", headers=(wait_mark(FIRST),)))
+    if not early:
+        told, waits = ask(node, 11), ask(node, 12)
+    assert (told, waits) == ([UNKNOWN], [])
+
+
+def test_pausing_the_consumer_releases_waiters():
+    node = started(lambda: OK, rate="1/m")
+    node.cluster.accept(b"x", posted())
+    told = ask(node, 2)
+    node.pass_s(0.1)
+    assert told == []
+    node.cluster.append(Control(FIRST, "pause"))
+    assert told == [UNKNOWN]
+
+
+def test_i7_pause_releases_waiters_over_several_iterations():
+    node = started(lambda: OK, rate="1/m")
+    node.cluster.accept(b"x", *(posted() for _ in range(3 * RECHECK_MAX)))
+    told = [ask(node, position) for position in range(2, 3 * RECHECK_MAX + 2)]
+    node.cluster.append(Control(FIRST, "pause"))
+    assert told.count([UNKNOWN]) == RECHECK_MAX
+    node.pass_s(0.1)
+    assert told == [[UNKNOWN]] * 3 * RECHECK_MAX
+
+
+def test_rejection_without_a_body_is_retried_not_returned():
+    """Otherwise the producer would get crowd's 200 for a permanently rejected request."""
+    node = started(lambda: Answered(422))
+    node.cluster.accept(posted())
+    told = ask(node)
+    node.pass_s(3)
+    assert told == [UNKNOWN]
+    assert len(node.attempts) > 1
+
+
+def test_waiter_behind_a_failed_message_of_its_key_is_released():
+    """Other keys are unaffected, and this key recovers once the message is delivered."""
+    answers = {b"/a": [(DOWN, 0.1), MADE, MADE, MADE], b"/b": [MADE]}
+    node = Node(
+        Cluster(consumer("c", order="path", answers=StatusRules())),
+        answer=lambda _, message, __: answers[message.target].pop(0),
+    )
+    node.dispatcher.lead()
+    node.pass_s(2)  # with an order, a new leader waits out the previous lease
+    marks = (RESPONSE_MARK, wait_mark(FIRST))
+    node.cluster.accept(*(stored(b"x", target, marks) for target in (b"/a", b"/a", b"/b")))
+    told = [ask(node, position) for position in (1, 2, 3)]
+    node.pass_s(0.2)
+    assert told == [[UNKNOWN], [UNKNOWN], RESULTS[201]]
+    node.cluster.accept(stored(b"x", b"/a", marks))
+    assert ask(node, 4) == [UNKNOWN]
+    node.pass_s(3)
+    assert answers == {b"/a": [], b"/b": []}
+    answers[b"/a"] = [MADE]
+    node.cluster.accept(stored(b"x", b"/a", marks))
+    told = ask(node, 5)
+    node.pass_s(0.1)
+    assert told == RESULTS[201]
+
+
+def test_producer_does_not_wait_behind_a_backlog():
+    """A short burst is still waited for."""
+    node = started(lambda: (MADE, 0.5), concurrency=1, adaptive=False)
+    for position in range(1, 5):
+        node.cluster.accept(posted())
+        assert ask(node, position) == []
+    node.pass_s(3)
+    for _ in range(30):
+        node.cluster.accept(posted())
+    node.pass_s(8)
+    node.cluster.accept(posted())
+    assert ask(node, 35) == [UNKNOWN]
+    node.pass_s(12)
+    assert node.cluster.ledger.watermark(FIRST) == 35
+    node.cluster.accept(posted())
+    told = ask(node, 36)
+    node.pass_s(1)
+    assert told == RESULTS[201]

@@ -1,0 +1,348 @@
+"""The leader's cache of responses for waiting producers, and the notification of waiters."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.delivery.client_response import complete_result
+from crowd.delivery.response_waiters import (
+    ASKED_MAX,
+    CACHE_TTL_S,
+    KEPT_BYTES_MAX,
+    KEPT_MAX,
+    LOOK_EVERY_S,
+    PINNED_BYTES_MAX,
+    PINNED_S,
+    UNKNOWN,
+    ResponseWaiters,
+    WaitResult,
+)
+from crowd.delivery.scheduling.outcome import Answered
+from crowd.ledger.records import Records
+from crowd.model.command import RemoveConsumer, Settle, Skip
+from crowd.model.definition import BatchLimits, StatusRules
+from crowd.model.message import ConsumerId, Position, wait_mark
+from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
+
+DONE = WaitResult("delivered", 201, ((b"X-A", b"b"),), b"made")
+CREATED = Answered(201, whole=(((b"X-A", b"b"), (b"Content-Length", b"4")), b"made"))
+
+
+FIRST, OTHER = ConsumerId(1), ConsumerId(2)
+
+
+def ask(awaited, position=1, now_s=0.0, until_s=10.0, *, end=None, who="a", of=FIRST):
+    told = []
+    awaited.ask(of, Position(position), who, told.append, now_s, until_s, end)
+    return told
+
+
+def deliver(awaited, position=1, now_s=0.0, ending=DONE):
+    awaited.delivered(FIRST, Position(position), ending, now_s)
+
+
+def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
+    awaited = ResponseWaiters()
+    early = ask(awaited)
+    assert (early, awaited.asked) == ([], 1)
+    deliver(awaited, now_s=1.0)
+    assert early == [DONE]
+    assert ask(awaited, now_s=1.0 + CACHE_TTL_S - 0.01) == [DONE]
+    assert (awaited.asked, awaited.kept) == (0, 1)
+
+
+def test_cached_response_expires():
+    awaited = ResponseWaiters()
+    deliver(awaited, now_s=1.0)
+    assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [WaitResult("delivered")]
+    assert awaited.kept == 0
+
+
+@pytest.mark.parametrize("end", ["delivered", "dead", "settled", "unknown"])
+def test_uncached_result_comes_from_the_ledger_immediately(end):
+    assert ask(ResponseWaiters(), end=end) == [WaitResult(end)]
+
+
+def test_each_node_is_notified_once_for_all_its_producers():
+    awaited = ResponseWaiters()
+    first, again, elsewhere = ask(awaited), ask(awaited), ask(awaited, who="b")
+    assert awaited.asked == 2
+    deliver(awaited)
+    assert (first, again, elsewhere) == ([], [DONE], [DONE])
+
+
+def test_waiter_for_another_consumer_is_not_notified():
+    awaited = ResponseWaiters()
+    told = ask(awaited, of=OTHER)
+    deliver(awaited)
+    assert told == []
+
+
+def test_departed_waiter_is_removed():
+    awaited = ResponseWaiters()
+    gone, told = ask(awaited), ask(awaited, who="b")
+    awaited.leave(FIRST, Position(1), "a")
+    awaited.leave(FIRST, Position(9), "a")
+    awaited.leave(OTHER, Position(1), "a")
+    assert awaited.asked == 1
+    deliver(awaited)
+    assert (gone, told) == ([], [DONE])
+
+
+def test_losing_leadership_reports_unknown_to_all_waiters():
+    awaited = ResponseWaiters()
+    told = [ask(awaited, 1), ask(awaited, 2), ask(awaited, 2, who="b")]
+    deliver(awaited, 9)
+    awaited.clear()
+    assert told == [[UNKNOWN]] * 3
+    assert (awaited.asked, awaited.kept) == (0, 0)
+
+
+def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
+    awaited = ResponseWaiters()
+    for position in range(1, KEPT_MAX + 3):
+        ask(awaited, position)
+        deliver(awaited, position)
+    assert awaited.kept == KEPT_MAX
+    assert ask(awaited, 2, end="delivered") == [WaitResult("delivered")]
+    large = WaitResult("delivered", 200, (), bytes(1 << 20))
+    for position in range(1000, 1000 + KEPT_MAX):
+        ask(awaited, position)
+        deliver(awaited, position, ending=large)
+    assert awaited.kept == KEPT_BYTES_MAX >> 20
+
+
+def test_response_is_not_evicted_before_its_client_asks():
+    awaited, large = ResponseWaiters(), WaitResult("delivered", 200, (), bytes(16 << 20))
+    count = 0
+    while awaited.has_capacity_for(large):
+        count += 1
+        deliver(awaited, count, ending=large)
+    assert count == PINNED_BYTES_MAX >> 24
+    assert awaited.has_capacity_for(DONE), "an error still fits"
+    assert ask(awaited, 1, now_s=PINNED_S - 0.1, end="delivered")[0] is large
+    assert awaited.has_capacity_for(large)
+    ask(awaited, 99, now_s=PINNED_S + 0.1)
+    assert awaited.kept == KEPT_BYTES_MAX >> 24, "nobody asked for the others in time"
+
+
+def test_i7_waiters_are_limited_and_expired_ones_free_their_slots():
+    awaited = ResponseWaiters()
+    for position in range(1, ASKED_MAX + 1):
+        assert ask(awaited, position, until_s=float(position)) == []
+    assert ask(awaited, 9999) == [UNKNOWN]
+    assert ask(awaited, 9999, now_s=5.0) == []
+    assert awaited.asked == ASKED_MAX - 5 + 1
+
+
+def test_only_end_to_end_headers_are_returned():
+    """End-to-end headers keep their order and case; framing and crowd's own are dropped."""
+    headers = [
+        (b"X-B", b"1"), (b"content-length", b"4"), (b"x-a", b"2"), (b"Date", b"now"),
+        (b"Connection", b"close, X-Hop"), (b"X-Hop", b"3"), (b"Keep-Alive", b"4"),
+        (b"Transfer-Encoding", b"chunked"), (b"Crowd-State", b"forged"), (b"Set-Cookie", b"a=b"),
+        (b"Set-Cookie", b"c=d"), (b"Location", b"/made/1"), (b"Crowdfunding", b"yes"), (b"Idempotent-Replayed", b"true"),
+    ]  # fmt: skip
+    ending = complete_result("delivered", 201, headers, b"made")
+    assert ending.headers == (
+        (b"X-B", b"1"), (b"x-a", b"2"), (b"Set-Cookie", b"a=b"), (b"Set-Cookie", b"c=d"),
+        (b"Location", b"/made/1"), (b"Crowdfunding", b"yes"), (b"Via", b"1.1 crowd"),
+    )  # fmt: skip
+    assert (ending.status, ending.body) == (201, b"made")
+
+
+@pytest.mark.parametrize("coding", [b"gzip, chunked", b"gzip", b"chunked, chunked"])
+def test_response_in_another_coding_than_chunked_becomes_502(coding):
+    """Transfer-Encoding is not forwarded, so the client could not decode the body."""
+    headers = [(b"transfer-encoding", coding), (b"A", b"b")]
+    assert complete_result("delivered", 200, headers, b"\x1f\x8b").status == 502
+    twice = [(b"Transfer-Encoding", b"gzip"), (b"Transfer-Encoding", b"chunked")]
+    assert complete_result("delivered", 200, twice, b"\x1f\x8b").status == 502
+
+
+@pytest.mark.parametrize(
+    ("headers", "body"),
+    [
+        ([(b"A", b"b")] * 256, b""),
+        ([(b"A", bytes(33 << 10))], b""),
+    ],
+)
+def test_response_with_too_many_headers_becomes_502(headers, body):
+    ending = complete_result("dead", 422, headers, body)
+    assert (ending.state, ending.status) == ("dead", 502)
+
+
+# --- Through the dispatcher ---
+
+
+def delivered(answer, *, mark=1, more=b"", **definition):
+    """Accept one awaited message; return the results reported to its waiter, and the node."""
+    cluster = Cluster(consumer("c", **definition), consumer("other"))
+    node = Node(cluster, answer=answer)
+    node.dispatcher.lead()
+    headers = ((b"X-A", b"b"), wait_mark(ConsumerId(mark)))
+    cluster.accept(stored(b"x", headers=headers), *([more] if more else []))
+    told = ask(node.dispatcher.awaited, now_s=cluster.clock.seconds())
+    node.pass_s(0.5)
+    return told, node
+
+
+def test_waiter_gets_the_response_of_a_delivery():
+    told, node = delivered(lambda *_: CREATED)
+    assert told == [complete_result("delivered", 201, *CREATED.whole)]
+    assert {(name, naming.awaited) for name, _, naming in node.attempts} == {
+        ("c", True), ("other", False),
+    }  # fmt: skip
+
+
+def test_waiter_gets_the_response_of_a_dead_letter():
+    refused = Answered(422, whole=(((b"A", b"b"),), b"no"))
+    told, _ = delivered(lambda *_: refused)
+    assert [(ending.state, ending.status, ending.body) for ending in told] == [("dead", 422, b"no")]
+
+
+def test_waiter_gets_only_the_final_result_after_retries():
+    answers = iter([DOWN, CREATED])
+    told, node = delivered(lambda name, *_: next(answers) if name == "c" else OK)
+    node.pass_s(3)
+    assert [name for name, _, _ in node.attempts].count("c") == 2
+    assert [ending.state for ending in told] == ["delivered"]
+
+
+def test_waiter_does_not_get_another_consumers_response():
+    told, _ = delivered(lambda name, *_: DOWN if name == "c" else CREATED)
+    assert told == []
+
+
+def test_unawaited_messages_cache_no_response():
+    cluster = Cluster(consumer("c"))
+    node = Node(cluster, answer=lambda *_: OK)
+    node.dispatcher.lead()
+    cluster.accept(b"one", stored(b"two", headers=((b"Crowd-Wait", b"7"),)))
+    node.pass_s(0.5)
+    assert node.dispatcher.awaited.kept == 0
+    assert not any(naming.awaited for _, _, naming in node.attempts)
+
+
+def test_batch_delivery_is_reported_without_a_response():
+    batch = BatchLimits("ndjson", 10, 1 << 20, 0)
+    told, node = delivered(lambda *_: OK, more=b"another", batch=batch)
+    assert len(node.batches[0][1]) == 2
+    assert told == [WaitResult("delivered")]
+
+
+def test_rejected_batch_reports_dead_once_the_message_is_isolated():
+    """The rejected batch is bisected until the message is alone."""
+    batch = BatchLimits("ndjson", 10, 1 << 20, 0)
+    told, _ = delivered(
+        lambda *_: Answered(422), more=b"another", batch=batch, answers=StatusRules(dead=("422",))
+    )
+    assert told == [WaitResult("dead")]
+
+
+def test_stepping_down_reports_unknown():
+    cluster = Cluster(consumer("c"))
+    node = Node(cluster)
+    node.dispatcher.lead()
+    cluster.accept(stored(b"x", headers=(wait_mark(ConsumerId(1)),)))
+    told = ask(node.dispatcher.awaited)
+    node.pass_s(0.1)
+    node.dispatcher.step_down()
+    assert told == [UNKNOWN]
+
+
+def test_i3_dead_letter_is_reported_only_after_commit():
+    """After a failover, the next leader could contradict an uncommitted result."""
+    refused = Answered(422, whole=(((b"A", b"b"),), b"no"))
+    cluster = Cluster(consumer("c"))
+    node = Node(cluster, answer=lambda *_: refused)
+    node.dispatcher.lead()
+    cluster.held = True
+    cluster.accept(stored(b"x", headers=(wait_mark(FIRST),)))
+    told = ask(node.dispatcher.awaited)
+    node.pass_s(3)
+    assert len(node.attempts) == 1
+    assert told == []
+    assert ask(node.dispatcher.awaited, now_s=cluster.clock.seconds(), who="b") == []
+    cluster.commit()
+    node.pass_s(0.1)
+    assert told == [complete_result("dead", 422, *refused.whole)]
+
+
+def test_awaited_dead_letter_is_proposed_promptly():
+    cluster = Cluster(consumer("c"))
+    node = Node(cluster, answer=lambda *_: Answered(422))
+    node.dispatcher.lead()
+    cluster.accept(stored(b"x", headers=(wait_mark(FIRST),)))
+    told = ask(node.dispatcher.awaited)
+    node.pass_s(0.03)
+    assert told == [WaitResult("dead")]
+
+
+def test_dead_letter_without_capacity_is_not_reported():
+    """With no capacity for the letter, the next leader attempts the message again."""
+    cluster = Cluster(consumer("c"))
+    cluster.ledger._letters._records = Records(count_max=0)
+    node = Node(cluster, answer=lambda *_: Answered(422))
+    node.dispatcher.lead()
+    cluster.accept(stored(b"x", headers=(wait_mark(FIRST),)))
+    told = ask(node.dispatcher.awaited)
+    node.pass_s(1)
+    assert told == []
+    node.dispatcher.step_down()
+    assert told == [], "the client's node asks the next leader"
+
+
+def test_unmarked_message_is_reported_delivered_without_a_response():
+    """The original producer did not wait, but a retry with its idempotency key does."""
+    told, node = delivered(lambda *_: CREATED, mark=2)
+    assert told == [WaitResult("delivered")]
+    assert node.dispatcher.awaited.asked == 0
+
+
+def test_unmarked_message_in_a_batch_is_reported_once_settled():
+    batch = BatchLimits("ndjson", 10, 1 << 20, 0)
+    told, _ = delivered(lambda *_: OK, mark=2, batch=batch)
+    assert told == [WaitResult("delivered")]
+
+
+def test_skipped_message_is_reported_as_settled():
+    told, node = delivered(lambda *_: DOWN)
+    assert told == []
+    node.cluster.append(Skip(FIRST, 1))
+    node.pass_s(0.2)
+    assert told == [WaitResult("settled")]
+
+
+def test_message_settled_by_previous_leader_is_reported():
+    """The waiter registered before this leader applied the settlement."""
+    cluster = Cluster(consumer("c"))
+    node = Node(cluster)
+    node.dispatcher.lead()
+    told = ask(node.dispatcher.awaited)
+    with cluster.one_turn():
+        cluster.accept(b"x")
+        cluster.append(Settle(FIRST, ((Position(1), Position(1)),)))
+    node.pass_s(0.2)
+    assert told == [WaitResult("delivered")]
+    assert node.attempts == []
+
+
+def test_ledger_checks_for_waiters_are_throttled():
+    cluster = Cluster(consumer("c"))
+    node = Node(cluster)
+    node.dispatcher.lead()
+    cluster.accept(b"x", b"y")
+    told = [ask(node.dispatcher.awaited, position) for position in (1, 2)]
+    for position in (1, 2):
+        cluster.append(Settle(FIRST, ((Position(position), Position(position)),)))
+    assert told == [[WaitResult("delivered")], []]
+    node.pass_s(LOOK_EVERY_S + 0.02)
+    assert told[1] == [WaitResult("delivered")]
+
+
+def test_removing_the_consumer_reports_unknown():
+    told, node = delivered(lambda *_: DOWN)
+    node.cluster.append(RemoveConsumer(FIRST, "drop"))
+    node.pass_s(0.1)
+    assert told == [UNKNOWN]

@@ -1,0 +1,138 @@
+"""Wait reasons reported by the leader's pipelines: one test for each reason."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.delivery.pipeline import LEASE_S
+from crowd.delivery.scheduling.outcome import Answered, Failed
+from crowd.delivery.scheduling.retry_state import letter_place
+from crowd.delivery.wait_reasons import QueriedMessage, cause_of, reason_of
+from crowd.http.client.failure import FailureKind
+from crowd.model.command import Replay
+from crowd.model.definition import Breaker
+from crowd.model.message import MessageIds, message_id
+from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
+
+TAG = "0123abcd"
+
+
+def reason(node, position, *, letter=0, of=1):
+    """Return why the message at `position` waits for consumer `of`."""
+    tried = node.dispatcher.attempts.at(position).get(1, ())
+    sought = QueriedMessage(letter_place(letter) if letter else position, position, tried)
+    known = node.cluster.ledger.consumers[of]
+    return reason_of(
+        node.dispatcher.pipeline(of), known, sought, MessageIds(TAG), node.cluster.clock.seconds()
+    )
+
+
+def lead(*bodies, answer=None, **definition):
+    """Return a leader that has accepted these messages for one consumer."""
+    cluster = Cluster(consumer("c", **definition))
+    node = Node(cluster, answer=answer)
+    node.dispatcher.lead()
+    cluster.accept(*bodies)
+    node.pass_s(0.1)
+    return node
+
+
+def test_attempt_in_flight():
+    assert reason(lead(b"one"), 1).kind == "under_way"
+
+
+def test_failed_message_reports_its_response_and_next_attempt():
+    node = lead(b"one", answer=lambda *_: Answered(503, retry_after_s=30.0))
+    found = reason(node, 1)
+    assert (found.kind, found.why) == (
+        "asked_to_wait",
+        "c did not take it: answered 503, and asked for 30 s",
+    )
+    assert found.next_s == pytest.approx(30, abs=0.2)
+
+
+def test_open_breaker():
+    node = lead(b"one", b"two", b"three", answer=lambda *_: DOWN, breaker=Breaker(failures=2))
+    found = reason(node, 3)
+    assert found.kind == "held"
+    assert "connect: refused" in found.why
+    assert "See that c runs" in found.do
+
+
+@pytest.mark.parametrize(
+    ("answer", "kind"),
+    [(Answered(403), "credentials"), (Answered(429, retry_after_s=9.0), "asked_to_wait")],
+)
+def test_open_breaker_reports_a_specific_cause(answer, kind):
+    node = lead(b"one", b"two", answer=lambda *_: answer, breaker=Breaker(failures=2))
+    assert reason(node, 2).kind == kind
+
+
+def test_message_behind_another_of_its_key():
+    first = stored(b"1", headers=((b"X-Lead", b"7"),))
+    node = lead(first, first, first, order="header:x-lead", answer=lambda *_: Answered(500))
+    assert reason(node, 1).why == "c waits for the leader before to end"
+    node.pass_s(LEASE_S)
+    for position in (2, 3):
+        found = reason(node, position)
+        assert found.kind == "key"
+        assert message_id(TAG, 1) in found.why
+
+
+def test_key_blocked_by_a_dead_letter():
+    first = stored(b"1", headers=((b"X-Lead", b"7"),))
+    node = lead(
+        first, first, order="header:x-lead", answer=lambda *_: Answered(400), on_dead="hold"
+    )
+    node.pass_s(LEASE_S + 1)
+    assert reason(node, 2).why.endswith("that one is a dead letter")
+
+
+def test_message_behind_a_backlog():
+    node = lead(*[b"x"] * 50, answer=lambda *_: OK, rate="1/s")
+    found = reason(node, 50)
+    assert found.kind == "backlog"
+    assert found.why.startswith("it waits for its turn at c, with up to 4")
+    assert "which is 1/s" in found.do
+    node = lead(*[b"x"] * 50, concurrency=1)
+    assert "concurrency" in reason(node, 50).do
+    node.end()
+    node.pass_s(0.3)
+    assert reason(node, 3).why.endswith("up to 1 before it, and it takes 1 a second")
+
+
+def test_invalid_consumer_definition():
+    found = reason(lead(b"one", url="http://nowhere"), 1)
+    assert (found.kind, found.why) == ("definition", "c cannot be attempted: no address")
+
+
+def test_replayed_letter_in_flight():
+    node = lead(b"one", answer=lambda *_: Answered(400))
+    node.pass_s(1)
+    node.answer = None
+    node.cluster.append(Replay(consumer=1, letters=(1,)))
+    node.pass_s(0.2)
+    assert reason(node, 1, letter=1).kind == "under_way"
+
+
+@pytest.mark.parametrize(
+    ("answer", "kind"),
+    [
+        (Answered(302, leads_to="/login"), "misplaced"),
+        (Answered(401), "credentials"),
+        (Answered(404), "misplaced"),
+        (Answered(408), "fails"),
+        (Answered(422), "refused"),
+        (Answered(500), "fails"),
+        (Answered(503), "fails"),
+        (Answered(503, retry_after_s=1.0), "asked_to_wait"),
+        (Failed(FailureKind.CONNECT, "refused"), "unreachable"),
+        (Failed(FailureKind.TIMEOUT, "15 s"), "fails"),
+        (Failed(FailureKind.TLS, "no"), "certificate"),
+        (Failed(FailureKind.UNSIGNED, "no file"), "credentials"),
+    ],
+)
+def test_each_failure_has_a_remedy_that_names_the_consumer(answer, kind):
+    found, do = cause_of(answer, "crm")
+    assert found == kind
+    assert "crm" in do

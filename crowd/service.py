@@ -74,8 +74,8 @@ from crowd.node.systemd import Systemd
 from crowd.node.waits import EngineWaits
 from crowd.peers.dialer import client_endpoint
 from crowd.peers.transport import PeerLinks
-from crowd.producers.checks import make_spawner
 from crowd.producers.ingress import IngressBackend, LocalIngress, keyrings, utc_now, wall_us
+from crowd.producers.validation_queue import make_spawner
 from crowd.raft import consensus
 from crowd.replica.dependencies import EngineDependencies, EngineLimits, Identity, Space
 from crowd.replica.engine import Engine

@@ -23,7 +23,7 @@ from crowd.admin.consumers import consumer_of
 from crowd.admin.searcher import SearchRequest, SearchResult
 from crowd.model.errors import DamagedEntryError, StorageFailedError
 from crowd.model.message import MessageIds, Position
-from crowd.producers.checks import HelperConnection
+from crowd.producers.validation_queue import HelperConnection
 from crowd.sockets.frames import encode_frame
 
 if TYPE_CHECKING:

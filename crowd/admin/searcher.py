@@ -19,7 +19,7 @@ import msgspec
 from crowd.admin.sought import MessageMatcher, MessageSummary, SearchCriteria
 from crowd.model.command import Accept, read_command, split_entry
 from crowd.model.errors import MalformedError
-from crowd.producers.beside import failure, run
+from crowd.producers.child_process import failure, run
 from crowd.raft.interfaces import REGULAR
 from crowd.storage.journal.format import RECORD_HEADER_BYTES, decode_entry
 from crowd.storage.journal.reader import EntryExtent  # noqa: TC001 - msgspec resolves it

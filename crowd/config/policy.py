@@ -1,6 +1,6 @@
 """Value types for a route's admission policy: the checks a request must pass to be stored.
 
-`crowd.config.policy_tables` reads a policy, and ``crowd.producers.door`` enforces it. A policy is
+`crowd.config.policy_tables` reads a policy, and ``crowd.producers.admission`` enforces it. A policy is
 node-local and not replicated, since it applies only until a message is accepted. It contains hashes
 and references, never secrets, and is included in the configuration's ``file_hash`` so that
 differences between nodes are detected.

@@ -2,7 +2,7 @@
 
 Definitions and policies contain only references (``file:/path`` or ``env:NAME``), which each node
 resolves locally. ``crowd.delivery.formats.signing`` parses keys for outgoing requests, and
-``crowd.producers.door.signatures`` for incoming ones. Their invariant applies here too.
+``crowd.producers.admission.signatures`` for incoming ones. Their invariant applies here too.
 """
 
 from __future__ import annotations

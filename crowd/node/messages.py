@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from crowd.ledger import standings
 from crowd.model.idempotency import OWNERS_SINCE
-from crowd.producers.messages import Absence
+from crowd.producers.status_api import Absence
 
 if TYPE_CHECKING:
     from crowd.model.message import MessageIds, Position
@@ -36,7 +36,7 @@ class EngineMessageLog:
 
 
 class EngineMessageStatuses:
-    """Implementation of `crowd.producers.messages.MessageStatusSource` on the local ledger."""
+    """Implementation of `crowd.producers.status_api.MessageStatusSource` on the local ledger."""
 
     def __init__(self, engine: Engine) -> None:
         self._ledger = engine.ledger

@@ -2,7 +2,7 @@
 
 Only the leader delivers messages, so a node registers each wait with the leader, either locally or
 over the peer connection (`crowd.peers.wire.Await`). The leader's side is ``crowd.delivery.response_waiters``,
-and ``crowd.producers.waiting`` builds the HTTP response. A wait does not affect its message, which
+and ``crowd.producers.wait_for_response`` builds the HTTP response. A wait does not affect its message, which
 is already accepted.
 
 A wait continues across a leader change. The old leader may have logged a rejection, and the client
@@ -81,7 +81,7 @@ class WaitCounters(msgspec.Struct):
 
 
 class EngineWaits:
-    """Implementation of `crowd.producers.waiting.ConsumerResponseSource` on the local engine. Reactor thread only.
+    """Implementation of `crowd.producers.wait_for_response.ConsumerResponseSource` on the local engine. Reactor thread only.
 
     `first` lists consumer names in configuration order. They take precedence over other consumers.
     """

@@ -28,18 +28,18 @@ from crowd.model.client_identity import client_identity
 from crowd.model.errors import NoQuorumError
 from crowd.model.idempotency import NO_KEY, DuplicateResult, keyed
 from crowd.model.message import Message, MessageIds, Position, RouteId, encode_message_fields
-from crowd.producers.claims import ForwardedHeaderFilter
-from crowd.producers.door.asked import Admitted, Refused
-from crowd.producers.forms import NO_REDIRECTS, FormRedirects, is_navigation
-from crowd.producers.group import (
+from crowd.producers.admission.verdict import Admitted, Refused
+from crowd.producers.bulk_request import (
     GroupTooLargeError,
     encode_elements,
     first_id,
     group_reply,
     keys_of_events,
 )
+from crowd.producers.form_redirects import NO_REDIRECTS, FormRedirects, is_navigation
+from crowd.producers.forwarded_headers import ForwardedHeaderFilter
 from crowd.producers.idempotency import digests_of, digests_of_event, owner_of, read_key
-from crowd.producers.rules import READS, route_of, rules_of
+from crowd.producers.url_rules import READS, route_of, rules_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -52,12 +52,17 @@ if TYPE_CHECKING:
     from crowd.http.server.request import Request
     from crowd.model.definition import RouteDefinition
     from crowd.model.idempotency import GroupResult
-    from crowd.producers.door.asked import Verdict
-    from crowd.producers.door.door import RouteAdmission
-    from crowd.producers.messages import MessageStatusAPI
-    from crowd.producers.route_doors import AdmissionRegistry
-    from crowd.producers.through import ReadProxy
-    from crowd.producers.waiting import AwaitedResult, SynchronousWrites, Wait, WaitingProducer
+    from crowd.producers.admission.checks import RouteAdmission
+    from crowd.producers.admission.verdict import Verdict
+    from crowd.producers.reverse_proxy import ReadProxy
+    from crowd.producers.route_admission import AdmissionRegistry
+    from crowd.producers.status_api import MessageStatusAPI
+    from crowd.producers.wait_for_response import (
+        AwaitedResult,
+        SynchronousWrites,
+        Wait,
+        WaitingProducer,
+    )
 
 METHODS_NEVER_STORED: Final = frozenset(("GET", "HEAD", "OPTIONS", "CONNECT", "TRACE"))
 """Methods that are read-only or that concern the connection itself."""

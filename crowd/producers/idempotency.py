@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.model.codec import bytes_header, pack
 from crowd.model.idempotency import DIGEST_BYTES, NAME_BYTES
-from crowd.producers.door.rate import client_key
+from crowd.producers.admission.rate_limit import client_key
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

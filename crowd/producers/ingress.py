@@ -1,7 +1,7 @@
 """Assembly of one process's ingress, in a node without workers or in each worker.
 
 It builds the HTTP server (``crowd.http.server``), the route handlers (``crowd.producers.api``) and
-the admission checks (``crowd.producers.door``) from the configuration. The caller supplies the
+the admission checks (``crowd.producers.admission``) from the configuration. The caller supplies the
 backend and the endpoints to listen on.
 """
 
@@ -24,19 +24,19 @@ from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory, ProducerListener, WrappedEndpoint
 from crowd.http.server.proxies import TrustedProxies
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
+from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.signatures import parser
 from crowd.producers.api import ProducerAPI
-from crowd.producers.checks import ValidationQueue, make_spawner
-from crowd.producers.door.door import RouteAdmission
-from crowd.producers.door.signatures import parser
-from crowd.producers.forms import form_redirects
-from crowd.producers.messages import MessageStatusAPI
+from crowd.producers.form_redirects import form_redirects
 from crowd.producers.pass_through import PassThroughRoute, methods_of
 from crowd.producers.pass_through_slots import PassThroughSlots, SlotKind
-from crowd.producers.route_doors import AdmissionRegistry, RejectionCounters
+from crowd.producers.reverse_proxy import ReadProxy
+from crowd.producers.route_admission import AdmissionRegistry, RejectionCounters
 from crowd.producers.router import Router
-from crowd.producers.through import ReadProxy
+from crowd.producers.status_api import MessageStatusAPI
 from crowd.producers.upstream import Upstreams
-from crowd.producers.waiting import SynchronousWrites
+from crowd.producers.validation_queue import ValidationQueue, make_spawner
+from crowd.producers.wait_for_response import SynchronousWrites
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
 
     from crowd.config.file import Configuration
     from crowd.http.server.tls import ProducerTLS
+    from crowd.producers.admission.signatures import Verifier
     from crowd.producers.api import MessageLog
-    from crowd.producers.door.signatures import Verifier
-    from crowd.producers.messages import MessageStatusSource
+    from crowd.producers.status_api import MessageStatusSource
     from crowd.producers.upstream import ReadCounters
-    from crowd.producers.waiting import ConsumerResponseSource
+    from crowd.producers.wait_for_response import ConsumerResponseSource
 
 DRAIN_S: Final = 10.0
 """How long shutdown waits for pending responses. Longer than the default `acknowledge_within`."""

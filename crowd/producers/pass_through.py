@@ -1,7 +1,7 @@
 # ruff: noqa: N802 - Twisted's names
 """Pass-through routes (``store = false``): a reverse proxy for every method.
 
-Extends the read proxy in ``crowd.producers.through`` with admission, streamed request bodies,
+Extends the read proxy in ``crowd.producers.reverse_proxy`` with admission, streamed request bodies,
 WebSockets, and graceful closing of long-lived streams. Nothing here touches the log, so these
 routes work without a quorum.
 
@@ -36,11 +36,11 @@ from crowd.http.server.problems import problem_reply
 from crowd.http.server.reply import NO_CONTENT, make_reply
 from crowd.http.server.stream import Phase, Stream
 from crowd.model.errors import AttemptFailedError
-from crowd.producers.claims import ForwardedHeaderFilter
-from crowd.producers.door.asked import Admitted, Refused
+from crowd.producers.admission.verdict import Admitted, Refused
+from crowd.producers.forwarded_headers import ForwardedHeaderFilter
 from crowd.producers.pass_through_slots import SlotKind
-from crowd.producers.rules import USUAL_METHODS
-from crowd.producers.through import ProxiedRead, ReadProxy, origin_of_request
+from crowd.producers.reverse_proxy import ProxiedRead, ReadProxy, origin_of_request
+from crowd.producers.url_rules import USUAL_METHODS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
@@ -54,10 +54,10 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message
-    from crowd.producers.door.asked import Verdict
-    from crowd.producers.door.door import RouteAdmission
+    from crowd.producers.admission.checks import RouteAdmission
+    from crowd.producers.admission.verdict import Verdict
     from crowd.producers.pass_through_slots import PassThroughSlots
-    from crowd.producers.route_doors import AdmissionRegistry
+    from crowd.producers.route_admission import AdmissionRegistry
     from crowd.producers.upstream import Upstream
 
 RETIRE_S: Final = 8.0

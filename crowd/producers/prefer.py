@@ -1,7 +1,7 @@
 """Parsing of ``Prefer: wait=N`` (RFC 7240), the time a producer waits for the consumer.
 
 The ``wait`` preference applies to this hop and is removed; other preferences are forwarded.
-``crowd.producers.waiting`` implements the wait.
+``crowd.producers.wait_for_response`` implements the wait.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ Werkzeug match costs 10-20 us, so successful matches are cached. The cache is an
 entries, because producers choose the paths.
 
 A path is rejected if a consumer might interpret it as one outside its route
-(``crowd.producers.paths``). If the node's host names are configured, other hosts are rejected (RFC
+(``crowd.producers.path_ambiguity``). If the node's host names are configured, other hosts are rejected (RFC
 9110 section 15.5.20), which prevents DNS rebinding.
 """
 
@@ -26,9 +26,9 @@ from crowd.http.server.problems import (
     problem_reply,
     reply_to_error,
 )
-from crowd.producers.forms import NO_REDIRECTS, is_navigation
-from crowd.producers.paths import BadPathError
-from crowd.producers.rules import PREFIX_ROOT_SUFFIX, match, route_of
+from crowd.producers.form_redirects import NO_REDIRECTS, is_navigation
+from crowd.producers.path_ambiguity import BadPathError
+from crowd.producers.url_rules import PREFIX_ROOT_SUFFIX, match, route_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from crowd.http.server.reply import Reply
     from crowd.http.server.request import Request
     from crowd.http.server.shared import Shown
-    from crowd.producers.forms import FormRedirects
-    from crowd.producers.route_doors import AdmissionRegistry
+    from crowd.producers.form_redirects import FormRedirects
+    from crowd.producers.route_admission import AdmissionRegistry
 
 MATCHES_CACHED: Final = 1024
 

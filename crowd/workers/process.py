@@ -19,7 +19,7 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.logger import InvalidLogLevelError, Logger, LogLevel
 from twisted.protocols.basic import LineReceiver
 
-from crowd.producers.checks import environment
+from crowd.producers.validation_queue import environment
 from crowd.workers.link import SingleLinkFactory, WorkerLink
 
 if TYPE_CHECKING:

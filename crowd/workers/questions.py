@@ -1,6 +1,6 @@
 """A worker's client for message status queries and for waiting on consumer responses.
 
-Implements `crowd.producers.messages.MessageStatusSource` and `crowd.producers.waiting.ConsumerResponseSource` by forwarding to
+Implements `crowd.producers.status_api.MessageStatusSource` and `crowd.producers.wait_for_response.ConsumerResponseSource` by forwarding to
 the engine process. Used in the reactor thread only.
 """
 
@@ -15,7 +15,7 @@ from crowd.ledger.standings import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import ConsumerId, MessageIds
 from crowd.model.value import INTEGER_MAX
-from crowd.producers.messages import Absence
+from crowd.producers.status_api import Absence
 from crowd.workers.wire import AwaitConsumer, CancelWait, FindMessage, MessageFound, WaitEnded
 
 if TYPE_CHECKING:

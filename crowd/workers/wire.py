@@ -225,7 +225,7 @@ class MessageFound(Value, frozen=True, tag=23):
     """To a worker: the response to status query ``number``.
 
     ``consumers`` has each consumer's name, state and number of failed attempts. If ``route`` is
-    None, the message was not found and ``state`` is a `crowd.producers.messages.Absence` value.
+    None, the message was not found and ``state`` is a `crowd.producers.status_api.Absence` value.
     """
 
     number: Counted

@@ -14,7 +14,7 @@ from crowd.delivery.response_waiters import UNKNOWN
 from crowd.model.errors import MalformedFrameError
 from crowd.model.idempotency import NO_KEY, DuplicateResult, GroupResult
 from crowd.model.metrics import MetricType, parse_sample
-from crowd.producers.messages import Absence
+from crowd.producers.status_api import Absence
 from crowd.replica.proposal import group_bytes
 from crowd.sockets.frames import FRAME_BYTES_MAX
 from crowd.workers.message_log import OFFER_BYTES_MAX, WINDOW_BYTES
@@ -41,8 +41,8 @@ if TYPE_CHECKING:
     from crowd.delivery.response_waiters import WaitResult
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
-    from crowd.producers.messages import MessageStatusSource, MessageStatusView
-    from crowd.producers.waiting import ConsumerResponseSource
+    from crowd.producers.status_api import MessageStatusSource, MessageStatusView
+    from crowd.producers.wait_for_response import ConsumerResponseSource
     from crowd.replica.proposal import Outcome, Submission
     from crowd.workers.link import WorkerLink
     from crowd.workers.wire import MetricSamples, State, ToWorker

@@ -15,8 +15,8 @@ from hashlib import sha256
 
 from crowd.config.file import from_text
 from crowd.node import garbage
-from crowd.producers.door.asked import AdmissionRequest, Admitted
-from crowd.producers.door.door import RouteAdmission
+from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.verdict import AdmissionRequest, Admitted
 
 KEY = b"crowd_SrDJXrxrlSLTAdLuZCExgdIiyX-4eA8d4hvBvkTbLRg"
 BODY = b'{"message":"this is a lead message", "shop": "a23m07b23", "pad":"%s"}' % (b"x" * 260)

@@ -30,9 +30,9 @@ from crowd.http.server.listener import ProducerFactory, ProducerListener
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import MessageIds, Position, RouteId
 from crowd.node import garbage, polling
+from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.api import ProducerAPI
-from crowd.producers.door.door import RouteAdmission
-from crowd.producers.route_doors import AdmissionRegistry
+from crowd.producers.route_admission import AdmissionRegistry
 from crowd.producers.router import Router
 
 CANDIDATES = ("open", "key", "once", "both")

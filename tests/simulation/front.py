@@ -11,7 +11,7 @@ import random
 
 import msgspec
 
-from crowd.producers.waiting import SynchronousWrites
+from crowd.producers.wait_for_response import SynchronousWrites
 
 ROUTE = "/orders"
 WAIT_S = 3.0

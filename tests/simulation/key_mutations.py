@@ -242,7 +242,7 @@ KEYED = (
         profile="keys",
     ),
     Mutation(
-        "the wrong first id", "the head names the first message", "crowd/producers/group.py",
+        "the wrong first id", "the head names the first message", "crowd/producers/bulk_request.py",
         "    if grouped.replayed and grouped.replayed[0][0] == 0:\n", "    if False:\n",
         profile="keys",
     ),

@@ -15,8 +15,8 @@ import hashlib
 import msgspec
 
 from crowd.config.policy import KeyPolicy, Policy
-from crowd.producers.door.door import RouteAdmission
-from crowd.producers.route_doors import AdmissionRegistry
+from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.route_admission import AdmissionRegistry
 from tests.simulation.front import ROUTE
 from tests.simulation.manners import KEYS
 

@@ -175,7 +175,7 @@ class ClassifiedHeaders(msgspec.Struct, gc=False):
     key_index: int = -1
     found: dict[object, Any] = {}
     """Cached result of an admission check on these headers, keyed by the check. It has at most one
-    entry (see `crowd.producers.door.asked.AdmissionRequest`).
+    entry (see `crowd.producers.admission.verdict.AdmissionRequest`).
     """
     _packed_of: list[Field] | None = None
     _packed: bytes = b""

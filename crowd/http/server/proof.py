@@ -1,6 +1,6 @@
 """Extraction of names from a producer's TLS client certificate.
 
-``crowd.producers.door.certificates`` authorizes requests by these names. The certificate itself was
+``crowd.producers.admission.certificates`` authorizes requests by these names. The certificate itself was
 already verified in the handshake.
 """
 

@@ -3,7 +3,7 @@
 
 TLS 1.2 and 1.3 are supported. The PEM files are read at startup and whenever the operator requests
 a reload. New connections use the latest context, and existing ones keep theirs. A reload with
-invalid files changes nothing. ``crowd.producers.door.certificates`` authorizes client certificates.
+invalid files changes nothing. ``crowd.producers.admission.certificates`` authorizes client certificates.
 """
 
 from __future__ import annotations

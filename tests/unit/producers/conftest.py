@@ -18,15 +18,15 @@ from crowd.http.server.listener import ProducerFactory
 from crowd.ledger.standings import MessageStatus, PerConsumerStatus
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import ConsumerId, Message, MessageIds, Position, RouteId, decode_message
+from crowd.producers.admission import checks as route_door
 from crowd.producers.api import ProducerAPI
-from crowd.producers.door import door as route_door
-from crowd.producers.forms import form_redirects
-from crowd.producers.messages import Absence, MessageStatusAPI
-from crowd.producers.route_doors import AdmissionRegistry, RejectionCounters
+from crowd.producers.form_redirects import form_redirects
+from crowd.producers.reverse_proxy import ReadProxy
+from crowd.producers.route_admission import AdmissionRegistry, RejectionCounters
 from crowd.producers.router import Router
-from crowd.producers.through import ReadProxy
+from crowd.producers.status_api import Absence, MessageStatusAPI
 from crowd.producers.upstream import Upstreams
-from crowd.producers.waiting import SynchronousWrites
+from crowd.producers.wait_for_response import SynchronousWrites
 from tests.unit.http.client.rig import Endpoint
 
 if TYPE_CHECKING:

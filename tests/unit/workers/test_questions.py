@@ -8,7 +8,7 @@ from crowd.delivery.response_waiters import WaitResult
 from crowd.ledger.standings import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import MessageIds
-from crowd.producers.messages import Absence
+from crowd.producers.status_api import Absence
 from crowd.workers.questions import QUERIES_MAX, EngineQueryClient
 from crowd.workers.wire import (
     AwaitConsumer,

@@ -32,14 +32,14 @@ from crowd.model.errors import (
 from crowd.model.idempotency import DuplicateResult, GroupResult
 from crowd.model.message import ConsumerId, MessageIds, Position, RouteId, decode_message
 from crowd.peers.certificates import make_authority, make_node
+from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.api import ProducerAPI
-from crowd.producers.door.door import RouteAdmission
-from crowd.producers.messages import Absence, MessageStatusAPI
-from crowd.producers.route_doors import AdmissionRegistry
+from crowd.producers.reverse_proxy import ReadProxy
+from crowd.producers.route_admission import AdmissionRegistry
 from crowd.producers.router import Router
-from crowd.producers.through import ReadProxy
+from crowd.producers.status_api import Absence, MessageStatusAPI
 from crowd.producers.upstream import Upstreams
-from crowd.producers.waiting import SynchronousWrites
+from crowd.producers.wait_for_response import SynchronousWrites
 from crowd.sockets.tls import make_options, read_certificates, read_key
 
 if TYPE_CHECKING:

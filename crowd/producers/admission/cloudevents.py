@@ -1,0 +1,94 @@
+"""Extraction of CloudEvent identities from requests. No I/O.
+
+``source`` and ``id`` together identify an event (CloudEvents 1.0.2, section 3.1): two events that
+agree in both are duplicates, whatever else they contain.
+
+A request can be an event in binary mode, with ``ce-`` headers (HTTP binding, section 3.1), an event
+in structured mode, or a batch. Header values are percent-encoded (3.1.3.2) and may be quoted.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+
+from crowd.model.cloudevent import EVENT, decode_header_value
+from crowd.producers.admission.content import decoded
+from crowd.producers.admission.verdict import Reason, Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.producers.admission.bulk_split import Elements
+    from crowd.producers.admission.verdict import AdmissionRequest
+
+_Text = Annotated[str, msgspec.Meta(min_length=1, max_length=4_096)]
+
+EventName = tuple[bytes, bytes]
+"""An event's source and id."""
+
+
+class _EventIdentity(msgspec.Struct, gc=False):
+    """The identifying attributes of a structured-mode event."""
+
+    source: _Text
+    id: _Text
+
+
+_decode_identity: Final = msgspec.json.Decoder(_EventIdentity).decode
+
+
+def event_identities(
+    request: AdmissionRequest, elements: Elements | None, bytes_max: int
+) -> Sequence[EventName] | Refused:
+    """Return the source and id of each message in the request; empty if it has no events.
+
+    The result is also empty if there is an Idempotency-Key, which takes precedence. An event
+    without a source or id is rejected. `bytes_max` limits the decompressed body.
+    """
+    if request.values(b"idempotency-key"):
+        return ()
+    if elements is not None:
+        return _batch_identities(elements) if elements.content_type == EVENT else ()
+    if request.media_type() == EVENT:
+        body = decoded(request, bytes_max)
+        if isinstance(body, Refused):
+            return body
+        name = _structured_identity(body)
+        return Refused(Reason.MALFORMED, name) if isinstance(name, str) else (name,)
+    return _binary_identity(request) if request.values(b"ce-specversion") else ()
+
+
+def _batch_identities(elements: Elements) -> Sequence[EventName] | Refused:
+    names = []
+    for index, body in enumerate(elements.bodies):
+        name = _structured_identity(body)
+        if isinstance(name, str):
+            return Refused(Reason.MALFORMED, f"element {index}: {name}", facts=(("index", index),))
+        names.append(name)
+    return names
+
+
+def _structured_identity(body: bytes | msgspec.Raw) -> EventName | str:
+    """Return the source and id of a JSON-encoded event, or an error message."""
+    try:
+        identity = _decode_identity(body)
+        return identity.source.encode("utf-8"), identity.id.encode("utf-8")
+    except (RecursionError, ValueError) as error:  # msgspec's errors are ValueErrors
+        return f"this is no event with a source and an id: {str(error) or 'nested too deep'}"
+
+
+def _binary_identity(request: AdmissionRequest) -> Sequence[EventName] | Refused:
+    name = []
+    for field in (b"ce-source", b"ce-id"):
+        values = request.values(field)
+        try:
+            value = decode_header_value(values[0]).encode("utf-8") if len(values) == 1 else b""
+        except UnicodeDecodeError:
+            value = b""
+        if not 0 < len(value) <= 4_096:
+            detail = f"an event has one {field.decode('ascii')} of 1 to 4096 bytes in UTF-8"
+            return Refused(Reason.MALFORMED, detail)
+        name.append(value)
+    return ((name[0], name[1]),)

@@ -1,0 +1,165 @@
+"""Content validation for a route. No I/O.
+
+The checks run in this order: sizes, Content-Type, Content-Encoding, JSON syntax, JSON Schema. They
+never modify the body, which is stored as received (I9).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from crowd.config.schema import compile_schema
+from crowd.model.coding import WINDOWS, TooLargeError, decode
+from crowd.producers.admission.json_check import NotJsonError, line_and_column, read_json
+from crowd.producers.admission.verdict import Reason, Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    import msgspec
+
+    from crowd.config.policy import ContentPolicy
+    from crowd.producers.admission.verdict import AdmissionRequest, Field
+
+_BOM: Final = b"\xef\xbb\xbf"
+"""UTF-8 byte order mark, which some programs put before JSON. Parsers may ignore it (RFC 8259
+section 8.1).
+"""
+
+_QUOTED_MAX: Final = 80
+"""Maximum length of client input that an error response quotes."""
+
+
+class ContentValidator:
+    """Content validator of one route. The constructor raises ValueError for an invalid schema."""
+
+    def __init__(self, policy: ContentPolicy) -> None:
+        self._policy = policy
+        self._types = frozenset(each.encode("ascii") for each in policy.types)
+        text = policy.schema_text
+        self._schema = None if text is None else compile_schema(text)
+        listed = ", ".join(policy.types)
+        self._accepted: tuple[Field, ...] = tuple(
+            (name, listed.encode("ascii")) for name in (b"Accept", b"Accept-Post")
+        )
+
+    def head(self, headers: Sequence[Field], body_bytes: int) -> Refused | None:
+        """Check the route's limits on body size and headers; return a rejection or None."""
+        policy = self._policy
+        if body_bytes > policy.body_bytes_max:
+            return Refused(Reason.BODY, f"over {policy.body_bytes_max} bytes on this route")
+        if len(headers) > policy.fields_max:
+            return Refused(Reason.HEAD, f"over {policy.fields_max} fields on this route")
+        head_bytes = sum(len(name) + len(value) + 4 for name, value in headers)
+        if head_bytes > policy.head_bytes_max:
+            return Refused(Reason.HEAD, f"over {policy.head_bytes_max} bytes on this route")
+        return None
+
+    def check_request_type(self, request: AdmissionRequest) -> Refused | None:
+        """Check the Content-Type of a complete request. A DELETE without a body is exempt."""
+        return None if _is_empty_delete(request) else self.type(request)
+
+    def body(self, request: AdmissionRequest) -> Refused | None:
+        """Validate the body of a single-message request; return a rejection or None."""
+        return (
+            None
+            if _is_empty_delete(request) or not self._policy.json
+            else self._check_json(request)
+        )
+
+    def elements(self, bodies: Iterable[msgspec.Raw]) -> Refused | None:
+        """Validate each element of a bulk request; return the first rejection, or None."""
+        policy = self._policy
+        if not policy.json:
+            return None
+        for index, body in enumerate(bodies):
+            facts = (("index", index),)
+            try:
+                value = read_json(bytes(body), depth=policy.depth, unique=policy.unique)
+            except NotJsonError as error:
+                location = "" if error.offset is None else f", at byte {error.offset} of it"
+                words = f"element {index} is not JSON: {error.words}{location}"
+                return Refused(Reason.MALFORMED, words, facts=facts)
+            refused = None if self._schema is None else self._check_schema(value)
+            if refused is not None:
+                detail = f"element {index}: {refused.detail}"
+                return Refused(refused.reason, detail, facts=(*facts, *refused.facts))
+        return None
+
+    def type(self, request: AdmissionRequest) -> Refused | None:
+        """Check the Content-Type against the allowed types; return a rejection or None."""
+        if not self._types:
+            return None
+        media = request.media_type()
+        kind, slash, _ = media.partition(b"/")
+        if media in self._types or (slash and kind + b"/*" in self._types):
+            return None
+        count = len(request.values(b"content-type"))
+        found = _quote(media) if count == 1 else f"{count} of them"
+        detail = f"found Content-Type {found}; expected {' or '.join(self._policy.types)}"
+        return Refused(Reason.TYPE, detail, self._accepted)
+
+    def _check_json(self, request: AdmissionRequest) -> Refused | None:
+        policy = self._policy
+        body = decoded(request, policy.decoded_bytes_max)
+        if isinstance(body, Refused):
+            return body
+        try:
+            value = read_json(body, depth=policy.depth, unique=policy.unique)
+        except NotJsonError as error:
+            return malformed_refusal(error, body)
+        return None if self._schema is None else self._check_schema(value)
+
+    def _check_schema(self, value: Any) -> Refused | None:
+        assert self._schema is not None
+        found = self._schema.mismatch(value)
+        if found is None:
+            return None
+        pointer, detail = found
+        facts = () if pointer is None else (("pointer", pointer),)
+        return Refused(Reason.SCHEMA, detail, facts=facts)
+
+
+def _is_empty_delete(request: AdmissionRequest) -> bool:
+    """Return whether the request is a DELETE without a body, which has no content to validate."""
+    return not request.body and request.method == b"DELETE"
+
+
+def decoded(request: AdmissionRequest, bytes_max: int) -> bytes | Refused:
+    """Return the body, decompressed and without a byte order mark, or a rejection.
+
+    `bytes_max` limits the decompressed size. It does not apply to an uncompressed body.
+    """
+    coding = b", ".join(request.values(b"content-encoding")).strip().lower()
+    if not coding or coding == b"identity":
+        return request.body.removeprefix(_BOM)
+    if coding not in WINDOWS:
+        return Refused(
+            Reason.CODING,
+            f"found Content-Encoding {_quote(coding)}; expected gzip, deflate or none",
+            ((b"Accept-Encoding", b"gzip, deflate"),),
+        )
+    try:
+        return decode(request.body, coding, bytes_max).removeprefix(_BOM)
+    except TooLargeError:
+        return Refused(Reason.BODY, f"over {bytes_max} bytes once it is decoded")
+    except ValueError as error:
+        return Refused(Reason.MALFORMED, f"the body is not {coding.decode('ascii')}: {error}")
+
+
+def malformed_refusal(
+    error: NotJsonError, body: bytes, facts: tuple[tuple[str, int], ...] = ()
+) -> Refused:
+    """Return the rejection for invalid JSON, with the error's location and extra `facts`."""
+    if error.offset is None:
+        return Refused(Reason.MALFORMED, f"the body is not JSON: {error.words}", facts=facts)
+    line, column = line_and_column(body, error.offset)
+    return Refused(
+        Reason.MALFORMED,
+        f"the body is not JSON: {error.words}, in line {line}, column {column}",
+        facts=(*facts, ("line", line), ("column", column), ("offset", error.offset)),
+    )
+
+
+def _quote(value: bytes) -> str:
+    return ascii(value[:_QUOTED_MAX].decode("utf-8", "replace"))

@@ -1,0 +1,144 @@
+"""CORS policy of a route (Fetch standard, section 3.2). No I/O.
+
+Requests without an Origin header are allowed: CORS protects browser users and does not restrict
+other clients. A disallowed Origin is rejected even if the browser sends the request without a
+preflight and would only hide the response, because storing the message is the side effect that
+matters. Same-origin requests are allowed, since browsers send Origin with those posts too.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.config.policy import ANY_METHOD
+from crowd.producers.admission.verdict import Reason, Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.config.policy import CorsPolicy
+    from crowd.producers.admission.verdict import Field
+
+REQUEST_HEADERS_BYTES_MAX: Final = 4_096
+"""Longest ``Access-Control-Request-Headers`` value that is echoed. Browsers list only a few names.
+"""
+
+_ORIGIN: Final = b"origin"
+_DEFAULT_PORTS: Final = {
+    b"http": b":80",
+    b"https": b":443",
+}  # default ports, which browsers omit but proxies may include
+_VARY_ORIGIN: Final = (b"Vary", b"Origin")
+_VARY_PREFLIGHT: Final = (
+    b"Vary",
+    b"Origin, Access-Control-Request-Method, Access-Control-Request-Headers",
+)
+
+
+class CorsChecker:
+    """Origin check and CORS response headers for one route, which accepts `methods`."""
+
+    def __init__(self, policy: CorsPolicy, methods: Sequence[str]) -> None:
+        self._all = "*" in policy.origins
+        self._exact = frozenset(each.encode("ascii") for each in policy.origins)
+        self._wildcards = tuple(
+            tuple(each.encode("ascii").split(b"*", 1)) for each in policy.origins if "://*." in each
+        )
+        self._any_header = "*" in policy.headers
+        self._any_method = ANY_METHOD in methods
+        self._methods = ", ".join(sorted(methods)).encode("ascii")
+        self._max_age = (b"Access-Control-Max-Age", b"%d" % policy.max_age_s)
+        self._allowed_headers = ", ".join(policy.headers).encode("ascii")
+        self._credentials: tuple[Field, ...] = (
+            ((b"Access-Control-Allow-Credentials", b"true"),) if policy.credentials else ()
+        )
+        exposed = ", ".join(policy.expose).encode("ascii")
+        self._exposed: tuple[Field, ...] = (
+            ((b"Access-Control-Expose-Headers", exposed),) if exposed else ()
+        )
+
+    def look(
+        self, headers: Sequence[Field], *, over_tls: bool = False
+    ) -> tuple[Field, ...] | Refused:
+        """Return the CORS headers for any response to this request, or a rejection."""
+        origins = [value for name, value in headers if name.lower() == _ORIGIN]
+        if not origins:
+            return () if self._all else (_VARY_ORIGIN,)
+        if len(origins) == 1:
+            if self._is_allowed(origins[0]):
+                return self._answer(origins[0])
+            if _is_same_origin(origins[0], headers, over_tls=over_tls):
+                return (_VARY_ORIGIN,)
+        return Refused(
+            Reason.FOREIGN_PAGE,
+            "pages from this Origin may not post to this route",
+            headers=(_VARY_ORIGIN,),
+        )
+
+    def shown(self, headers: Sequence[Field]) -> tuple[Field, ...]:
+        """Return the CORS headers for an error response; empty if the Origin is not allowed."""
+        verdict = self.look(headers)
+        return () if isinstance(verdict, Refused) else verdict
+
+    def preflight(self, headers: Sequence[Field]) -> tuple[Field, ...] | Refused:
+        """Return the response headers for a CORS preflight, or a rejection."""
+        by_name = {name.lower(): value for name, value in headers}
+        origin = by_name.get(_ORIGIN, b"")
+        if not self._is_allowed(origin):
+            return Refused(
+                Reason.FOREIGN_PAGE,
+                "pages from this Origin may not post to this route",
+                headers=(_VARY_PREFLIGHT,),
+            )
+        allowed = self._allowed_headers
+        requested = by_name.get(b"access-control-request-headers", b"")
+        if self._any_header and len(requested) <= REQUEST_HEADERS_BYTES_MAX:
+            allowed = requested
+        fields = ((b"Access-Control-Allow-Headers", allowed),) if allowed else ()
+        own = [each for each in self._answer(origin) if each not in (_VARY_ORIGIN, *self._exposed)]
+        methods = self._methods
+        if self._any_method:  # browsers ignore "*" for requests with credentials
+            methods = by_name.get(b"access-control-request-method", methods)
+        leave = ((b"Access-Control-Allow-Methods", methods), self._max_age)
+        return (*own, *leave, *fields, _VARY_PREFLIGHT)
+
+    def _answer(self, origin: bytes) -> tuple[Field, ...]:
+        if self._all:
+            return ((b"Access-Control-Allow-Origin", b"*"), *self._exposed)
+        return (
+            (b"Access-Control-Allow-Origin", origin),
+            *self._credentials,
+            *self._exposed,
+            _VARY_ORIGIN,
+        )
+
+    def _is_allowed(self, origin: bytes) -> bool:
+        if self._all:
+            return bool(origin)
+        if origin in self._exact:
+            return b"*" not in origin
+        return any(
+            len(origin) > len(front) + len(end) and origin.startswith(front) and origin.endswith(end)
+            and _is_host(origin[len(front) : -len(end)])
+            for front, end in self._wildcards
+        )  # fmt: skip
+
+
+def _is_host(text: bytes) -> bool:
+    """Return whether `text` is a valid subdomain prefix: labels only, without port or path."""
+    # RFC 1123 forbids underscores, but real host names have them and browsers accept them.
+    return text.replace(b".", b"").replace(b"-", b"").replace(b"_", b"").isalnum()
+
+
+def _is_same_origin(origin: bytes, headers: Sequence[Field], *, over_tls: bool) -> bool:
+    """Return whether `origin` matches the request's own Host.
+
+    An http origin does not match a TLS connection (RFC 6454, section 5). An https origin does match
+    a plaintext connection, because a proxy may have terminated TLS.
+    """
+    hosts = [value for name, value in headers if name.lower() == b"host"]
+    scheme, _, authority = origin.partition(b"://")
+    port = _DEFAULT_PORTS.get(scheme, b"")
+    if len(hosts) != 1 or (over_tls and scheme != b"https"):
+        return False
+    return authority.removesuffix(port) == hosts[0].lower().removesuffix(port) != b""

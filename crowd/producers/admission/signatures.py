@@ -1,0 +1,230 @@
+"""Producer authentication by webhook signature. No I/O.
+
+Most schemes are an HMAC over the body, often combined with a timestamp and an id. One variant of
+Standard Webhooks uses Ed25519. `crowd.config.policy.FORMS` describes each provider's scheme, and
+the caller supplies the `Secrets`.
+
+Invariants:
+
+- Secrets and expected signatures never appear in error text, and are compared in constant time.
+  Only a valid signature is reported as expired; any other is reported just as wrong.
+- The signed content is unambiguous: a timestamp has only digits, and an id has no dot. Otherwise an
+  attacker could shift the boundaries between timestamp, id and body of a recorded request, and
+  replay it as a different one.
+"""
+
+from __future__ import annotations
+
+import binascii
+import hmac
+import re
+from base64 import b64decode, b64encode
+from typing import TYPE_CHECKING, Final, Protocol
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+from crowd.config.policy import FORMS
+from crowd.delivery.formats.signing import SYMMETRIC, Secret
+from crowd.model.errors import SecretUnreadableError
+from crowd.producers.admission.verdict import KnownProducer, Reason, Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from crowd.config.policy import SignaturePolicy, SignatureScheme
+    from crowd.producers.admission.verdict import AdmissionRequest
+
+PUBLIC: Final = b"whpk_"
+"""Prefix of a Standard Webhooks public key. Shared secrets start with ``whsec_``."""
+
+SIGNATURES_MAX: Final = 16
+"""Maximum signatures per request. A provider sends one for each of its secrets."""
+
+PUBLIC_SIGNATURES_MAX: Final = 4
+"""Maximum signatures tried against a public key, because each attempt hashes the whole body."""
+
+_SECONDS = re.compile(rb"[0-9]{1,12}\Z")
+_ID = re.compile(rb"[^.]+\Z", re.DOTALL)
+
+
+class Verifier(Protocol):
+    """A shared secret or public key that verifies signatures."""
+
+    def verifies(self, form: SignatureScheme, content: bytes, given: Sequence[bytes]) -> bool:
+        """Return whether any signature in `given`, with its prefix, is valid for `content`."""
+
+
+class Secrets(Protocol):
+    """Source of the verifiers for a route's signatures."""
+
+    def current(self) -> Sequence[Verifier]:
+        """Return the current verifiers. Raises SecretUnreadableError if a secret is unreadable."""
+
+
+class SharedSecret:
+    """HMAC verifier for a shared secret."""
+
+    __slots__ = ("_secret",)
+
+    def __init__(self, secret: Secret) -> None:
+        self._secret = secret
+
+    def verifies(self, form: SignatureScheme, content: bytes, given: Sequence[bytes]) -> bool:
+        """See `Verifier`. The content is hashed once, however many signatures there are."""
+        digest = hmac.digest(self._secret.reveal(), content, form.hash)
+        own = form.prefix.encode("ascii")
+        if form.encoding == "hex":
+            own = own.lower() + digest.hex().encode("ascii")
+            given = [each.lower() for each in given]
+        else:
+            own += b64encode(digest)
+        equal = [hmac.compare_digest(own, each) for each in given]
+        return any(equal)
+
+
+class PublicKey:
+    """Ed25519 verifier for a provider's public key (``v1a`` of Standard Webhooks)."""
+
+    __slots__ = ("_key",)
+
+    def __init__(self, key: Ed25519PublicKey) -> None:
+        self._key = key
+
+    def verifies(self, form: SignatureScheme, content: bytes, given: Sequence[bytes]) -> bool:
+        """See `Verifier`. The content is hashed for each of the first `PUBLIC_SIGNATURES_MAX`."""
+        del form
+        own = [each[4:] for each in given if each.startswith(b"v1a,")]
+        return any(self._verifies(content, each) for each in own[:PUBLIC_SIGNATURES_MAX])
+
+    def _verifies(self, content: bytes, encoded: bytes) -> bool:
+        try:
+            self._key.verify(b64decode(encoded, validate=True), content)
+        except (binascii.Error, InvalidSignature):
+            return False
+        return True
+
+
+def parser(form: str) -> Callable[[Secret], Verifier]:
+    """Return the secret parser for scheme `form`. It raises ValueError for an invalid secret."""
+    return _standard if form in {"standard", "svix"} else _shared
+
+
+class SignatureAuthenticator:
+    """Authenticator for the webhook signatures of one route."""
+
+    def __init__(self, policy: SignaturePolicy, secrets: Secrets) -> None:
+        self._name = policy.name
+        form = policy.custom or FORMS[policy.form]
+        self._form = form
+        self._secrets = secrets
+        self._tolerance_s = policy.tolerance_s
+        self._header = form.header.lower().encode("ascii")
+        self._timestamp = form.timestamp.lower().encode("ascii")
+        self._id = form.id.lower().encode("ascii")
+        self._parts = re.split(r"(\{[a-z]+\})", form.content)
+        self._missing = self._refused(
+            f"found no signature; expected one in {form.header}", absent=True
+        )
+        self._several = self._refused(
+            f"found more than one {form.header}, or more than {SIGNATURES_MAX} signatures in it"
+        )
+        self._no_timestamp = self._refused(
+            f"found no time of the signature; expected whole seconds since 1970 in "
+            f"{form.timestamp or f't= of {form.header}'}, once"
+        )
+        self._no_id = self._refused(f"found no id; expected one without a dot in {form.id}, once")
+        self._mismatch = self._refused(f"the signature in {form.header} is not that of this body")
+        self._expired = self._refused(
+            f"the signature's time is more than {policy.tolerance_s:g} s from this node's"
+        )
+
+    @staticmethod
+    def _refused(detail: str, *, absent: bool = False) -> Refused:
+        return Refused(Reason.SIGNATURE, detail, absent=absent)
+
+    def known(self, request: AdmissionRequest) -> KnownProducer | Refused:
+        """Verify the signature. Its headers are forwarded, so the consumer can verify it too."""
+        presented = self._extract(request)
+        if isinstance(presented, Refused):
+            return presented
+        given, stamp, name = presented
+        try:
+            secrets = self._secrets.current()
+        except SecretUnreadableError:
+            return Refused(
+                Reason.UNCHECKED, "the secrets of its signatures are not there", retry_after_s=5
+            )
+        content = self._signed_content(request.body, stamp, name)
+        found = [each.verifies(self._form, content, given) for each in secrets]
+        if not any(found):
+            return self._mismatch
+        if stamp and abs(request.wall_s - int(stamp)) > self._tolerance_s:
+            return self._expired
+        return KnownProducer(self._name, request.headers)
+
+    def _extract(self, request: AdmissionRequest) -> tuple[list[bytes], bytes, bytes] | Refused:
+        """Extract the signatures, and the timestamp and id if the scheme has them."""
+        values = request.values(self._header)
+        if not values:
+            return self._missing
+        given, stamps = self._parse_header(request, values[0])
+        if len(values) > 1 or len(given) > SIGNATURES_MAX:
+            return self._several
+        if stamps is not None and (len(stamps) != 1 or not _SECONDS.match(stamps[0])):
+            return self._no_timestamp
+        ids = request.values(self._id) if self._id else [b"-"]
+        if len(ids) != 1 or not _ID.match(ids[0]):
+            return self._no_id
+        return (given, stamps[0] if stamps else b"", ids[0]) if given else self._mismatch
+
+    def _parse_header(
+        self, request: AdmissionRequest, value: bytes
+    ) -> tuple[list[bytes], list[bytes] | None]:
+        """Return the signatures in `value`, and the timestamps (None if the scheme has none)."""
+        if self._form.list == "pairs":
+            prefix = self._form.prefix.encode("ascii")
+            parts = [part.strip() for part in value.split(b",")]
+            stamps = [part[2:] for part in parts if part.startswith(b"t=")]
+            return [part for part in parts if part.startswith(prefix)], stamps
+        given = value.split() if self._form.list == "spaces" else [value.strip()]
+        if not self._timestamp:
+            return given, None
+        return given, [each.strip() for each in request.values(self._timestamp)]
+
+    def _signed_content(self, body: bytes, stamp: bytes, name: bytes) -> bytes:
+        """Build the signed content from the scheme's template."""
+        values = {"{body}": body, "{timestamp}": stamp, "{id}": name}
+        return b"".join([values.get(part, part.encode("ascii")) for part in self._parts])
+
+
+def _shared(secret: Secret) -> Verifier:
+    text = secret.reveal().strip(b"\r\n")
+    if not text.strip():
+        raise ValueError("expected a secret, found nothing")
+    return SharedSecret(Secret(text))
+
+
+def _standard(secret: Secret) -> Verifier:
+    found = _parse(secret)
+    if not isinstance(found, str):
+        return found
+    raise ValueError(found)  # raised here, where no local variable holds part of the secret
+
+
+def _parse(secret: Secret) -> Verifier | str:
+    """Parse a Standard Webhooks secret; return its verifier or an error message."""
+    text = secret.reveal().strip()
+    prefix = next((each for each in (SYMMETRIC, PUBLIC) if text.startswith(each)), None)
+    if prefix is None:
+        return "expected whsec_ or whpk_ at its start"
+    encoded = text[len(prefix) :]
+    try:
+        content = binascii.a2b_base64(encoded + b"=" * (-len(encoded) % 4), strict_mode=True)
+    except binascii.Error:
+        return f"expected base64 after {prefix.decode()}"
+    if prefix == SYMMETRIC:
+        return SharedSecret(Secret(content)) if content else "expected base64 after whsec_"
+    if len(content) != 32:
+        return "expected base64 of 32 bytes after whpk_"
+    return PublicKey(Ed25519PublicKey.from_public_bytes(content))

@@ -1,0 +1,114 @@
+"""Input and result types of the admission checks."""
+
+from __future__ import annotations
+
+import enum
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from crowd.producers.admission.bulk_split import Elements
+
+Field = tuple[bytes, bytes]
+
+
+def _no_certificate() -> None:
+    return None
+
+
+class AdmissionRequest(msgspec.Struct, frozen=True, gc=False):
+    """A request as seen by the admission checks.
+
+    - `headers`: the end-to-end headers, in their original order.
+    - `client`: the producer's address.
+    - `wall_s`: Unix time, for checking producers' timestamps. `now_s` is monotonic.
+    - `certificate`: returns the names in the client certificate (`crowd.http.server.proof`), or
+      None if there is no certificate.
+    - `found`: a cache shared by a connection's consecutive requests while their headers differ only
+      in the Idempotency-Key value. A check that depends only on the other headers may store its
+      result there, keyed by itself, as the sole entry.
+    - `over_tls`: the client used TLS, to this node or to a load balancer that reports it.
+    """
+
+    method: bytes
+    headers: list[Field]
+    body: bytes
+    client: bytes
+    wall_s: float
+    now_s: float
+    certificate: Callable[[], Sequence[str] | None] = _no_certificate
+    found: dict[object, Any] = {}
+    over_tls: bool = False
+
+    def values(self, lowered: bytes) -> list[bytes]:
+        """Return the values of all headers whose lower-case name is `lowered`."""
+        return [value for name, value in self.headers if name.lower() == lowered]
+
+    def media_type(self) -> bytes:
+        """Return the lower-case media type, or empty bytes unless there is one Content-Type."""
+        values = self.values(b"content-type")
+        return values[0].partition(b";")[0].strip().lower() if len(values) == 1 else b""
+
+
+class Reason(enum.Enum):
+    """Reason for rejecting a request. The value is the problem name and the metric label."""
+
+    NO_CREDENTIAL = "no-credential"
+    UNKNOWN_CREDENTIAL = "unknown-credential"
+    FOREIGN_PAGE = "foreign-page"
+    BODY = "body-too-large"
+    HEAD = "head-too-large"
+    TYPE = "unsupported-type"
+    CODING = "unsupported-coding"
+    MALFORMED = "malformed-body"
+    SCHEMA = "schema-mismatch"
+    RATE = "too-many-requests"
+    SIGNATURE = "wrong-signature"
+    CERTIFICATE = "wrong-certificate"
+    UNCHECKED = "unchecked"
+
+
+class Refused(msgspec.Struct, frozen=True, gc=False):
+    """Verdict that rejects a request.
+
+    `detail` helps the client fix a mistake, but never distinguishes one wrong guess at a credential
+    from another. `facts` are extension members of the problem document, and `headers` are extra
+    response headers. `absent` means that no credential of this type was presented.
+    """
+
+    reason: Reason
+    detail: str = ""
+    headers: tuple[Field, ...] = ()
+    facts: tuple[tuple[str, int | str], ...] = ()
+    retry_after_s: int | None = None
+    absent: bool = False
+
+
+class KnownProducer(msgspec.Struct, frozen=True, gc=False):
+    """An authenticated producer's `name`, and the request's `headers` without crowd's API key."""
+
+    name: str
+    headers: list[Field]
+
+
+class Admitted(msgspec.Struct, frozen=True, gc=False):
+    """Verdict that admits a request.
+
+    - `credential`: the producer's name, or empty if the route has no authentication.
+    - `headers`: the request headers to forward.
+    - `answer`: extra headers for any response to the request.
+    - `elements`: the messages of a bulk request.
+    - `events`: the CloudEvent source and id of each message, if those serve as idempotency keys.
+    """
+
+    credential: str
+    headers: list[Field]
+    answer: tuple[Field, ...] = ()
+    elements: Elements | None = None
+    events: Sequence[tuple[bytes, bytes]] = ()
+
+
+Verdict = Admitted | Refused

@@ -1,0 +1,141 @@
+"""Bulk requests: encoding of the messages, their idempotency keys, and the response. No I/O.
+
+``crowd.producers.admission.bulk_split`` splits the body. ``crowd.replica.proposer`` stores the messages as an
+atomic group.
+"""
+
+from __future__ import annotations
+
+import gzip
+import sys
+from array import array
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from crowd.http.server.fields import accepts_gzip
+from crowd.http.server.reply import make_reply
+from crowd.model.cloudevent import EVENT
+from crowd.model.idempotency import NO_KEY, keyed
+from crowd.model.message import EVENT_MARK, MessageIds, MessageTemplate, Position
+from crowd.producers.admission.bulk_split import ELEMENTS_MAX
+from crowd.producers.idempotency import digests_of_event
+from crowd.replica.proposal import MESSAGE_OVERHEAD_BYTES
+from crowd.replica.proposer import BATCH_BYTES_MAX, BATCH_MESSAGES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from crowd.http.server.fields import Field
+    from crowd.http.server.reply import Reply
+    from crowd.model.idempotency import GroupResult
+    from crowd.model.message import Message
+    from crowd.producers.admission.bulk_split import Elements
+
+assert ELEMENTS_MAX <= BATCH_MESSAGES_MAX, "what passes the door fits an entry"
+
+# Headers that describe the whole body (encoding, digests, signatures) would be wrong for an
+# element. Request-level ids are dropped too, or a consumer would treat the elements as duplicates.
+_WHOLE_BODY_HEADERS: Final = frozenset({
+    b"content-length", b"content-encoding", b"content-range",
+    b"content-md5", b"content-digest", b"repr-digest", b"digest",
+    b"signature", b"signature-input", b"x-hub-signature", b"x-hub-signature-256",
+    b"stripe-signature", b"x-shopify-hmac-sha256", b"x-slack-signature",
+    b"x-slack-request-timestamp", b"webhook-signature", b"webhook-timestamp",
+    b"webhook-id", b"idempotency-key",
+})  # fmt: skip
+_TYPE: Final = b"content-type"
+_COMMON_HEADERS: Final = (
+    (b"Content-Type", b"application/json;charset=UTF-8"),
+    (b"Vary", b"Accept-Encoding"),
+)
+_GZIP: Final = (b"Content-Encoding", b"gzip")
+_GZIP_LEVEL: Final = 1
+"""Ids differ in only a few digits: level 1 compresses them to a tenth, and higher levels gain
+little.
+"""
+
+
+class GroupTooLargeError(Exception):
+    """A bulk request does not fit in one log entry. The text is sent to the producer."""
+
+
+def encode_elements(message: Message, elements: Elements) -> list[bytes]:
+    """Encode one message per element, taking everything but the body from `message`.
+
+    Raises GroupTooLargeError, before encoding the elements, if they do not fit in one log entry.
+    """
+    fields = tuple(_element_headers(message.headers, elements.content_type))
+    stem = MessageTemplate(msgspec.structs.replace(message, headers=fields))
+    bodies = elements.bodies
+    own_bytes = (stem.bytes_max + MESSAGE_OVERHEAD_BYTES + len(keyed(0, bytes(32)))) * len(bodies)
+    size = own_bytes + sum(map(len, bodies))
+    if size > BATCH_BYTES_MAX and len(bodies) > 1:
+        raise GroupTooLargeError(
+            f"{len(bodies)} messages take {size} bytes with the header fields of each; "
+            f"expected {BATCH_BYTES_MAX} at most: split them over several requests"
+        )
+    return stem.encode(bodies)
+
+
+def _element_headers(headers: Iterable[Field], content_type: bytes) -> Iterable[Field]:
+    """Yield the request headers that apply to an element, with the element's Content-Type."""
+    is_event = content_type == EVENT  # a structured event carries its attributes in its body
+    for name, value in headers:
+        lowered = name.lower()
+        if lowered == _TYPE:
+            yield name, content_type
+        elif lowered not in _WHOLE_BODY_HEADERS and not (is_event and lowered.startswith(b"ce-")):
+            yield name, value
+    if is_event:
+        yield EVENT_MARK
+
+
+def keys_of_events(
+    path: str, credential: str, events: Sequence[tuple[bytes, bytes]], owner: bytes = b""
+) -> bytes:
+    """Return the packed idempotency keys of a group, given each event's source and id."""
+    if not events:
+        return NO_KEY
+    return b"".join(
+        [
+            keyed(offset, digests_of_event(path, credential, source, event, owner))
+            for offset, (source, event) in enumerate(events)
+        ]
+    )
+
+
+def group_reply(
+    ids: MessageIds, grouped: GroupResult, encodings: bytes, status: int = 200
+) -> Reply:
+    """Return the response that lists the ids of a group's accepted or duplicate messages."""
+    # Format all ids in C: hex-encode the 8-byte positions, then expand the separator.
+    positions = grouped.positions()
+    tag, numbers = ids.tag, array("Q", positions)
+    if sys.byteorder == "little":
+        numbers.byteswap()
+    names = f'"{tag}-' + numbers.tobytes().hex("|", 8).replace("|", f'", "{tag}-') + '"'
+    if (
+        ids.origins and min(positions) <= ids.origins[-1].through
+    ):  # a duplicate of a message from a predecessor cluster
+        names = ", ".join(f'"{ids.of(Position(position))}"' for position in positions)
+    replayed = ""
+    if grouped.replayed:
+        known = [
+            at for offset, count, _ in grouped.replayed for at in range(offset, offset + count)
+        ]
+        replayed = f', "replayed": {known}'
+    body = f'{{"status": "OK", "ids": [{names}]{replayed}}}'.encode("ascii")
+    if encodings and accepts_gzip(encodings):
+        return make_reply(
+            status, (*_COMMON_HEADERS, _GZIP), gzip.compress(body, _GZIP_LEVEL, mtime=0)
+        )
+    return make_reply(status, _COMMON_HEADERS, body)
+
+
+def first_id(ids: MessageIds, grouped: GroupResult) -> bytes:
+    """Return the id of a group's first message."""
+    position = grouped.first
+    if grouped.replayed and grouped.replayed[0][0] == 0:
+        position = type(position)(grouped.replayed[0][2])
+    return ids.of(position).encode("ascii")

@@ -1,0 +1,94 @@
+"""Alternative interpretations of a request path, to prevent path traversal. No I/O.
+
+A path is matched after percent-decoding, but delivered as received (I9). Consumers and their
+proxies may resolve dot segments (RFC 3986 section 5.2.4) in various encodings, and may merge double
+slashes. For example, ``/leads/%2e%2e/admin`` would match ``/leads/<path:rest>`` and then be
+executed as ``/admin``. This module lists the possible interpretations, and
+``crowd.producers.url_rules`` requires that all of them match the same route.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from urllib.parse import unquote, unquote_to_bytes
+
+_PLAIN: Final = re.compile(r"(?:/(?![./])[^/\\;%#\0\ufffd]*)*\Z")
+"""Paths that all consumers interpret literally. A single trailing slash is allowed."""
+
+_WIDE: Final = re.compile(r"%u([0-9A-Fa-f]{4})")
+"""The ``%uXXXX`` escape of IIS and of JavaScript's legacy ``escape``."""
+
+_OVERLONG: Final = re.compile(
+    rb"(?:[\xc0\xc1]|\xe0[\x80\x81]|\xf0\x80[\x80\x81]|\xf8\x80\x80[\x80\x81]|\xfc\x80\x80\x80[\x80\x81])[\x80-\xbf]"
+)
+"""Overlong encodings of ASCII in two to six octets (RFC 3629 section 10). They are invalid UTF-8,
+but old decoders accept them.
+"""
+
+
+class BadPathError(ValueError):
+    """A consumer might interpret the path as one outside the matched route."""
+
+
+def interpretations(path: bytes) -> tuple[str, ...]:
+    """Return the decoded `path`, followed by the other paths that a consumer might read it as.
+
+    The alternatives have their dot segments resolved. Invalid UTF-8 becomes U+FFFD, and invalid
+    escapes are left unchanged. Raises BadPathError if dot segments climb above the root.
+    """
+    octets = unquote_to_bytes(path) if b"%" in path else path
+    text = octets.decode("utf-8", "replace")
+    if _PLAIN.match(text):
+        return (text,)
+    found = dict.fromkeys(
+        _resolve_dots(form, merged=merged)
+        for form in dict.fromkeys(_variants(octets, text))
+        for merged in (False, True)
+    )
+    return (text, *(reading for reading in found if reading != text))
+
+
+def _variants(octets: bytes, text: str) -> list[str]:
+    """Return the variants of `text` that different decoders and servers would produce."""
+    meant = _OVERLONG.sub(_decode_overlong, octets).decode("utf-8", "replace")
+    forms = [text, meant, unquote(text), unquote(meant)]
+    forms += [_WIDE.sub(_decode_escape, form) for form in forms if "%u" in form]
+    forms += [form.replace("\\", "/") for form in forms]
+    # Servlet containers strip segment parameters (RFC 3986 section 3.3) before resolving the path.
+    forms += ["/".join(part.partition(";")[0] for part in form.split("/")) for form in forms]
+    # Some servers end the path at a NUL or at a fragment.
+    for end in "\0#":
+        forms += [form.partition(end)[0] for form in forms if end in form]
+    # Servers that parse the target as a URI reference read a host after "//" (RFC 3986 section
+    # 4.2).
+    return forms + [
+        "/" + path for form in forms if form[:2] == "//" and (path := form[2:].partition("/")[2])
+    ]
+
+
+def _decode_escape(escape: re.Match[str]) -> str:
+    return chr(int(escape[1], 16))
+
+
+def _decode_overlong(overlong: re.Match[bytes]) -> bytes:
+    """Decode an overlong sequence: the seven ASCII bits are the low bits of its last two octets."""
+    *_, before, last = overlong[0]
+    return bytes(((before & 0x01) << 6 | last & 0x3F,))
+
+
+def _resolve_dots(text: str, *, merged: bool) -> str:
+    """Resolve the dot segments in `text`, and also merge repeated slashes if `merged`."""
+    parts = text.split("/")[1:]
+    kept: list[str] = []
+    for part in parts:
+        if part == "..":
+            if not kept:
+                raise BadPathError(
+                    "dot segments that climb above the root, out of what a consumer's URL names"
+                )
+            kept.pop()
+        elif part != "." and (part or not merged):
+            kept.append(part)
+    ends = parts[-1:] in ([""], ["."], [".."])
+    return "/" + "/".join(kept) + ("/" if ends and kept and kept[-1] else "")

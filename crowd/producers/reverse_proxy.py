@@ -1,0 +1,256 @@
+# ruff: noqa: N802 - Twisted's names
+"""Reverse proxy for reads: forwards them to the route's upstream and streams the response.
+
+Reads touch neither the log nor the Raft engine, so any node can proxy them, with or without a
+quorum. This module detects loops and maps upstream failures to error responses.
+``crowd.http.client`` builds and parses the heads, and ``crowd.http.server.stream`` sends the
+response. ``crowd.producers.pass_through`` extends this proxy to every method.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from twisted.logger import Logger
+from twisted.web.client import ResponseDone
+
+from crowd.http.client.failure import FailureKind
+from crowd.http.client.head import decrement_max_forwards, traversed_nodes
+from crowd.http.server import problems
+from crowd.http.server.problems import problem_reply
+from crowd.http.server.reply import NO_CONTENT, make_reply
+from crowd.http.server.stream import Stream
+from crowd.http.server.target import UNDELIVERABLE, is_deliverable
+from crowd.model.errors import AttemptFailedError
+from crowd.model.message import Message
+from crowd.producers.forwarded_headers import ForwardedHeaderFilter
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from twisted.internet.defer import Deferred
+    from twisted.python.failure import Failure
+
+    from crowd.http.server.fields import Field
+    from crowd.http.server.problems import Problem
+    from crowd.http.server.proxies import TrustedProxies
+    from crowd.http.server.reply import Reply
+    from crowd.http.server.request import Request
+    from crowd.model.definition import RouteDefinition
+    from crowd.producers.admission.checks import RouteAdmission
+    from crowd.producers.upstream import Upstream, Upstreams
+
+_ALLOW_ORIGIN: Final = b"access-control-allow-origin"
+
+HOPS_MAX: Final = 32
+"""Maximum number of nodes that a read may pass through. No real chain is this long."""
+
+_PROBLEMS: Final[dict[str, Problem]] = {
+    FailureKind.CONNECT: problems.UPSTREAM_UNREACHABLE,
+    FailureKind.TLS: problems.UPSTREAM_UNREACHABLE,
+    FailureKind.UNSIGNED: problems.UPSTREAM_UNREACHABLE,
+    FailureKind.TIMEOUT: problems.UPSTREAM_TOO_SLOW,
+    FailureKind.BROKEN: problems.UPSTREAM_BROKEN,
+    FailureKind.MALFORMED: problems.UPSTREAM_MALFORMED,
+    FailureKind.LARGE: problems.UPSTREAM_HEAD_TOO_LARGE,
+    FailureKind.BUSY: problems.TOO_MANY_READS,
+    FailureKind.LOOP: problems.LOOP,
+    FailureKind.STOPPED: problems.DRAINING,
+}
+"""Error response for each upstream failure. Details are omitted so as not to reveal the internal
+network.
+"""
+
+
+def origin_of_request(request: Request, proxies: TrustedProxies | None) -> tuple[bytes, bytes]:
+    """Return the client's address and the scheme that it used, as trusted proxies report them."""
+    peer, scheme, kept = request.connection.client, request.connection.scheme, request.fields.kept
+    if proxies is None:
+        return peer, scheme
+    return proxies.client(peer, kept), proxies.scheme(peer, kept, scheme)
+
+
+class ReadProxy:
+    """Factory of the handlers that proxy reads. Reactor thread only."""
+
+    methods: Final = ("GET", "HEAD", "OPTIONS")
+
+    def __init__(self, upstreams: Upstreams, node: bytes) -> None:
+        """Use `node`, a name unique to this process, for loop detection."""
+        self._upstreams = upstreams
+        self._node = node
+
+    def handler(
+        self,
+        route: RouteDefinition,
+        proxies: TrustedProxies | None = None,
+        admission: RouteAdmission | None = None,
+    ) -> Callable[..., Any]:
+        """Return the Klein handler for a route's reads. Raises ValueError for a bad upstream.
+
+        The client addresses reported by `proxies` are trusted, as for writes. The CORS policy of
+        `admission` also applies to reads, unless the upstream's response has its own
+        Access-Control-Allow-Origin.
+        """
+        upstream = self._upstreams.of(route)
+        allowed = ", ".join(sorted({*route.methods, *self.methods})).encode("ascii")
+        ours = make_reply(NO_CONTENT, ((b"Allow", allowed),), b"")
+        claims = ForwardedHeaderFilter(proxies)
+
+        def read(request: Request, **_: object) -> None:
+            kept = request.fields.kept
+            proxied = ProxiedRead(upstream, () if admission is None else admission.shown(kept))
+            headers = claims.filter_headers(request, kept, request.connection.client)
+            self.forward(request, headers, proxies, ours, proxied, Stream(request, proxied))
+
+        return read
+
+    def forward(
+        self, request: Request, headers: list[Field], proxies: TrustedProxies | None, ours: Reply,
+        proxied: ProxiedRead, stream: Stream,
+    ) -> None:  # fmt: skip
+        """Send a request upstream with `headers`, or respond with an error.
+
+        `ours` is the response to an OPTIONS request whose Max-Forwards is exhausted.
+        """
+        reader = request.connection
+        client, scheme = origin_of_request(request, proxies)
+        hops = traversed_nodes(request.raw_headers)
+        kept = decrement_max_forwards(headers) if request.method == b"OPTIONS" else tuple(headers)
+        if not is_deliverable(request.uri):
+            proxied.refuse(stream, problem_reply(problems.BAD_TARGET, UNDELIVERABLE))
+        elif kept is None:
+            proxied.refuse(stream, ours)
+        elif self._node in hops or len(hops) >= HOPS_MAX:
+            proxied.fail(stream, AttemptFailedError(FailureKind.LOOP, "it was here before"))
+        elif proxied.acquire(stream):
+            read = Message(request.method, request.uri, kept, request.body, 0, client, scheme)
+            proxied.begin(stream, read, (*hops, self._node), reader)
+
+
+class ProxiedRead:
+    """One proxied read: the protocol for the upstream's body, and the client's `stream.Source`."""
+
+    _log = Logger()
+    _what = "a read of"  # for log messages
+
+    def __init__(self, upstream: Upstream, shown: tuple[Field, ...] = ()) -> None:
+        """Add the CORS headers `shown` to the response, unless the upstream sends its own."""
+        self._upstream = upstream
+        self._cors = shown
+        self._started_s: float | None = None
+        self._stream: Stream | None = None
+        self._pending: Deferred[Any] | None = None
+        self._response: Any = None
+        self._failure_reported = False  # whether a failure has been reported
+
+    def acquire(self, stream: Stream) -> bool:
+        """Take a slot until `over`, or respond 503 and return False."""
+        if self._upstream.full:
+            self.fail(stream, AttemptFailedError(FailureKind.BUSY, "too many reads are in flight"))
+            return False
+        self._started_s = self._upstream.begin()
+        return True
+
+    def begin(
+        self, stream: Stream, message: Message, through: Sequence[bytes], reader: object
+    ) -> None:
+        """Send the request, and relay the response to `stream`."""
+        self._stream = stream
+        pending = self._pending = self._ask(message, through, reader)
+        pending.addCallback(self._answered)
+        pending.addErrback(self._failed)
+
+    def _ask(self, message: Message, through: Sequence[bytes], reader: object) -> Deferred[Any]:
+        return self._upstream.ask(message, through, reader)
+
+    def refuse(self, stream: Stream, reply: Reply) -> None:
+        """Send crowd's own `reply` instead of an upstream response, and count it."""
+        self._upstream.tally.answered(reply.status)
+        stream.reply(reply, self._cors)
+
+    def fail(self, stream: Stream, error: AttemptFailedError) -> None:
+        """Report `error` and send the corresponding error response."""
+        self._failure_reported = True
+        self._upstream.tell(error, self._what)
+        kind = _PROBLEMS[error.kind]
+        self.refuse(stream, problem_reply(kind, retry_after_s=1 if kind.status == 503 else None))
+
+    # --- The upstream's response ------------------------------------------------------------------
+
+    def _answered(self, response: Any) -> None:
+        self._pending = None
+        self._response = response
+        self._upstream.tally.answered(response.code)
+        stream = self._stream
+        assert stream is not None, "an answer comes once"
+        head = response.original.head
+        if self._cors and not any(name.lower() == _ALLOW_ORIGIN for name, _ in head.fields):
+            head = msgspec.structs.replace(head, fields=[*head.fields, *self._cors])
+        stream.begin(head)
+
+    def _failed(self, failure: Failure) -> None:
+        self._pending = None
+        stream, error = self._stream, failure.value
+        if stream is None:  # the client is gone, and this failure is the cancellation
+            return
+        if isinstance(error, AttemptFailedError):
+            self.fail(stream, error)
+            return
+        self._log.failure("a read failed in an unforeseen way", failure)
+        if self._response is None:
+            self.refuse(stream, problem_reply(problems.INTERNAL))
+        else:
+            stream.cut()
+
+    def makeConnection(self, transport: Any) -> None:
+        """Do nothing: flow control goes through the stored response."""
+
+    def dataReceived(self, data: bytes) -> None:
+        """Relay a chunk of the response body."""
+        if self._stream is not None:
+            self._upstream.tally.body_bytes += len(data)
+            self._stream.write(data)
+
+    def connectionLost(self, reason: Failure) -> None:
+        """End the client's response if the body is complete; otherwise abort the connection."""
+        stream = self._stream
+        if stream is None:
+            return
+        if isinstance(reason.value, ResponseDone):
+            stream.end()
+            return
+        if isinstance(reason.value, AttemptFailedError):
+            self._failure_reported = True
+            self._upstream.tell(reason.value, self._what)
+        stream.cut()
+
+    # --- Stream callbacks (`stream.Source`) -------------------------------------------------------
+
+    def go(self) -> None:
+        """Start relaying the response body."""
+        self._response.deliverBody(self)
+
+    def pauseProducing(self) -> None:
+        """Stop reading from the upstream."""
+        self._response.original.pauseProducing()
+
+    def resumeProducing(self) -> None:
+        """Resume reading from the upstream."""
+        self._response.original.resumeProducing()
+
+    def over(self, *, whole: bool) -> None:
+        """Release the slot, and cancel the upstream request if the response is incomplete."""
+        pending, self._pending = self._pending, None
+        self._stream = None
+        if self._started_s is not None:
+            self._upstream.finish(self._started_s)
+        if whole:
+            return
+        if not self._failure_reported:
+            self._upstream.tally.failed(FailureKind.GONE)
+        if pending is not None:
+            pending.cancel()
+        elif self._response is not None:
+            self._response.original.stopProducing()

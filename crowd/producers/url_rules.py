@@ -1,0 +1,77 @@
+"""Werkzeug URL rules for routes, and matching of request paths against them.
+
+A path matches only if all its interpretations (``crowd.producers.path_ambiguity``) belong to the same route.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from werkzeug.exceptions import HTTPException, MethodNotAllowed
+
+from crowd.producers.path_ambiguity import BadPathError, interpretations
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from werkzeug.routing import Map
+
+PREFIX_ROOT_SUFFIX: Final = " itself"
+"""Endpoint suffix of a wildcard route's second rule, which matches the bare prefix."""
+
+READS: Final = " reads"
+"""Endpoint suffix of a route's proxied reads."""
+
+USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
+"""The methods that ``Allow`` lists for a route that accepts every method."""
+
+
+def rules_of(path: str, endpoint: str) -> Sequence[tuple[str, str]]:
+    """Return the (rule, endpoint) pairs to register in the Klein app for a route."""
+    front, converter, _ = path.rpartition("<path:")
+    if converter and front.endswith("/") and path.endswith(">"):
+        # A trailing wildcard also matches the bare prefix, which Werkzeug's path converter does
+        # not.
+        return ((path, endpoint), (front, endpoint + PREFIX_ROOT_SUFFIX))
+    return ((path, endpoint),)
+
+
+def match(url_map: Map, method: bytes, path: bytes) -> tuple[str, dict[str, Any]]:
+    """Return a request's endpoint and path variables, or raise Werkzeug's routing exception.
+
+    The path is decoded for matching only. A matching path that is not UTF-8 is delivered as
+    received (I9), although Klein's own resource would reject it. Raises BadPathError if a consumer
+    might interpret the path as one outside the matched route.
+    """
+    text, *others = interpretations(path)
+    endpoint, arguments = _rule(url_map, method, text)
+    for other in others:
+        try:
+            route = _rule(url_map, method, other)[0]
+        except HTTPException:
+            route = ""
+        if route.removesuffix(PREFIX_ROOT_SUFFIX) != endpoint.removesuffix(PREFIX_ROOT_SUFFIX):
+            raise BadPathError(
+                f"a path that some servers read as {other[:80]!a}, which is another route's, or nobody's"
+            )
+    return endpoint, arguments
+
+
+def route_of(url_map: Map, method: bytes, target: bytes) -> str:
+    """Return the path of the route that matches a request, or "" if there is none."""
+    try:
+        endpoint, _ = match(url_map, method, target.partition(b"?")[0])
+    except (BadPathError, HTTPException, UnicodeDecodeError):
+        return ""
+    return endpoint.removesuffix(PREFIX_ROOT_SUFFIX).removesuffix(READS)
+
+
+def _rule(url_map: Map, method: bytes, path: str) -> tuple[str, dict[str, Any]]:
+    # Werkzeug's patterns do not match a newline, so substitute another character.
+    adapter = url_map.bind("", path_info=path.replace("\n", "\v"))
+    if (
+        method != b"HEAD" and method.upper() == b"HEAD"
+    ):  # servers disagree on whether the response to "head" has a body
+        raise MethodNotAllowed(list(adapter.allowed_methods()))
+    rule, arguments = adapter.match(method=method.decode("ascii"), return_rule=True)
+    return rule.endpoint, dict(arguments)

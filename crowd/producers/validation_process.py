@@ -1,0 +1,87 @@
+"""Helper process that validates large request bodies, and its wire messages.
+
+``crowd.producers.validation_queue`` starts it as ``python -m crowd.producers.validation_process``. It serves one request
+at a time over standard input, which is a socket, and exits when that is closed.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from crowd.producers.admission.body_check import BodyCheckSettings, Check
+from crowd.producers.admission.verdict import AdmissionRequest, Field, Refused
+from crowd.producers.child_process import failure, run
+
+if TYPE_CHECKING:
+    from crowd.producers.admission.body_check import CheckedBody
+
+NICE: Final = 5
+"""Lower priority, so that the reactor's process runs first when all cores are busy."""
+
+CACHED_MAX: Final = 64
+"""Number of compiled checks that are cached. The parent mirrors the FIFO eviction and resends the
+settings of an evicted check.
+"""
+
+
+class BodyToCheck(msgspec.Struct, frozen=True, array_like=True):
+    """Request to validate a body with check number `check`; `wanted` defines an uncached check."""
+
+    check: int
+    wanted: BodyCheckSettings | None
+    method: bytes
+    headers: list[Field]
+    body: bytes
+
+
+class CheckResult(msgspec.Struct, frozen=True, array_like=True):
+    """Validation result: a rejection, or a bulk body's elements and its CloudEvent identities.
+
+    `broken` describes an internal error in the helper process.
+    """
+
+    refused: Refused | None = None
+    bodies: list[bytes] | None = None
+    content_type: bytes = b""
+    events: tuple[tuple[bytes, bytes], ...] = ()
+    broken: str = ""
+
+
+def told(found: CheckedBody | Refused) -> CheckResult:
+    """Convert the result of a check to its wire message."""
+    if isinstance(found, Refused):
+        return CheckResult(found)
+    events = tuple(found.events)
+    if found.elements is None:
+        return CheckResult(events=events)
+    bodies = [bytes(body) for body in found.elements.bodies]
+    return CheckResult(None, bodies, found.elements.content_type, events)
+
+
+class BodyValidator:
+    """Request handler of the helper process, which caches compiled checks by number."""
+
+    def __init__(self) -> None:
+        self._checks: dict[int, Check] = {}
+
+    def answer(self, request: BodyToCheck) -> CheckResult:
+        """Validate a body. Exceptions are reported in the result, not raised."""
+        checks = self._checks
+        try:
+            if request.wanted is not None:
+                if len(checks) == CACHED_MAX:
+                    del checks[next(iter(checks))]
+                checks[request.check] = Check(request.wanted)
+            candidate = AdmissionRequest(
+                request.method, request.headers, request.body, b"", 0.0, 0.0
+            )
+            return told(checks[request.check].look(candidate))
+        except (Exception, MemoryError) as error:  # noqa: BLE001 - the parent logs it
+            return CheckResult(broken=failure(error))
+
+
+if __name__ == "__main__":
+    sys.exit(run(BodyToCheck, BodyValidator().answer, NICE))

@@ -1,0 +1,243 @@
+# ruff: noqa: N802 - Twisted's names
+"""Fair queue for expensive body validation, which runs in a helper process.
+
+Validating a 16 MiB body takes over a second, and a few KB of gzip can expand to that size. This
+would stall the reactor, and a thread would not help because it would hold the GIL. Bodies are
+therefore sent to ``crowd.producers.validation_process``, which is started on first use. They are validated one
+at a time, round-robin by producer, and rejected if they wait too long. The checks themselves are in
+``crowd.producers.admission``.
+
+Queued bodies count against `limits.in_flight`, which limits the size of the queue.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections import deque
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.logger import Logger
+
+import crowd
+from crowd.model.errors import MalformedFrameError, RefusedError
+from crowd.producers.admission.body_check import CheckedBody, body_headers
+from crowd.producers.admission.bulk_split import Elements
+from crowd.producers.validation_process import CACHED_MAX, BodyToCheck, CheckResult
+from crowd.sockets.frames import FrameDecoder, encode_frame
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from twisted.python.failure import Failure
+
+    from crowd.model.clock import Clock, Timer
+    from crowd.producers.admission.body_check import BodyCheckSettings, Check
+    from crowd.producers.admission.verdict import AdmissionRequest, Refused
+
+CHECK_S: Final = 10.0
+"""Timeout for one check; the worst 16 MiB body takes about 3 s. On timeout the process is killed
+and replaced.
+"""
+
+WAIT_S: Final = 2 * CHECK_S
+"""Maximum time in the queue. It exceeds `CHECK_S`, so one hanging check does not fail other
+producers' requests.
+"""
+
+_FULL: Final = "too many large bodies of this producer wait to be checked"
+_BROKEN: Final = "the body could not be checked"
+
+
+class _Job(NamedTuple):
+    wanted: BodyCheckSettings
+    asked: AdmissionRequest
+    by_s: float
+    done: Deferred[Any]
+
+
+class HelperConnection(Protocol):
+    """The parent's end of the connection to a helper process."""
+
+    transport: Any
+
+    def __init__(
+        self, told: Callable[[Any], None], lost: Callable[[], None], kind: type[Any] = CheckResult
+    ) -> None:
+        """Pass each response, decoded as `kind`, to `told`; call `lost` on disconnection."""
+        self._frames = FrameDecoder()
+        self._on_result = told
+        self._on_lost = lost
+        self._decode = msgspec.msgpack.Decoder(kind).decode
+
+    def dataReceived(self, data: bytes) -> None:
+        """Decode responses, and abort the connection if one is malformed."""
+        try:
+            for frame in self._frames.feed(data):
+                self._on_result(self._decode(frame))
+        except (MalformedFrameError, msgspec.MsgspecError):
+            self.transport.abortConnection()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Report that the helper process is gone."""
+        del reason
+        self._on_lost()
+
+
+class ValidationQueue:
+    """Queue of large bodies that await validation. Reactor thread only.
+
+    `start` spawns the helper process, connects a `HelperConnection` to it, and returns a function that
+    kills it. It raises OSError if the process cannot be started.
+    """
+
+    _log = Logger()
+
+    def __init__(
+        self, clock: Clock, start: Callable[[HelperConnection], Callable[[], None]]
+    ) -> None:
+        self._clock = clock
+        self._start = start
+        self._waiting: dict[str, deque[_Job]] = {}  # by producer, in round-robin order
+        self._in_flight: _Job | None = None
+        self._timeout: Timer | None = None
+        self._link: HelperConnection | None = None
+        self._end: Callable[[], None] = lambda: None
+        # checks cached by the helper, with their numbers
+        self._check_numbers: dict[BodyCheckSettings, int] = {}
+        self._last_number = 0
+
+    def look(
+        self, check: Check, request: AdmissionRequest, producer: str
+    ) -> Deferred[CheckedBody | Refused]:
+        """Queue ``check.look(asked)``; the Deferred fails with RefusedError on timeout or error."""
+        done: Deferred[CheckedBody | Refused] = Deferred()
+        job = _Job(check.wanted, request, self._clock.seconds() + WAIT_S, done)
+        self._waiting.setdefault(producer, deque()).append(job)
+        self._start_next()
+        return done
+
+    def _start_next(self) -> None:
+        """Start the next producer's oldest job, unless a job is in flight."""
+        while self._waiting and self._in_flight is None:
+            producer, jobs = next(iter(self._waiting.items()))
+            del self._waiting[producer]
+            job = jobs.popleft()
+            if jobs:
+                self._waiting[producer] = jobs  # move to the back of the round
+            if job.by_s < self._clock.seconds():
+                job.done.errback(RefusedError(_FULL))
+            else:
+                self._send(job)
+
+    def _send(self, job: _Job) -> None:
+        if self._link is None:
+            connection = HelperConnection(self._on_result, self._on_lost)
+            try:
+                self._end = self._start(connection)
+            except OSError as error:
+                self._log.error("large bodies cannot be checked: {error}", error=str(error))
+                job.done.errback(RefusedError(_BROKEN))
+                return
+            self._link = connection
+        number = self._check_numbers.get(job.wanted)
+        settings = None
+        if number is None:
+            settings = job.wanted
+            if len(self._check_numbers) == CACHED_MAX:
+                del self._check_numbers[next(iter(self._check_numbers))]
+            number = self._check_numbers[settings] = self._last_number = self._last_number + 1
+        request = job.asked
+        message = BodyToCheck(number, settings, request.method, body_headers(request), request.body)
+        self._in_flight = job
+        self._timeout = self._clock.callLater(CHECK_S, self._end)
+        self._link.transport.write(encode_frame(msgspec.msgpack.encode(message)))
+
+    def _on_result(self, told: CheckResult) -> None:
+        job = self._finished()
+        if job is None:
+            return
+        if told.broken:
+            self._log.error("checking a body failed: {why}", why=told.broken)
+            job.done.errback(RefusedError(_BROKEN))
+        else:
+            job.done.callback(told.refused or _from_result(told))
+        self._start_next()
+
+    def _on_lost(self) -> None:
+        """Fail the job in flight, which may have killed the helper, and continue with a new one."""
+        self._link = None
+        self._check_numbers.clear()
+        job = self._finished()
+        self._end()
+        if job is not None:
+            self._log.error("the process that checks large bodies ended, or took too long")
+            job.done.errback(RefusedError(_BROKEN))
+            self._start_next()
+
+    def _finished(self) -> _Job | None:
+        job, self._in_flight = self._in_flight, None
+        if self._timeout is not None and self._timeout.active():
+            self._timeout.cancel()
+        return job
+
+
+def _from_result(told: CheckResult) -> CheckedBody:
+    elements = None
+    if told.bodies is not None:
+        elements = Elements([msgspec.Raw(body) for body in told.bodies], told.content_type)
+    return CheckedBody(elements, told.events)
+
+
+def environment() -> dict[str, str]:
+    """Return this process's environment, with this copy of crowd first on PYTHONPATH."""
+    root = str(Path(crowd.__file__).parents[1])
+    paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
+    return os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
+
+
+class _SingleProtocolFactory(Factory):
+    """Factory that supplies an existing protocol to one end of a socket pair."""
+
+    noisy = False
+
+    def __init__(self, connection: HelperConnection) -> None:
+        self._link = connection
+
+    def buildProtocol(self, addr: object) -> HelperConnection:
+        del addr
+        return self._link
+
+
+def make_spawner(
+    reactor: Any, module: str = "crowd.producers.validation_process"
+) -> Callable[[HelperConnection], Callable[[], None]]:
+    """Return a function that spawns `module` as a helper process, which exits with this one."""
+
+    def start(connection: HelperConnection) -> Callable[[], None]:
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            # -P prevents imports from the node's working directory.
+            process = subprocess.Popen(  # noqa: S603 - the module is one of crowd's own
+                [sys.executable, "-P", "-m", module],
+                stdin=theirs.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment(),
+            )  # fmt: skip
+            ours.setblocking(False)
+            reactor.adoptStreamConnection(
+                ours.fileno(), socket.AF_UNIX, _SingleProtocolFactory(connection)
+            )
+
+        def end() -> None:
+            if process.returncode is None:
+                process.kill()
+                reactor.callInThread(process.wait)  # freeing its memory may take a while
+
+        return end
+
+    return start

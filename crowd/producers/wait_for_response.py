@@ -1,0 +1,265 @@
+"""Synchronous writes: delaying a producer's response until the consumer has responded.
+
+A producer waits if it sends ``Prefer: wait=N`` (RFC 7240, section 4.3), if its write is
+conditional, or if the route requires it. A conditional write (RFC 9110, section 13) guards against
+lost updates, and only the consumer knows whether it was applied. Its producer therefore waits
+implicitly, and never gets 200 before delivery.
+
+The producer receives either the consumer's response, or crowd's usual response with the status URL.
+Waiting never affects whether a message is accepted (``crowd.producers.api``). `ConsumerResponseSource` supplies the
+consumers' responses.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from math import ceil
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+from crowd.delivery.client_response import LOST, NO_MEMORY, unavailable
+from crowd.http.server.problems import DEAD_LETTER, problem_reply
+from crowd.http.server.reply import make_reply
+from crowd.model.message import RESPONSE_MARK, ConsumerId, wait_mark
+from crowd.producers.large_response import CHUNK_BYTES, LargeResponses
+from crowd.producers.prefer import read_wait
+from crowd.producers.status_api import MESSAGES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Mapping
+
+    from twisted.internet.defer import Deferred
+
+    from crowd.delivery.response_waiters import State
+    from crowd.http.server.fields import Field
+    from crowd.http.server.reply import Reply
+    from crowd.http.server.request import Request
+    from crowd.model.clock import Clock
+    from crowd.model.message import Position, RouteId
+
+_STATE: Final = b"Crowd-State"
+_CORS: Final = b"access-control-"
+"""Prefix of the consumer's CORS headers, which are dropped if the route has its own CORS policy."""
+
+GONE_S: Final = 3.0
+"""How long a wait continues after the client half-closes. The same as for reads
+(`WebLimits.gone_s`).
+"""
+
+CONDITIONAL_S: Final = 10
+"""Timeout of a conditional write on a route with no configured wait. A healthy API responds by
+then, and most clients and load balancers wait 30 s or more.
+"""
+
+_RESET: Final = 205
+"""A 205 response has no content (RFC 9110, 15.3.6), whatever the consumer sends."""
+
+
+class AwaitedResult(Protocol):
+    """The delivery result of a message for the awaited consumer."""
+
+    @property
+    def state(self) -> State:
+        """The message's state; ``unknown`` while its request is still in flight."""
+
+    @property
+    def status(self) -> int:
+        """The status of the response to return to the producer, or 0 if there is none."""
+
+    @property
+    def headers(self) -> tuple[Field, ...]:
+        """The response's end-to-end headers, without Content-Length."""
+
+    @property
+    def body(self) -> bytes:
+        """The response body."""
+
+
+class ConsumerResponseSource(Protocol):
+    """Source of consumers' responses for waiting producers. Reactor thread only."""
+
+    def consumer_of(self, route: RouteId) -> ConsumerId | None:
+        """Return the consumer whose response is awaited on `route`, or None if there is none."""
+
+    def wait(self, position: Position, consumer: ConsumerId, within_s: float) -> Deferred[Any]:
+        """Return a Deferred of the `AwaitedResult`, or of None on timeout. It never fails."""
+
+    def leave(self, position: Position, consumer: ConsumerId, ended: Deferred[Any]) -> None:
+        """Cancel the wait of a disconnected producer. Its Deferred `ended` will not fire."""
+
+
+class Wait(NamedTuple):
+    """The parameters of one producer's wait.
+
+    `consumer` is None if there is no consumer to wait for. `preferred` means that the producer sent
+    ``Prefer: wait``, and `conditional` that the write is conditional. If both are false, the route
+    requires the wait.
+    """
+
+    consumer: ConsumerId | None
+    within_s: int
+    preferred: bool
+    conditional: bool
+    own: bool = False
+    """Whether the route has ``answer = "upstream"``."""
+
+    def applied(self) -> tuple[Field, ...]:
+        """Return the Preference-Applied header, if the producer requested the wait."""
+        return ((b"Preference-Applied", b"wait=%d" % self.within_s),) if self.preferred else ()
+
+    def is_done(self, result: AwaitedResult | None) -> bool:
+        """Return whether crowd may respond 200: for a conditional write, only once delivered."""
+        return not self.conditional or (result is not None and result.state == "delivered")
+
+
+class WaitingProducer:
+    """Tracker of a waiting producer's connection. Create it before any asynchronous step.
+
+    Without it, the wait of a disconnected client would occupy a slot until its timeout. A close
+    looks the same as a half-close, so both end the wait after `GONE_S`, and a response is still
+    sent.
+    """
+
+    __slots__ = ("_clock", "_ended", "_leave", "is_gone")
+
+    def __init__(self, request: Request, clock: Clock) -> None:
+        self.is_gone = False
+        self._clock = clock
+        self._ended: Deferred[Any] | None = None
+        self._leave: Callable[[Deferred[Any]], None] | None = None
+        request.lost = self._on_lost
+        request.half_closed = self._on_half_close
+
+    def begin(self, ended: Deferred[Any], leave: Callable[[Deferred[Any]], None]) -> None:
+        """Register the wait's Deferred `ended`, and the function `leave` that cancels it."""
+        self._ended, self._leave = ended, leave
+
+    def _on_lost(self) -> bool:
+        self.is_gone = True
+        if self._ended is None or self._leave is None or self._ended.called:
+            return False
+        self._leave(self._ended)
+        return True
+
+    def _on_half_close(self) -> None:
+        self._clock.callLater(GONE_S, self._give_up)
+
+    def _give_up(self) -> None:
+        if self._on_lost() and self._ended is not None:
+            self._ended.callback(None)
+
+
+class SynchronousWrites:
+    """Synchronous writes for a node's routes. `within_s` is the maximum wait by route path.
+
+    On the routes in `own`, which must also be in `within_s`, every producer waits and gets the
+    consumer's response.
+    """
+
+    def __init__(
+        self,
+        waits: ConsumerResponseSource,
+        within_s: Mapping[str, float],
+        clock: Clock,
+        own: Container[str] = (),
+    ) -> None:
+        self.own = own
+        self._clock = clock
+        self._waits = waits
+        self._within_s = within_s
+        self._large = LargeResponses(clock)
+
+    def may_wait(self, path: str) -> bool:
+        """Return whether clients of a route can get the consumer's response."""
+        return path in self._within_s
+
+    def begin(
+        self, path: str, route: RouteId, kept: list[Field], *, conditional: bool
+    ) -> tuple[Wait | None, list[Field]]:
+        """Return the request's wait, if any, and the headers to store with its message.
+
+        On a route with no configured wait, the Prefer header is forwarded unchanged.
+        """
+        longest_s = self._within_s.get(path)
+        asked_s, rest = (None, kept) if longest_s is None else read_wait(kept)
+        is_own = path in self.own
+        if asked_s is None and not (conditional or is_own):
+            return None, kept
+        within_s = CONDITIONAL_S if longest_s is None else ceil(longest_s)
+        if asked_s is not None:
+            within_s = min(asked_s, within_s)
+        consumer = self._waits.consumer_of(route) if within_s else None
+        if consumer is not None:
+            rest = [*rest, *((RESPONSE_MARK,) if is_own else ()), wait_mark(consumer)]
+        return Wait(consumer, within_s, asked_s is not None, conditional, is_own), rest
+
+    def usual(self, result: AwaitedResult | None, wait: Wait, name: bytes) -> tuple[Field, ...]:
+        """Return the extra headers for crowd's own response after a wait on message id `name`.
+
+        ``Location`` is omitted if only the route required the wait, because such a client might
+        mistake it for the API's.
+        """
+        state = (_STATE, b"accepted" if result is None else result.state.encode("ascii"))
+        if not (wait.preferred or wait.conditional):
+            return (state,)
+        return (
+            state,
+            *wait.applied(),
+            (b"Location", MESSAGES.encode("ascii") + name),
+        )
+
+    def relay_response(
+        self, request: Request, result: AwaitedResult, wait: Wait, extra: tuple[Field, ...],
+        *, for_browsers: bool,
+    ) -> bool:  # fmt: skip
+        """Send the API's response, or the error that replaces it; return False if crowd's own applies."""
+        if not result.status and result.state == "dead" and wait.own:
+            request.reply(problem_reply(DEAD_LETTER), ((_STATE, b"dead"), *extra))
+            return True
+        if not result.status and result.state == "rejected":
+            result = unavailable("rejected", LOST)
+        if not result.status:
+            return False
+        reply = relayed_reply(result, wait, for_browsers=for_browsers)
+        if len(reply.body) > CHUNK_BYTES:
+            if self._large.send(request, reply, extra):
+                return True
+            error = unavailable(result.state, NO_MEMORY)
+            reply = relayed_reply(error, wait, for_browsers=for_browsers)
+        request.reply(reply, extra)
+        return True
+
+    def producer(self, request: Request) -> WaitingProducer:
+        """Start tracking the request's connection; the result is an argument of `wait`."""
+        return WaitingProducer(request, self._clock)
+
+    def wait(
+        self, wait: Wait, position: Position, request: Request, producer: WaitingProducer
+    ) -> Deferred[Any] | None:
+        """Wait for the consumer; return None if there is no consumer or the producer is gone.
+
+        The request's body is released, because the message is already stored. The Deferred does not
+        fire after the producer disconnects.
+        """
+        if wait.consumer is None or producer.is_gone:
+            return None
+        request.connection.release(request)
+        ended = self._waits.wait(position, wait.consumer, wait.within_s)
+        producer.begin(ended, partial(self._waits.leave, position, wait.consumer))
+        return ended
+
+
+def relayed_reply(result: AwaitedResult, wait: Wait, *, for_browsers: bool) -> Reply:
+    """Build the producer's response from the consumer's.
+
+    If `for_browsers` is true, the route has its own CORS policy, and the consumer's CORS headers
+    are dropped.
+    """
+    headers = [
+        field
+        for field in result.headers
+        if not (for_browsers and field[0].lower().startswith(_CORS))
+    ]
+    headers += wait.applied()
+    headers.append((_STATE, b"accepted" if result.state == "unknown" else result.state.encode()))
+    body = b"" if result.status == _RESET else result.body
+    return make_reply(result.status, tuple(headers), body)

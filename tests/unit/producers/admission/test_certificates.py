@@ -1,0 +1,42 @@
+"""Authentication of producers by client certificate."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.policy import CertificatePolicy
+from crowd.producers.admission.certificates import CertificateAuthenticator
+from crowd.producers.admission.verdict import AdmissionRequest, KnownProducer, Reason
+
+PRODUCERS = (
+    CertificatePolicy("shop-a", ("dns:a.shop.example", "cn:shop-a")),
+    CertificatePolicy("shop-b", ("uri:spiffe://example/shop-b",)),
+)
+
+
+@pytest.mark.parametrize(
+    ("names", "producer"),
+    [
+        (("dns:a.shop.example",), "shop-a"),
+        (("dns:other", "cn:shop-a"), "shop-a"),
+        (("uri:spiffe://example/shop-b", "cn:x"), "shop-b"),
+        (("dns:b.shop.example",), None),
+        (("cn:a.shop.example",), None),
+        (("uri:spiffe://example/shop-b/c",), None),
+        ((), None),
+    ],
+)
+def test_certificate_name_and_type_identify_producer(names, producer):
+    asked = AdmissionRequest(b"POST", [], b"", b"", 0.0, 0.0, lambda: names)
+    found = CertificateAuthenticator(PRODUCERS).known(asked)
+    if producer is None:
+        assert found.reason is Reason.CERTIFICATE
+    else:
+        assert found == KnownProducer(producer, [])
+
+
+def test_missing_client_certificate_is_reported():
+    found = CertificateAuthenticator(PRODUCERS).known(
+        AdmissionRequest(b"POST", [], b"", b"", 0.0, 0.0)
+    )
+    assert "found no certificate" in found.detail

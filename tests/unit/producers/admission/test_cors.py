@@ -1,0 +1,126 @@
+"""CORS: allowed origins, response headers and preflight requests."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from crowd.config.policy import CorsPolicy
+from crowd.producers.admission.cors import CorsChecker
+from crowd.producers.admission.verdict import Reason, Refused
+
+SHOP = CorsPolicy(
+    origins=("https://shop.example", "https://*.shop.example:8443", "null"),
+    headers=("Content-Type", "X-Api-Key"),
+    expose=("Crowd-Message-Id",),
+    credentials=False,
+    max_age_s=600,
+)
+
+
+def origins(**changes):
+    return CorsChecker(msgspec.structs.replace(SHOP, **changes), ("POST", "PUT"))
+
+
+def looked(origin, host=b"crowd.test", **changes):
+    return origins(**changes).look([(b"Host", host), (b"Origin", origin)])
+
+
+@pytest.mark.parametrize(
+    ("origin", "may"),
+    [
+        (b"https://shop.example", True),
+        (b"https://a.shop.example:8443", True),
+        (b"https://a-b.c.shop.example:8443", True),
+        (b"https://a_b.shop.example:8443", True),
+        (b"null", True),
+        (b"http://shop.example", False),
+        (b"https://shop.example:8443", False),
+        (b"https://.shop.example:8443", False),
+        (b"https://evil/.shop.example:8443", False),
+        (b"https://evil:1@x.shop.example:8443", False),
+        (b"https://*.shop.example:8443", False),
+        (b"https://shop.example.evil", False),
+        (b"https://evilshop.example", False),
+        (b"https://shop.example/", False),
+        (b"HTTPS://shop.example", False),
+        (b"*", False),
+        (b"", False),
+    ],
+)
+def test_origin_must_match_in_full(origin, may):
+    assert isinstance(looked(origin), Refused) is not may
+
+
+def test_response_echoes_allowed_origin():
+    assert looked(b"https://shop.example") == (
+        (b"Access-Control-Allow-Origin", b"https://shop.example"),
+        (b"Access-Control-Expose-Headers", b"Crowd-Message-Id"),
+        (b"Vary", b"Origin"),
+    )
+    assert (b"Access-Control-Allow-Credentials", b"true") in looked(b"null", credentials=True)
+    assert looked(b"https://any.test", origins=("*",), expose=()) == (
+        (b"Access-Control-Allow-Origin", b"*"),
+    )
+
+
+def test_request_without_origin_is_allowed():
+    assert origins().look([(b"Host", b"h")]) == ((b"Vary", b"Origin"),)
+    assert origins(origins=("*",)).look([]) == ()
+
+
+def test_same_origin_request_is_allowed():
+    assert looked(b"http://crowd.test:2104", b"Crowd.test:2104") == ((b"Vary", b"Origin"),)
+    assert isinstance(looked(b"http://crowd.test:2105", b"crowd.test:2104"), Refused)
+    assert isinstance(looked(b"", b""), Refused)
+    assert isinstance(origins().look([(b"Origin", b"null"), (b"Origin", b"null")]), Refused)
+
+
+@pytest.mark.parametrize(
+    ("origin", "host", "over_tls", "may"),
+    [
+        (b"https://crowd.test", b"crowd.test:443", True, True),
+        (b"https://crowd.test", b"crowd.test", False, True),  # a proxy terminated TLS
+        (b"http://crowd.test", b"crowd.test:80", False, True),
+        (b"http://crowd.test", b"crowd.test", True, False),
+        (b"http://crowd.test", b"crowd.test:443", False, False),
+        (b"https://crowd.test:80", b"crowd.test", True, False),
+        (b"https://:443", b":443", True, False),
+    ],
+)
+def test_same_origin_compares_scheme_host_and_port(origin, host, over_tls, may):
+    found = origins().look([(b"Host", host), (b"Origin", origin)], over_tls=over_tls)
+    assert isinstance(found, Refused) is not may
+
+
+def asks(*more, **changes):
+    return origins(**changes).preflight(
+        [(b"Origin", b"https://shop.example"), (b"Access-Control-Request-Method", b"POST"), *more]
+    )
+
+
+def test_preflight_lists_allowed_methods_and_headers():
+    assert asks() == (
+        (b"Access-Control-Allow-Origin", b"https://shop.example"),
+        (b"Access-Control-Allow-Methods", b"POST, PUT"),
+        (b"Access-Control-Max-Age", b"600"),
+        (b"Access-Control-Allow-Headers", b"Content-Type, X-Api-Key"),
+        (b"Vary", b"Origin, Access-Control-Request-Method, Access-Control-Request-Headers"),
+    )
+    assert (b"Access-Control-Allow-Credentials", b"true") in asks(credentials=True)
+
+
+def test_wildcard_headers_echo_requested_headers():
+    """A literal `*` does not cover Authorization, and is no wildcard with credentials."""
+    wanted = b"authorization,x-other"
+    answer = dict(asks((b"Access-Control-Request-Headers", wanted), headers=("*",)))
+    assert answer[b"Access-Control-Allow-Headers"] == wanted
+    assert b"Access-Control-Allow-Headers" not in dict(asks(headers=("*",)))
+
+
+@given(st.binary(max_size=40))
+def test_arbitrary_origin_is_allowed_or_rejected(origin):
+    for found in (looked(origin), origins().preflight([(b"Origin", origin)])):
+        assert isinstance(found, tuple) or found.reason is Reason.FOREIGN_PAGE

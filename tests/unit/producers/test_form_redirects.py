@@ -1,0 +1,158 @@
+"""HTML form redirects: browsers get a success or error page, other clients the usual response."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from crowd.config import kinds
+from crowd.config.policy import Policy, RatePolicy
+from crowd.delivery.response_waiters import WaitResult
+from crowd.model.errors import BacklogFullError
+from crowd.model.idempotency import DuplicateResult
+from crowd.model.message import Position
+from crowd.producers.admission.verdict import Reason
+
+PAGE = "https://shop.example/thanks"
+OTHER = "/call-us"
+BROWSER = b"Accept: text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"
+
+
+@pytest.fixture
+def door(make_door):
+    policy = Policy("/leads", wait_s=30.0, options=(("thanks", json.dumps(PAGE)),))
+    assert policy.has_no_checks
+    return make_door(policies=[policy])
+
+
+@pytest.fixture
+def ask(door, post):
+    """Return a function that posts a form and returns the producer before the message is stored."""
+
+    def send(*headers):
+        producer = door.connect()
+        producer.send(post(b"/leads", b"email=a%40b.example", *headers))
+        return producer
+
+    return send
+
+
+def only(producer):
+    (answer,) = producer.answers
+    return answer.status, dict(answer.headers)
+
+
+def test_browser_is_redirected_to_thanks_page(door, ask):
+    producer = ask(BROWSER)
+    assert producer.answers == [], "not before it is stored"
+    door.message_log.answer_all()
+    status, headers = only(producer)
+    assert (status, headers[b"Location"]) == (303, PAGE.encode())
+    assert headers[b"Crowd-Message-Id"].endswith(b"1")
+
+
+@pytest.mark.parametrize("headers", [(), (b"Accept: */*",), (b"Accept: application/json",)])
+def test_non_browser_client_gets_usual_response(door, ask, headers):
+    producer = ask(*headers)
+    door.message_log.answer_all()
+    assert only(producer)[0] == 200
+
+
+def test_replayed_form_is_redirected_to_thanks_page(door, ask):
+    producer = ask(BROWSER, b"Idempotency-Key: one")
+    door.message_log.offered[-1][-1].callback(DuplicateResult(Position(4)))
+    status, headers = only(producer)
+    assert (status, headers[b"Idempotent-Replayed"]) == (303, b"true")
+
+
+def test_rejected_form_is_redirected_to_sorry_page(make_door, post):
+    """Without a `sorry` page, browsers get the same problem response as other clients."""
+    texts = ("thanks", json.dumps(PAGE)), ("sorry", json.dumps(OTHER))
+    for options, headers, expected in (
+        (texts, (BROWSER,), (303, OTHER.encode())),
+        (texts[:1], (BROWSER,), (503, None)),
+        (texts, (), (503, None)),
+    ):
+        rate = RatePolicy(per_s=0.1, burst=1, by="address")
+        door = make_door(policies=[Policy("/leads", rate=rate, options=options)])
+        first, second = door.connect(), door.connect()
+        first.send(post(b"/leads", b"a=b", *headers))
+        door.message_log.offered[-1][-1].errback(BacklogFullError("full"))
+        status, fields = only(first)
+        assert (status, fields.get(b"Location")) == expected
+        second.send(post(b"/leads", b"a=b", *headers))
+        status, fields = only(second)
+        assert (status, fields.get(b"Location")) == (expected if expected[1] else (429, None))
+
+
+def test_consumer_response_takes_precedence_over_redirect(door, ask):
+    """The redirect is used only if the wait ends without a response."""
+    for ending, expected in ((WaitResult("delivered", 201, (), b""), 201), (None, 303)):
+        producer = ask(BROWSER, b"Prefer: wait=10")
+        door.message_log.answer_all()
+        door.waits.asked[-1][-1].callback(ending)
+        assert only(producer)[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        (PAGE, PAGE),
+        ("/thanks?from=form#top", "/thanks?from=form#top"),
+        ("https://shop.example/schön", "https://shop.example/sch%C3%B6n"),
+        ("http://localhost:8080/", "http://localhost:8080/"),
+    ],
+)
+def test_valid_page_url_is_accepted(typed, meant):
+    assert kinds.PAGE.parse(typed) == meant
+
+
+@pytest.mark.parametrize(
+    "typed",
+    ["", "thanks", "javascript:alert(1)", "//", "https://", "ftp://a/b", "http://u:p@a/", 5],
+)
+def test_invalid_page_url_is_rejected(typed):
+    with pytest.raises((ValueError, TypeError)):
+        kinds.PAGE.parse(typed)
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_page"),
+    [
+        ((BROWSER,), True),
+        ((b"Sec-Fetch-Mode: navigate", b"Accept: text/html"), True),
+        ((BROWSER, b"Sec-Fetch-Mode: cors"), False),  # a script in a page
+        # Java's default Accept
+        ((b"Accept: text/html, image/gif, image/jpeg, */*; q=0.2",), False),
+    ],
+)
+def test_only_browser_navigation_is_redirected(door, ask, headers, is_page):
+    producer = ask(*headers)
+    door.message_log.answer_all()
+    assert only(producer)[0] == (303 if is_page else 200)
+
+
+def test_early_rejection_is_redirected_to_sorry_page(make_door, post):
+    """Covers an oversized body, and a route that is not in the log yet."""
+    policy = Policy("/leads", options=(("sorry", json.dumps(OTHER)),))
+    door = make_door(policies=[policy], body_bytes_max=50_000)
+    large = b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 50001\r\n%s\r\n\r\n"
+    for headers, expected in ((BROWSER, 303), (b"Accept: */*", 413)):
+        producer = door.connect()
+        producer.send(large % headers)
+        assert only(producer)[0] == expected
+    door.message_log.routes.clear()
+    for headers, expected in ((BROWSER, 303), (b"Accept: */*", 503)):
+        producer = door.connect()
+        producer.send(post(b"/leads", b"a=b", headers))
+        assert only(producer)[0] == expected
+
+
+def test_redirected_rejection_is_counted(make_door, post):
+    rate = RatePolicy(per_s=0.1, burst=1, by="address")
+    policy = Policy("/leads", rate=rate, options=(("sorry", json.dumps(OTHER)),))
+    door = make_door(policies=[policy])
+    for _ in range(3):
+        door.connect().send(post(b"/leads", b"a=b", BROWSER))
+    assert door.tally.refused[Reason.RATE] == 2

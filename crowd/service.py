@@ -80,8 +80,8 @@ from crowd.raft import consensus
 from crowd.replica.dependencies import EngineDependencies, EngineLimits, Identity, Space
 from crowd.replica.engine import Engine
 from crowd.sockets.descriptors import raise_limit
-from crowd.sockets.lookups import install_threaded_resolver
-from crowd.sockets.words import describe_failure
+from crowd.sockets.dns import install_threaded_resolver
+from crowd.sockets.error_text import describe_failure
 from crowd.storage.data_directory import open_storage
 from crowd.storage.journal import DiskFileSystem, ThreadWriter
 from crowd.storage.letters import LetterStore, SqliteLetterBackend

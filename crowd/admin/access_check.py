@@ -28,7 +28,7 @@ from crowd.http.server.problems import (
     Problem,
     problem_reply,
 )
-from crowd.http.server.reply import Reply, make_reply
+from crowd.http.server.response import Reply, make_reply
 from crowd.model.definition import origin_of
 from crowd.model.errors import (
     BacklogLeftError,

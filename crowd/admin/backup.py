@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from crowd.admin.access_check import AdminAuth
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
     from crowd.model.clock import Clock, Timer
     from crowd.raft.read_index import ReadRound
     from crowd.replica.engine import Engine

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.admin.access_check import JSON, redact_consumer
-from crowd.http.server.reply import make_reply
+from crowd.http.server.response import make_reply
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.admin.access_check import AdminAuth
     from crowd.admin.overview import Overview
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
 
 
 _HEADERS: Final = ((b"Content-Type", JSON), (b"Cache-Control", b"no-store"))

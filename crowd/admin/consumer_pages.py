@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from crowd.admin.access_check import AdminAuth
     from crowd.admin.consumers import ConsumerAdmin
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
 
 _TABLE: Final = '{"name": "audit", "url": "http://127.0.0.1:8080"}'
 

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from crowd.http.server.problems import NOT_FOUND, problem_reply
-from crowd.http.server.reply import make_reply
+from crowd.http.server.response import make_reply
 
 if TYPE_CHECKING:
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
 
 _TYPES: Final = {
     ".html": b"text/html;charset=UTF-8",

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from crowd.admin.access_check import AdminAuth
     from crowd.admin.letters import LetterAdmin
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
 
 PAGE_MAX: Final = 1_000
 """Maximum letters per response: at most 0.5 MB of JSON, encoded in a few milliseconds."""

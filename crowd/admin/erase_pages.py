@@ -18,7 +18,7 @@ from crowd.model.errors import ChangeRefusedError
 if TYPE_CHECKING:
     from crowd.admin.access_check import AdminAuth
     from crowd.admin.operator_commands import OperatorCommands
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
     from crowd.model.message import Position
     from crowd.replica.engine import Engine
 

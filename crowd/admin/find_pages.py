@@ -24,7 +24,7 @@ from crowd.model.quantity import duration_us
 if TYPE_CHECKING:
     from crowd.admin.access_check import AdminAuth
     from crowd.admin.search import MessageSearch, Searches
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
     from crowd.model.message import Position
 
 LIMIT_DEFAULT: Final = 100

@@ -12,7 +12,7 @@ from crowd.config.kinds import NAME, split_address
 if TYPE_CHECKING:
     from crowd.admin.access_check import AdminAuth
     from crowd.admin.members import MemberAdmin
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
 
 ADDRESS_CHARACTERS_MAX: Final = 255
 """The limit of a log command (`crowd.model.command`). A DNS name has at most 253 characters."""

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from crowd.admin.access_check import AdminAuth
     from crowd.admin.replays import ReplayAdmin
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
 
 _EXAMPLE: Final = '{"consumer": "crm", "since": "2026-11-24T10:00:00Z"}'
 

@@ -38,7 +38,7 @@ from crowd.http.server.problems import (
     problem_reply,
     reply_to_error,
 )
-from crowd.http.server.reply import LENGTHLESS, make_reply
+from crowd.http.server.response import LENGTHLESS, make_reply
 from crowd.sockets.descriptors import FILES, are_short
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from crowd.admin.search import Searches
     from crowd.admin.view import NodeStatusView
     from crowd.admin.why import MessageExplainer
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
 """Maximum request body. The largest valid ones are a consumer's table and 1,024 letter numbers."""

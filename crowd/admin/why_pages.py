@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from crowd.admin.access_check import AdminAuth
     from crowd.admin.why import MessageExplainer
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
 
 _ABSENT: Final = {"unknown": UNKNOWN_MESSAGE, "gone": MESSAGE_GONE}
 

@@ -29,8 +29,8 @@ from crowd.delivery.scheduling.outcome import (
 )
 from crowd.delivery.scheduling.redirect import read_redirect
 from crowd.delivery.secrets import Keyring
+from crowd.http.client.buffered_exchange import PIECE_BYTES_MAX, BufferedExchange
 from crowd.http.client.client import Client
-from crowd.http.client.delivery import PIECE_BYTES_MAX, BufferedExchange
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool

@@ -22,8 +22,8 @@ from zope.interface import implementer
 
 from crowd.model.errors import MalformedFrameError, PeerRejectedError
 from crowd.peers.wire import Hello, PeerMessage, decode_hello, decode_peer_message, encode_hello
+from crowd.sockets.error_text import describe_failure
 from crowd.sockets.frames import FRAME_BYTES_MAX, KEEP_ALIVE, FrameDecoder, encode_frame
-from crowd.sockets.words import describe_failure
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IAddress

@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint
 
 from crowd.config.kinds import split_address
-from crowd.sockets.words import describe_failure
+from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -46,8 +46,8 @@ from crowd.peers.wire import (
     encode_peer_message,
     objection,
 )
+from crowd.sockets.error_text import describe_failure
 from crowd.sockets.frames import encode_frame
-from crowd.sockets.words import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from klein import Klein
 from twisted.logger import Logger
 
-from crowd.http.server.fields import accepts_gzip, preflight_method
+from crowd.http.server.headers import accepts_gzip, preflight_method
 from crowd.http.server.problems import (
     BAD_TARGET,
     BODY_TOO_LARGE,
@@ -22,7 +22,7 @@ from crowd.http.server.problems import (
     problem_reply,
     reply_to_error,
 )
-from crowd.http.server.reply import make_reply
+from crowd.http.server.response import make_reply
 from crowd.http.server.target import UNDELIVERABLE, is_deliverable
 from crowd.model.client_identity import client_identity
 from crowd.model.errors import NoQuorumError
@@ -47,9 +47,9 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.http.server.fields import Field
-    from crowd.http.server.proxies import TrustedProxies
+    from crowd.http.server.headers import Field
     from crowd.http.server.request import Request
+    from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.definition import RouteDefinition
     from crowd.model.idempotency import GroupResult
     from crowd.producers.admission.checks import RouteAdmission

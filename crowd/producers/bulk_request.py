@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.http.server.fields import accepts_gzip
-from crowd.http.server.reply import make_reply
+from crowd.http.server.headers import accepts_gzip
+from crowd.http.server.response import make_reply
 from crowd.model.cloudevent import EVENT
 from crowd.model.idempotency import NO_KEY, keyed
 from crowd.model.message import EVENT_MARK, MessageIds, MessageTemplate, Position
@@ -26,8 +26,8 @@ from crowd.replica.proposer import BATCH_BYTES_MAX, BATCH_MESSAGES_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from crowd.http.server.fields import Field
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.headers import Field
+    from crowd.http.server.response import Reply
     from crowd.model.idempotency import GroupResult
     from crowd.model.message import Message
     from crowd.producers.admission.bulk_split import Elements

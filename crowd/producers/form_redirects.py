@@ -9,13 +9,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config import options
-from crowd.http.server.reply import Reply, make_reply
+from crowd.http.server.response import Reply, make_reply
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from crowd.config.policy import Policy
-    from crowd.http.server.fields import Field
+    from crowd.http.server.headers import Field
 
 
 class FormRedirects(NamedTuple):

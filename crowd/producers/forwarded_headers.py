@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 from twisted.logger import Logger
 
-from crowd.http.server.fields import without_claims
+from crowd.http.server.headers import without_claims
 from crowd.model.message import EVENT_MARK, HTTP_1_0_MARK
 
 if TYPE_CHECKING:
-    from crowd.http.server.fields import Field
-    from crowd.http.server.proxies import TrustedProxies
+    from crowd.http.server.headers import Field
     from crowd.http.server.request import Request
+    from crowd.http.server.trusted_proxies import TrustedProxies
 
 
 class ForwardedHeaderFilter:

@@ -19,10 +19,10 @@ from crowd.config import options
 from crowd.config.file import definitions
 from crowd.config.kinds import split_port
 from crowd.delivery.secrets import Keyring
-from crowd.http.server.announced import ProxyProtocolFactory
 from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory, ProducerListener, WrappedEndpoint
-from crowd.http.server.proxies import TrustedProxies
+from crowd.http.server.proxy_protocol import ProxyProtocolFactory
+from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.admission.signatures import parser

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.http.client.head import ProxiedResponseHead
-from crowd.http.server.reply import phrase
+from crowd.http.client.proxy_headers import ProxiedResponseHead
+from crowd.http.server.response import phrase
 from crowd.http.server.stream import Stream
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.http.server.fields import Field
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.headers import Field
     from crowd.http.server.request import Request
+    from crowd.http.server.response import Reply
     from crowd.model.clock import Clock
 
 CHUNK_BYTES: Final = 256 << 10

@@ -31,9 +31,9 @@ from crowd.http.long_lived import (
     header_tokens,
 )
 from crowd.http.server import problems
-from crowd.http.server.fields import preflight_method
+from crowd.http.server.headers import preflight_method
 from crowd.http.server.problems import problem_reply
-from crowd.http.server.reply import NO_CONTENT, make_reply
+from crowd.http.server.response import NO_CONTENT, make_reply
 from crowd.http.server.stream import Phase, Stream
 from crowd.model.errors import AttemptFailedError
 from crowd.producers.admission.verdict import Admitted, Refused
@@ -48,9 +48,9 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.http.server.fields import Field
-    from crowd.http.server.proxies import TrustedProxies
+    from crowd.http.server.headers import Field
     from crowd.http.server.request import Request
+    from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from crowd.http.server.fields import Field
+    from crowd.http.server.headers import Field
 
 _PREFER: Final = b"prefer"
 

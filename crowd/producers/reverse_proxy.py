@@ -16,10 +16,10 @@ from twisted.logger import Logger
 from twisted.web.client import ResponseDone
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.head import decrement_max_forwards, traversed_nodes
+from crowd.http.client.proxy_headers import decrement_max_forwards, traversed_nodes
 from crowd.http.server import problems
 from crowd.http.server.problems import problem_reply
-from crowd.http.server.reply import NO_CONTENT, make_reply
+from crowd.http.server.response import NO_CONTENT, make_reply
 from crowd.http.server.stream import Stream
 from crowd.http.server.target import UNDELIVERABLE, is_deliverable
 from crowd.model.errors import AttemptFailedError
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.http.server.fields import Field
+    from crowd.http.server.headers import Field
     from crowd.http.server.problems import Problem
-    from crowd.http.server.proxies import TrustedProxies
-    from crowd.http.server.reply import Reply
     from crowd.http.server.request import Request
+    from crowd.http.server.response import Reply
+    from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.definition import RouteDefinition
     from crowd.producers.admission.checks import RouteAdmission
     from crowd.producers.upstream import Upstream, Upstreams

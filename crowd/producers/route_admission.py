@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote_to_bytes
 
 from crowd.http.server import problems
-from crowd.http.server.fields import preflight_method
-from crowd.http.server.proof import certificate_names
-from crowd.http.server.reply import NO_CONTENT, make_reply
+from crowd.http.server.client_certificate import certificate_names
+from crowd.http.server.headers import preflight_method
+from crowd.http.server.response import NO_CONTENT, make_reply
 from crowd.producers.admission.checks import passed
 from crowd.producers.admission.rate_limit import client_key
 from crowd.producers.admission.verdict import AdmissionRequest, Reason, Refused
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from werkzeug.routing import Map
 
-    from crowd.http.server.fields import ClassifiedHeaders, Field
-    from crowd.http.server.proxies import TrustedProxies
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.headers import ClassifiedHeaders, Field
+    from crowd.http.server.response import Reply
+    from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.producers.admission.body_check import Check, CheckedBody
     from crowd.producers.admission.checks import RouteAdmission
     from crowd.producers.admission.verdict import Verdict

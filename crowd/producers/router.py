@@ -18,7 +18,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from werkzeug.exceptions import HTTPException
 
-from crowd.http.server.fields import host_name
+from crowd.http.server.headers import host_name
 from crowd.http.server.problems import (
     BAD_TARGET,
     UNKNOWN_HOST,
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from klein import Klein
 
     from crowd.http.server.channel import Channel
-    from crowd.http.server.fields import ClassifiedHeaders, Field
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.headers import ClassifiedHeaders, Field
+    from crowd.http.server.interfaces import Shown
     from crowd.http.server.request import Request
-    from crowd.http.server.shared import Shown
+    from crowd.http.server.response import Reply
     from crowd.producers.form_redirects import FormRedirects
     from crowd.producers.route_admission import AdmissionRegistry
 

@@ -20,7 +20,7 @@ from crowd.http.server.problems import (
     UNKNOWN_MESSAGE,
     problem_reply,
 )
-from crowd.http.server.reply import Reply, make_reply
+from crowd.http.server.response import Reply, make_reply
 from crowd.producers.admission.verdict import Refused
 
 if TYPE_CHECKING:
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from klein import Klein
     from twisted.internet.defer import Deferred
 
-    from crowd.http.server.fields import ClassifiedHeaders, Field
-    from crowd.http.server.proxies import TrustedProxies
+    from crowd.http.server.headers import ClassifiedHeaders, Field
     from crowd.http.server.request import Request
+    from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.message import MessageIds, Position
     from crowd.producers.admission.checks import RouteAdmission
     from crowd.producers.route_admission import AdmissionRegistry

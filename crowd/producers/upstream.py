@@ -15,13 +15,13 @@ from crowd.config import options
 from crowd.delivery.credentials import Credentials
 from crowd.delivery.formats.encoder import replace_headers
 from crowd.http.client.client import Client
+from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import FilteredEndpoint, SecureEndpoint
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.head import read_head
 from crowd.http.client.pool import Pool
-from crowd.http.client.reach import EgressFilter
-from crowd.http.client.read import StreamingExchange
+from crowd.http.client.proxy_headers import read_head
 from crowd.http.client.request import logs_in, parse_destination
+from crowd.http.client.streaming_exchange import StreamingExchange
 from crowd.http.client.tls import ConsumerTLS
 from crowd.model.definition import origin_of
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from crowd.delivery.client_response import LOST, NO_MEMORY, unavailable
 from crowd.http.server.problems import DEAD_LETTER, problem_reply
-from crowd.http.server.reply import make_reply
+from crowd.http.server.response import make_reply
 from crowd.model.message import RESPONSE_MARK, ConsumerId, wait_mark
 from crowd.producers.large_response import CHUNK_BYTES, LargeResponses
 from crowd.producers.prefer import read_wait
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.response_waiters import State
-    from crowd.http.server.fields import Field
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.headers import Field
     from crowd.http.server.request import Request
+    from crowd.http.server.response import Reply
     from crowd.model.clock import Clock
     from crowd.model.message import Position, RouteId
 

@@ -19,7 +19,7 @@ from twisted.logger import globalLogBeginner
 
 from crowd.logs import json_lines
 from crowd.node import garbage, polling
-from crowd.sockets.lookups import install_threaded_resolver
+from crowd.sockets.dns import install_threaded_resolver
 from crowd.workers.link import SingleLinkFactory
 from crowd.workers.port import SharedEndpoint
 from crowd.workers.process import LINK_FD, LISTENING_FD

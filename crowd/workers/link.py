@@ -19,8 +19,8 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from crowd.model.errors import MalformedFrameError
+from crowd.sockets.error_text import describe_failure
 from crowd.sockets.frames import FrameDecoder, encode_frame
-from crowd.sockets.words import describe_failure
 from crowd.workers.wire import encode
 
 if TYPE_CHECKING:

@@ -39,7 +39,7 @@ from twisted.web.http_headers import Headers
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import make_sender
 from crowd.delivery.scheduling.outcome import Answered
-from crowd.http.client.delivery import BufferedExchange
+from crowd.http.client.buffered_exchange import BufferedExchange
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.pool import Pool
 from crowd.http.client.request import DeliveryMetadata, parse_destination, request_head

@@ -15,7 +15,7 @@ import random
 
 import msgspec
 
-from crowd.http.server.fields import classify_headers
+from crowd.http.server.headers import classify_headers
 from crowd.http.server.request import Request
 from crowd.model.message import parse_message_id
 from tests.simulation.manners import KEYS

@@ -32,9 +32,9 @@ ROOMS = (
 
 PURE = (
     "crowd.config", "crowd.delivery.response_waiters", "crowd.delivery.formats", "crowd.delivery.scheduling",
-    "crowd.http.client.failure", "crowd.http.client.head", "crowd.http.client.odd_head",
-    "crowd.http.client.reach", "crowd.http.client.request",
-    "crowd.http.server.proxies", "crowd.ledger", "crowd.model", "crowd.producers.admission",
+    "crowd.http.client.failure", "crowd.http.client.proxy_headers", "crowd.http.client.lenient_head",
+    "crowd.http.client.egress_filter", "crowd.http.client.request",
+    "crowd.http.server.trusted_proxies", "crowd.ledger", "crowd.model", "crowd.producers.admission",
     "crowd.storage.checkpoints.retention", "crowd.storage.checkpoints.format", "crowd.raft.follower",
     "crowd.sockets.frames", "crowd.raft.membership", "crowd.raft.replication", "crowd.peers.wire",
     "crowd.workers.wire",
@@ -53,11 +53,11 @@ SEAMS = {
     "OpenSSL": {"crowd.sockets.tls", "crowd.peers.tls", "crowd.http.client.tls", "crowd.http.server.tls"},
     "service_identity": {"crowd.peers.tls", "crowd.http.client.tls"},
     "cryptography": {
-        "crowd.sockets.tls", "crowd.peers.tls", "crowd.peers.certificates", "crowd.delivery.formats.signing", "crowd.producers.admission.signatures", "crowd.http.server.proof",
+        "crowd.sockets.tls", "crowd.peers.tls", "crowd.peers.certificates", "crowd.delivery.formats.signing", "crowd.producers.admission.signatures", "crowd.http.server.client_certificate",
     },
     "google_crc32c": {"crowd.storage.journal", "crowd.storage.checkpoints"},
     "fcntl": {"crowd.storage.journal.filesystem", "crowd.tools.local_cluster"},
-    "threading": {"crowd.storage.journal.io_thread", "crowd.delivery.destinations.kafka_client", "crowd.sockets.lookups"},
+    "threading": {"crowd.storage.journal.io_thread", "crowd.delivery.destinations.kafka_client", "crowd.sockets.dns"},
     "confluent_kafka": {"crowd.delivery.destinations.kafka_client"},
     "sqlite3": {"crowd.storage.letters.sqlite"},
     "httptools": {

@@ -31,12 +31,12 @@ from crowd.delivery.destinations.credentials import AGE_S, QueueLogin
 from crowd.delivery.destinations.pending_batch import PendingBatch
 from crowd.delivery.destinations.record import RecordEncoder
 from crowd.delivery.scheduling.outcome import CONFIRMED, Failed
+from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import CONNECT_S, FilteredEndpoint, SecureEndpoint
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import EgressFilter
 from crowd.http.client.tls import ConsumerTLS, words_of
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
-from crowd.sockets.words import describe_failure
+from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -21,9 +21,9 @@ from crowd.delivery.destinations.credentials import AGE_S, QueueLogin
 from crowd.delivery.destinations.kafka_client import FENCED, STOPPED, KafkaClient, KafkaRecord
 from crowd.delivery.destinations.record import RecordEncoder
 from crowd.delivery.scheduling.outcome import Failed
+from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import CONNECT_S
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import EgressFilter
 from crowd.model.errors import SecretUnreadableError
 
 if TYPE_CHECKING:

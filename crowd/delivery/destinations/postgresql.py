@@ -26,9 +26,9 @@ from crowd.delivery.destinations.asyncio_bridge import asyncio_loop_for, run
 from crowd.delivery.destinations.credentials import AGE_S, QueueLogin
 from crowd.delivery.destinations.record import RecordEncoder, as_text
 from crowd.delivery.scheduling.outcome import CONFIRMED, Failed
+from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import CONNECT_S, FilteredEndpoint
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import EgressFilter
 from crowd.model.definition import TlsFiles
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 from crowd.sockets.tls import describe_verify_error

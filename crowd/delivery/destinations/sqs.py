@@ -22,8 +22,8 @@ from crowd.delivery.destinations.record import RecordEncoder, as_text
 from crowd.delivery.destinations.sigv4 import AccessKey
 from crowd.delivery.http_sender import make_pool
 from crowd.delivery.scheduling.outcome import CONFIRMED, Failed
+from crowd.http.client.buffered_exchange import BufferedExchange
 from crowd.http.client.client import Client
-from crowd.http.client.delivery import BufferedExchange
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import parse_destination
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError

@@ -22,7 +22,7 @@ from zope.interface import implementer
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.tls import is_client_certificate_rejected, words_of
 from crowd.model.errors import AttemptFailedError
-from crowd.sockets.words import describe_failure
+from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.http.client.exchange import Exchange
-    from crowd.http.client.head import Field
     from crowd.http.client.pool import Pool
+    from crowd.http.client.proxy_headers import Field
 
 CODED: Final = b"transfer-encoding"
 _FRAMING: Final = frozenset({b"content-length", CODED})

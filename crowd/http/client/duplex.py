@@ -13,11 +13,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Protocol
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.read import StreamingExchange
+from crowd.http.client.streaming_exchange import StreamingExchange
 
 if TYPE_CHECKING:
     from crowd.http.client.connection import ClientConnection
-    from crowd.http.client.read import StreamedResponse
+    from crowd.http.client.streaming_exchange import StreamedResponse
     from crowd.model.errors import AttemptFailedError
 
 REUSE_WITHIN_S: Final = 1.0

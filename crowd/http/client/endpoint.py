@@ -1,7 +1,7 @@
 """Client endpoints: DNS lookup, egress filtering, connecting and TLS.
 
 A name is resolved once per connection, and only the resulting IP addresses that pass
-``crowd.http.client.reach`` are connected to. This defeats DNS rebinding.
+``crowd.http.client.egress_filter`` are connected to. This defeats DNS rebinding.
 
 Multiple addresses are raced by Twisted's HostnameEndpoint (RFC 8305, "happy eyeballs"): attempts
 start 0.3 s apart, and the first connection wins.
@@ -21,8 +21,8 @@ from twisted.internet.interfaces import (
 )
 from zope.interface import implementer
 
+from crowd.http.client.egress_filter import EgressFilter, parse_ip
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import EgressFilter, parse_ip
 from crowd.http.client.tls import ConsumerTLS
 from crowd.model.errors import AttemptFailedError
 from crowd.sockets.descriptors import are_short

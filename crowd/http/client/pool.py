@@ -28,14 +28,14 @@ from crowd.http.client.endpoint import CONNECT_S
 from crowd.http.client.exchange import Exchange
 from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError
-from crowd.sockets.words import describe_failure
+from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from twisted.python.failure import Failure
 
-    from crowd.http.client.delivery import BufferedResponse
+    from crowd.http.client.buffered_exchange import BufferedResponse
     from crowd.http.client.endpoint import ClientEndpoint
     from crowd.model.clock import Clock, Timer
 

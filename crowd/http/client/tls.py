@@ -25,8 +25,8 @@ from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from crowd.http.client.egress_filter import parse_ip
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import parse_ip
 from crowd.model.errors import AttemptFailedError
 from crowd.sockets.tls import (
     describe_verify_error,

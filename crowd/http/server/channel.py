@@ -37,20 +37,20 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from crowd.http.server import problems
-from crowd.http.server.fields import ClassifiedHeaders
+from crowd.http.server.headers import ClassifiedHeaders
 from crowd.http.server.limits import SLICE_BYTES
-from crowd.http.server.proxies import plain
 from crowd.http.server.request import Request
 from crowd.http.server.request_parser import RequestParser, Stage
 from crowd.http.server.stream import Phase
+from crowd.http.server.trusted_proxies import plain
 from crowd.http.server.upload import Upload
 
 if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
-    from crowd.http.server.fields import Field
-    from crowd.http.server.reply import Reply
-    from crowd.http.server.shared import ServerState
+    from crowd.http.server.headers import Field
+    from crowd.http.server.interfaces import ServerState
+    from crowd.http.server.response import Reply
 
 _INF: Final = float("inf")
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"

@@ -11,7 +11,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from crowd.http.server.fields import Field
+    from crowd.http.server.headers import Field
 
 END: Final = b"\r\n\r\n"
 

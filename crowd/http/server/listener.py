@@ -22,9 +22,9 @@ from twisted.logger import Logger
 from twisted.web.http import datetimeToString
 from zope.interface import implementer
 
-from crowd.http.server.budget import Budget, StalledBodyDetector
 from crowd.http.server.channel import Channel
 from crowd.http.server.connection_limit import ConnectionLimit
+from crowd.http.server.memory_budget import Budget, StalledBodyDetector
 from crowd.sockets.descriptors import Descriptors, are_short, limit
 
 if TYPE_CHECKING:
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from twisted.internet.interfaces import IAddress
     from twisted.python.failure import Failure
 
+    from crowd.http.server.interfaces import RequestRouter, Shown
     from crowd.http.server.limits import WebLimits
-    from crowd.http.server.reply import Reply
-    from crowd.http.server.shared import RequestRouter, Shown
+    from crowd.http.server.response import Reply
     from crowd.model.clock import Clock
 
 ACCEPT_QUEUED_S: Final = 0.05
@@ -52,7 +52,7 @@ SWEEP_S: Final = 0.5
 
 @implementer(IProtocolNegotiationFactory)
 class ProducerFactory(Factory):
-    """Factory of producer connections. Implements `crowd.http.server.shared.ServerState`."""
+    """Factory of producer connections. Implements `crowd.http.server.interfaces.ServerState`."""
 
     noisy = False
     log = Logger()

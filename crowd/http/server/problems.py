@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 
-from crowd.http.server.reply import Reply, make_reply
+from crowd.http.server.response import Reply, make_reply
 from crowd.model.errors import (
     BacklogFullError,
     CrowdError,
@@ -27,7 +27,7 @@ from crowd.model.errors import (
 if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
-    from crowd.http.server.fields import Field
+    from crowd.http.server.headers import Field
 
 CONTENT_TYPE: Final = (b"Content-Type", b"application/problem+json")
 

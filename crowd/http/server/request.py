@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.http.server.channel import Channel
-    from crowd.http.server.fields import ClassifiedHeaders, Field
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.headers import ClassifiedHeaders, Field
+    from crowd.http.server.response import Reply
     from crowd.http.server.stream import Stream
 
 _ALIVE = b"Connection: keep-alive\r\n\r\n"

@@ -44,7 +44,6 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from crowd.http.server import problems
-from crowd.http.server.fields import classify_headers, classify_next, with_key
 from crowd.http.server.framing import (
     END,
     METHOD_BYTES_MAX,
@@ -58,15 +57,16 @@ from crowd.http.server.framing import (
     line_error,
     misplaced,
 )
+from crowd.http.server.headers import classify_headers, classify_next, with_key
 from crowd.http.server.limits import SLICE_BYTES
 from crowd.http.server.target import from_absolute, is_target
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.http.server.fields import ClassifiedHeaders, Field
+    from crowd.http.server.headers import ClassifiedHeaders, Field
     from crowd.http.server.limits import WebLimits
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.response import Reply
     from crowd.http.server.upload import Upload
 
 _FRAMING_FACTOR: Final = 8

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Final, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.http.client.head import ProxiedResponseHead
-    from crowd.http.server.fields import Field
-    from crowd.http.server.reply import Reply
+    from crowd.http.client.proxy_headers import ProxiedResponseHead
+    from crowd.http.server.headers import Field
     from crowd.http.server.request import Request
+    from crowd.http.server.response import Reply
 
 _INF: Final = float("inf")
 _LAST_CHUNK: Final = b"0\r\n\r\n"

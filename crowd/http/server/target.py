@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from crowd.http.server.fields import is_host
+from crowd.http.server.headers import is_host
 
 if TYPE_CHECKING:
-    from crowd.http.server.fields import Field
+    from crowd.http.server.headers import Field
 
 UNDELIVERABLE: Final = "expected a path, or http:// and a host without a user"
 

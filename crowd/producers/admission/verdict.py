@@ -25,7 +25,7 @@ class AdmissionRequest(msgspec.Struct, frozen=True, gc=False):
     - `headers`: the end-to-end headers, in their original order.
     - `client`: the producer's address.
     - `wall_s`: Unix time, for checking producers' timestamps. `now_s` is monotonic.
-    - `certificate`: returns the names in the client certificate (`crowd.http.server.proof`), or
+    - `certificate`: returns the names in the client certificate (`crowd.http.server.client_certificate`), or
       None if there is no certificate.
     - `found`: a cache shared by a connection's consecutive requests while their headers differ only
       in the Idempotency-Key value. A check that depends only on the other headers may store its

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from crowd.config.policy import Policy
     from crowd.http.server.channel import Channel
-    from crowd.http.server.proxies import TrustedProxies
+    from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.idempotency import GroupResult
 
 READS_MAX = 4

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.address import IPv6Address
 from twisted.logger import formatEvent, globalLogPublisher
 
-from crowd.http.server.proxies import TrustedProxies
+from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.message import EVENT_MARK
 
 CLAIMS = (

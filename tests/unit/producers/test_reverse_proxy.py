@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 
 from crowd.delivery.secrets import READ_AGAIN_S
 from crowd.http.client.failure import FailureKind
-from crowd.http.server.proxies import TrustedProxies
+from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import Message
 from crowd.producers.upstream import Upstreams

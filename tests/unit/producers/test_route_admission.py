@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from crowd.config.policy import ContentPolicy, CorsPolicy, KeyPolicy, Policy, RatePolicy
-from crowd.http.server.proxies import TrustedProxies
+from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.errors import BacklogFullError
 from crowd.model.message import Position
 from crowd.producers.admission.verdict import Reason

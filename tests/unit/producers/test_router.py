@@ -7,9 +7,9 @@ from klein import Klein
 from twisted.internet.defer import Deferred, fail
 from twisted.logger import globalLogPublisher
 
-from crowd.http.server.fields import classify_headers
-from crowd.http.server.reply import make_reply
+from crowd.http.server.headers import classify_headers
 from crowd.http.server.request import Request
+from crowd.http.server.response import make_reply
 from crowd.producers.router import MATCHES_CACHED, Router
 
 

@@ -9,12 +9,12 @@ import pytest
 import treq
 from twisted.internet.task import Clock
 
+from crowd.http.client.buffered_exchange import BufferedExchange
 from crowd.http.client.client import Client
-from crowd.http.client.delivery import BufferedExchange
+from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import FilteredEndpoint
 from crowd.http.client.pool import Pool
-from crowd.http.client.reach import EgressFilter
-from crowd.http.client.read import StreamingExchange
+from crowd.http.client.streaming_exchange import StreamingExchange
 from crowd.model.definition import EgressRules
 from tests.unit.http.client.rig import Endpoint
 

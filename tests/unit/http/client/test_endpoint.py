@@ -21,9 +21,9 @@ from zope.interface import implementer
 
 from crowd.delivery.http_sender import make_sender
 from crowd.delivery.scheduling.outcome import Answered, Failed
+from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import FilteredEndpoint
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import EgressFilter
 from crowd.http.client.request import DeliveryMetadata
 from crowd.http.client.tls import FILE_BYTES_MAX, RELOAD_CHECK_S
 from crowd.model.definition import ConsumerDefinition, EgressRules, Retry, RouteDefinition, TlsFiles

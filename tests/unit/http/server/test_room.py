@@ -6,8 +6,8 @@ import pytest
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
-from crowd.http.server.budget import STALL_CHECKS, StalledBodyDetector
 from crowd.http.server.limits import SLICE_BYTES
+from crowd.http.server.memory_budget import STALL_CHECKS, StalledBodyDetector
 
 KIB = 1024
 BODY = 100 * KIB

@@ -20,10 +20,10 @@ from twisted.trial.unittest import TestCase
 from zope.interface import implementer
 
 from crowd.config.node_tables import ProducerPortTLS
+from crowd.http.server.client_certificate import certificate_names
 from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory, ProducerListener, WrappedEndpoint
-from crowd.http.server.proof import certificate_names
-from crowd.http.server.reply import make_reply
+from crowd.http.server.response import make_reply
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError
 from tests.integration.door import Authority

@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.http.server.budget import Budget
-from crowd.http.server.fields import (
+from crowd.http.server.headers import (
     PACKED_BYTES_MAX,
     HeaderKind,
     accepts_gzip,
@@ -20,8 +19,9 @@ from crowd.http.server.fields import (
     kind_of,
     with_key,
 )
+from crowd.http.server.memory_budget import Budget
 from crowd.http.server.problems import NO_QUORUM, PROBLEMS, SCHEMA_MISMATCH, problem_reply
-from crowd.http.server.reply import make_reply
+from crowd.http.server.response import make_reply
 from crowd.http.server.target import from_absolute, is_deliverable
 from crowd.model.message import pack_headers
 from crowd.model.metrics import METRICS, MetricType, parse_sample

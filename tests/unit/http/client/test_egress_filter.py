@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.http.client.reach import EgressFilter, parse_ip
+from crowd.http.client.egress_filter import EgressFilter, parse_ip
 from crowd.model.definition import EgressRules
 
 DEFAULT = EgressFilter(EgressRules())

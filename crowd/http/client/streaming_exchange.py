@@ -17,14 +17,14 @@ from zope.interface import implementer
 from crowd.http.client.connection import CODED
 from crowd.http.client.exchange import BaseResponse, Exchange
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.head import HEAD_BYTES_MAX, response_head
+from crowd.http.client.proxy_headers import HEAD_BYTES_MAX, response_head
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.http.client.connection import ClientConnection
-    from crowd.http.client.head import ProxiedResponseHead
+    from crowd.http.client.proxy_headers import ProxiedResponseHead
 
 SENT_BYTES_MAX: Final = 64 << 10
 """A larger request closes its connection: the response may arrive before it is fully sent, and the

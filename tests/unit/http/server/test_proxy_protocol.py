@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.address import IPv4Address, UNIXAddress
 
-from crowd.http.server.announced import (
+from crowd.http.server.proxy_protocol import (
     SIGNATURE,
     MalformedHeaderError,
     ProxyHeader,

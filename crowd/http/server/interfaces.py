@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.http.server.budget import Budget
     from crowd.http.server.channel import Channel
-    from crowd.http.server.fields import Field
+    from crowd.http.server.headers import Field
     from crowd.http.server.limits import WebLimits
-    from crowd.http.server.reply import Reply
+    from crowd.http.server.memory_budget import Budget
     from crowd.http.server.request import Request
+    from crowd.http.server.response import Reply
 
 Shown: TypeAlias = (
     "Callable[[bytes, bytes, Sequence[Field], Reply], tuple[Reply, tuple[Field, ...]]]"

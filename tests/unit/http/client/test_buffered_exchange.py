@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 from twisted.web.client import readBody
 
-from crowd.http.client.delivery import ANSWER_BYTES_MAX, PIECE_BYTES_MAX, BufferedExchange
+from crowd.http.client.buffered_exchange import ANSWER_BYTES_MAX, PIECE_BYTES_MAX, BufferedExchange
 from crowd.http.client.endpoint import CONNECT_S
 from crowd.http.client.pool import AGE_S, AT_ONCE_MAX, IDLE_S, Pool
 from crowd.model.errors import AttemptFailedError

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 if TYPE_CHECKING:
-    from crowd.http.server.fields import Field
+    from crowd.http.server.headers import Field
 
 
 NO_CONTENT: Final = 204

@@ -12,9 +12,9 @@ from twisted.internet.task import Clock
 from twisted.web.client import ResponseDone
 
 from crowd.http.client.endpoint import CONNECT_S
-from crowd.http.client.head import HEAD_BYTES_MAX
 from crowd.http.client.pool import IDLE_S, LOGINS_MAX, Pool
-from crowd.http.client.read import SENT_BYTES_MAX, StreamingExchange
+from crowd.http.client.proxy_headers import HEAD_BYTES_MAX
+from crowd.http.client.streaming_exchange import SENT_BYTES_MAX, StreamingExchange
 from crowd.model.errors import AttemptFailedError
 from tests.unit.http.client.rig import Endpoint
 

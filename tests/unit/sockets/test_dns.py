@@ -10,7 +10,7 @@ import socket, sys, time
 from twisted.internet import reactor
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.protocol import Factory, Protocol
-from crowd.sockets.lookups import look_up_apart
+from crowd.sockets.dns import look_up_apart
 
 def getaddrinfo(host, *rest, real=socket.getaddrinfo):
     if host != "localhost":

@@ -17,7 +17,7 @@ from crowd.config.policy import UNIX
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from crowd.http.server.fields import Field
+    from crowd.http.server.headers import Field
 
 HOPS_MAX: Final = 32
 """Maximum list entries examined. Real chains have two or three proxies; longer ones are forged."""

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.head import (
+from crowd.http.client.proxy_headers import (
     FIELDS_MAX,
     HEAD_BYTES_MAX,
     decrement_max_forwards,

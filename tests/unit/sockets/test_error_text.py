@@ -6,7 +6,7 @@ import pytest
 from twisted.internet import defer, error
 from twisted.python.failure import Failure
 
-from crowd.sockets.words import describe_failure
+from crowd.sockets.error_text import describe_failure
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.http.client.odd_head import mended
+from crowd.http.client.lenient_head import mended
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from twisted.web.client import ResponseDone
 
 from crowd.http.client.exchange import BaseResponse, Exchange
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.odd_head import mended
+from crowd.http.client.lenient_head import mended
 from crowd.http.client.request import CONNECTION_CLOSE
 from crowd.http.client.response_slots import SMALL_BYTES
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.http.server.proxies import HOPS_MAX, TrustedProxies, plain
+from crowd.http.server.trusted_proxies import HOPS_MAX, TrustedProxies, plain
 
 NETWORKS = ("10.0.0.0/8", "fd00::/8")
 

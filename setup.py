@@ -37,7 +37,7 @@ REQUIRES = [
 # What only some configurations need, imported where they do.
 SCHEMA = [
     # route.content.schema; `retriever` and linear-time patterns. Before 1.0 each minor version
-    # may change what is called (crowd/config/schema.py), so each one is tried before it is taken; older
+    # may change what is called (crowd/config/json_schema.py), so each one is tried before it is taken; older
     # ones were not.
     "jsonschema-rs==0.61.*",
 ]

@@ -44,13 +44,13 @@ from crowd.admin.token import open_token
 from crowd.admin.view import NodeStatusView
 from crowd.admin.why import MessageExplainer
 from crowd.config import options
-from crowd.config.file import definitions, load_file, single_node
-from crowd.config.kinds import admin_url, is_shared, split_address, split_port
+from crowd.config.loader import definitions, load_file, single_node
+from crowd.config.value_types import admin_url, is_shared, split_address, split_port
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import make_sender
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.server.tls import ProducerTLS
-from crowd.ledger.unclaimed import config_warnings
+from crowd.ledger.route_warnings import config_warnings
 from crowd.logs import set_log_level
 from crowd.model.command import Define
 from crowd.model.errors import (
@@ -93,8 +93,8 @@ from crowd.workers.worker import EngineSide
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.file import Configuration
-    from crowd.ledger.unclaimed import ConfigWarning
+    from crowd.config.loader import Configuration
+    from crowd.ledger.route_warnings import ConfigWarning
     from crowd.peers.wire import Hello
     from crowd.producers.ingress import Ingress
 

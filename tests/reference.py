@@ -15,9 +15,9 @@ from itertools import groupby
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from crowd.config import kinds
-from crowd.config.file import explain_file
-from crowd.config.table import REQUIRED, _show
+from crowd.config import value_types
+from crowd.config.loader import explain_file
+from crowd.config.table_reader import REQUIRED, _show
 
 PAGE = Path(__file__).parents[1] / "docs/reference/configuration.md"
 
@@ -92,9 +92,14 @@ def tables_of(key):
 
 def expected_of(setting):
     """Describe a key's valid values, omitting what the page's introduction or the default shows."""
-    if setting.expected in {kind.expected for kind in (kinds.FLAG, kinds.NAME, kinds.TEXT)}:
+    if setting.expected in {
+        kind.expected for kind in (value_types.FLAG, value_types.NAME, value_types.TEXT)
+    }:
         return ""
-    if setting.default and setting.expected in {kinds.SIZE.expected, kinds.DELAY.expected}:
+    if setting.default and setting.expected in {
+        value_types.SIZE.expected,
+        value_types.DELAY.expected,
+    }:
         return ""
     words = setting.expected.removesuffix(", with its unit")
     words = re.sub("^a (size|duration|number|whole number) (?=from )", "", words)

@@ -23,8 +23,8 @@ from crowd.admin.access_check import AdminRequestError, told, wrong
 from crowd.admin.query import Query
 from crowd.http.server.problems import BAD_QUERY, CHANGE_REFUSED, NOT_HERE
 from crowd.model.errors import CrowdError, DamagedEntryError
-from crowd.model.quantity import format_utc_time
-from crowd.model.value import INTEGER_MAX, Counted
+from crowd.model.struct import INTEGER_MAX, Counted
+from crowd.model.units import format_utc_time
 from crowd.sockets.frames import encode_frame
 
 if TYPE_CHECKING:

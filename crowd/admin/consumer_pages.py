@@ -1,6 +1,6 @@
 """Handlers for ``/api/consumers``: list, add or change, pause, resume, skip and remove.
 
-A consumer's definition is parsed exactly as in a configuration file (`crowd.config.file`). A 202
+A consumer's definition is parsed exactly as in a configuration file (`crowd.config.loader`). A 202
 response means that the change was proposed, not that it was committed.
 """
 
@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from crowd.admin.access_check import answered, redact_consumer, told, wrong
 from crowd.http.server.problems import NOT_FOUND
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
-from crowd.config.file import read_consumer
-from crowd.ledger.unclaimed import left_behind
+from crowd.config.loader import read_consumer
+from crowd.ledger.route_warnings import left_behind
 from crowd.model.command import NO_FILE, Control, Define, RemoveConsumer, Skip
 from crowd.model.errors import BacklogLeftError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.message import ConsumerId, Position

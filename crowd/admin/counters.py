@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from crowd.delivery.dispatcher import Dispatcher
-    from crowd.model.timings import LatencyHistogram
+    from crowd.model.histogram import LatencyHistogram
     from crowd.node.waits import EngineWaits
     from crowd.replica.engine import Engine
 

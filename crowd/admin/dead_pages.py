@@ -19,13 +19,13 @@ from crowd.admin.letters import LetterSelection, Reason
 from crowd.admin.query import Query, parse_period
 from crowd.admin.sought import State
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE
-from crowd.model.body_text import DECODED_BYTES_MAX, content_encoding_of
-from crowd.model.coding import TooLargeError, pieces
+from crowd.model.body_search import DECODED_BYTES_MAX, content_encoding_of
 from crowd.model.command import LETTERS_MAX
+from crowd.model.content_encoding import TooLargeError, pieces
 from crowd.model.errors import MalformedMessageError, UnknownLetterError
 from crowd.model.message import MARKS, decode_message
-from crowd.model.quantity import rate_per_s
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
+from crowd.model.units import rate_per_s
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred

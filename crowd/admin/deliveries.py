@@ -16,7 +16,7 @@ from twisted.logger import Logger
 
 from crowd.delivery.dispatcher import DeliveryProgress
 from crowd.model.message import Position
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 from crowd.peers.wire import STATUS_REPLY_BYTES_MAX, StatusQuery, StatusReply
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from crowd.admin.dead_pages import describe_message
 from crowd.admin.query import Query, parse_period
 from crowd.admin.sought import SearchCriteria, State
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE, TOO_MANY_READS, UNKNOWN_MESSAGE
-from crowd.model.blank import is_blank
-from crowd.model.quantity import duration_us
+from crowd.model.tombstone import is_blank
+from crowd.model.units import duration_us
 
 if TYPE_CHECKING:
     from crowd.admin.access_check import AdminAuth

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, succeed
 from crowd.admin.consumers import consumer_of
 from crowd.model.command import Purge, Replay
 from crowd.model.errors import ChangeRefusedError, UnknownLetterError
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

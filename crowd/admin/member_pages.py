@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.admin.access_check import answered, shown, told
-from crowd.config.kinds import NAME, split_address
+from crowd.config.value_types import NAME, split_address
 
 if TYPE_CHECKING:
     from crowd.admin.access_check import AdminAuth

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.ledger.heard import REQUEST_ID_BYTES
+from crowd.ledger.request_dedup import REQUEST_ID_BYTES
 from crowd.model.command import OperatorRequest, decode_command, encode_command
 from crowd.model.errors import ChangeRefusedError, MalformedError
 

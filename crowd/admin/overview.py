@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.admin.deliveries import LeaderQueries
-    from crowd.ledger.unclaimed import ConfigWarning
+    from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.clock import Clock
     from crowd.node.history import History
     from crowd.replica.engine import Engine

@@ -9,7 +9,7 @@ import msgspec
 
 from crowd.admin.access_check import shown
 from crowd.model.message import parse_message_id
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable

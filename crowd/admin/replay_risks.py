@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 
 
 class ReplayRisks(msgspec.Struct, frozen=True):

@@ -22,7 +22,7 @@ from crowd.config.replays import new_replay
 from crowd.model.command import NO_FILE, Control, Define, RemoveConsumer, split_entry
 from crowd.model.errors import ChangeRefusedError, DamagedEntryError, UnknownConsumerError
 from crowd.model.message import Position
-from crowd.model.quantity import canonical_rate, rate_per_s, time_us
+from crowd.model.units import canonical_rate, rate_per_s, time_us
 from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 
+from crowd.model.histogram import BOUNDS_S, LatencyHistogram
 from crowd.model.metrics import METRICS, MetricType, parse_sample
-from crowd.model.timings import BOUNDS_S, LatencyHistogram
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

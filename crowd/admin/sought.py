@@ -1,6 +1,6 @@
 """Search criteria and matching for `crowd find`. No I/O.
 
-``crowd.model.body_text`` supplies the encodings in which a text may appear. Most of a log does not
+``crowd.model.body_search`` supplies the encodings in which a text may appear. Most of a log does not
 match, so `MessageMatcher.may_match` first scans the raw bytes at about 1 GB/s, which is a hundred times
 faster than decoding each message.
 """
@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 import msgspec
 
-from crowd.model.blank import is_blank
-from crowd.model.body_text import CODED, DECODED_BYTES_MAX, encodings_of
-from crowd.model.coding import WINDOWS, TooLargeError, decode
+from crowd.model.body_search import CODED, DECODED_BYTES_MAX, encodings_of
+from crowd.model.content_encoding import WINDOWS, TooLargeError, decode
 from crowd.model.message import MARKS, decode_message
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
+from crowd.model.tombstone import is_blank
 from crowd.producers.idempotency import read_key
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
     from crowd.delivery.dispatcher import DeliveryProgress, Dispatcher
     from crowd.http.server.tls import ProducerTLS
-    from crowd.ledger.unclaimed import ConfigWarning
-    from crowd.model.timings import LatencyHistogram
+    from crowd.ledger.route_warnings import ConfigWarning
+    from crowd.model.histogram import LatencyHistogram
     from crowd.node.waits import EngineWaits
     from crowd.producers.ingress import Ingress
     from crowd.replica.engine import Engine

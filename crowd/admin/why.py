@@ -16,7 +16,7 @@ from crowd.delivery.scheduling.attempt_history import DELIVERED_MAX, FAILED_MAX,
 from crowd.delivery.scheduling.outcome import Answered, in_words, last_words, printable
 from crowd.delivery.scheduling.retry_state import letter_place
 from crowd.delivery.wait_reasons import QueriedMessage, WaitReason, reason_of
-from crowd.ledger.standings import WORST_FIRST, PerConsumerStatus, consumer_status_of
+from crowd.ledger.message_status import WORST_FIRST, PerConsumerStatus, consumer_status_of
 from crowd.model.errors import DamagedEntryError, MalformedMessageError
 from crowd.model.message import decode_message
 

@@ -11,8 +11,8 @@ from crowd.tools.arguments import add_json, explain
 if TYPE_CHECKING:
     import argparse
 
-    from crowd.config.file import Configuration
-    from crowd.config.table import Setting
+    from crowd.config.loader import Configuration
+    from crowd.config.table_reader import Setting
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
@@ -30,7 +30,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     import msgspec
 
-    from crowd.config.table import REQUIRED
+    from crowd.config.table_reader import REQUIRED
     from crowd.tools.node_files import print_warnings
     from crowd.tools.terminal import Tone, colored, print_error, say
 
@@ -69,7 +69,7 @@ def _load_and_explain(
     file: str,
 ) -> tuple[Configuration | None, tuple[Setting, ...], tuple[str, ...], tuple[str, ...]]:
     """Load a file; return its configuration, effective settings, warnings and errors."""
-    from crowd.config.file import explain_file
+    from crowd.config.loader import explain_file
 
     try:
         return *explain_file(file), ()

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from crowd.commands.find import add_listing
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.tools.arguments import (
     add_node_options,
     add_output_options,

@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from crowd.model.errors import UsageError
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.tools.arguments import (
     LIMIT_DEFAULT,
     STATES,

@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from crowd.model.errors import UsageError
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.tools.arguments import add_json, add_node_options, add_yes, explain, ports_of
 from crowd.tools.terminal import confirmed, print_error
 

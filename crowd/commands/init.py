@@ -51,7 +51,7 @@ def _run(options: argparse.Namespace) -> int:
 
 def _write_files(options: argparse.Namespace) -> list[Path]:
     """Write the requested files; return the paths of the configuration files."""
-    from crowd.config.file import load_file
+    from crowd.config.loader import load_file
     from crowd.tools.init import (
         PORT,
         ClusterPlan,

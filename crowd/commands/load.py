@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from crowd.model.errors import UsageError
-from crowd.model.quantity import rate_per_s
+from crowd.model.units import rate_per_s
 from crowd.tools.arguments import add_json, explain, rate, seconds
 
 if TYPE_CHECKING:

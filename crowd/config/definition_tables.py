@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.config import destinations, kinds, options
+from crowd.config import destinations, options, value_types
 from crowd.config.policy import ANY_METHOD
-from crowd.config.table import REQUIRED, show
+from crowd.config.table_reader import REQUIRED, show
 from crowd.model.definition import (
     BatchLimits,
     Breaker,
@@ -27,7 +27,7 @@ from crowd.model.definition import (
 )
 
 if TYPE_CHECKING:
-    from crowd.config.table import TableReader
+    from crowd.config.table_reader import TableReader
 
 METHODS_DEFAULT: Final = ["POST", "PUT", "PATCH", "DELETE"]
 RESERVED: Final = "/.crowd"
@@ -39,22 +39,22 @@ def read_route(table: TableReader) -> tuple[RouteDefinition, bool]:
 
     The caller must read the admission policy and then close the table.
     """
-    path = table.read("path", kinds.RULE, about="""
+    path = table.read("path", value_types.RULE, about="""
         Which paths: `"/shops/<shop>/leads"`, or `"/<path:rest>"` for all. Each path once.""")  # fmt: skip
-    stores = table.read("store", kinds.FLAG, True, """
+    stores = table.read("store", value_types.FLAG, True, """
         With `false` the route stores nothing, and [passes requests through](../how-to/reverse-proxy.md) to `upstream`: every
         method, unless `methods` or `reads` is set.""")  # fmt: skip
     route = RouteDefinition(
         path=path,
-        methods=table.read("methods", kinds.METHODS, METHODS_DEFAULT if stores else [ANY_METHOD], """
+        methods=table.read("methods", value_types.METHODS, METHODS_DEFAULT if stores else [ANY_METHOD], """
             Which methods are stored as messages. `[]` with `reads = "proxy"` makes a route for reads alone."""),
-        reads=table.read("reads", kinds.READS, "refuse" if stores else "proxy", """
+        reads=table.read("reads", value_types.READS, "refuse" if stores else "proxy", """
             What happens to GET, HEAD and OPTIONS: `"proxy"` [sends them to
             `upstream`](../post.md#read-through-the-same-address), `"refuse"` answers 405."""),
-        upstream=table.read_optional("upstream", kinds.URL, """
+        upstream=table.read_optional("upstream", value_types.URL, """
             Where reads and pass-through requests go. A path in it goes before that of each request. If crowd logs in there, every
             client has crowd's permissions."""),
-        timeout_us=table.read("timeout", kinds.TIMEOUT, "60 s", """
+        timeout_us=table.read("timeout", value_types.TIMEOUT, "60 s", """
             How long the upstream may take to begin its answer, and for each next piece of it. Also how long a WebSocket may be
             idle."""),
         options=options.ROUTE.read(table),
@@ -67,12 +67,12 @@ def read_route(table: TableReader) -> tuple[RouteDefinition, bool]:
         )
     if not stores:
         if not table.has("upstream"):
-            table.problem("upstream", f"{kinds.URL.expected}, as store = false")
+            table.problem("upstream", f"{value_types.URL.expected}, as store = false")
         if route.reads != "proxy" and ANY_METHOD in route.methods:
             table.problem("methods", 'the methods to pass through, as reads = "refuse"')
     elif route.reads == "proxy":
         if not table.has("upstream"):
-            table.problem("upstream", f'{kinds.URL.expected}, as reads = "proxy"')
+            table.problem("upstream", f'{value_types.URL.expected}, as reads = "proxy"')
     else:
         for name in (
             "upstream",
@@ -94,50 +94,50 @@ def read_route(table: TableReader) -> tuple[RouteDefinition, bool]:
 def read_consumer(table: TableReader, paths: frozenset[str] | None) -> ConsumerDefinition:
     """Read a ``[[consumer]]`` table. Its routes must be in `paths`, unless that is None."""
     consumer = ConsumerDefinition(
-        name=table.read("name", kinds.NAME, about="""
+        name=table.read("name", value_types.NAME, about="""
             Its name."""),
         url=table.read("url", destinations.url_type(table.text("url")), about="""
             Where messages are delivered: an HTTP service, or [a queue or a table](../deliver.md#queues-and-tables). Each message's own
             path and query are appended. Keep secrets out of it: use [`headers`](#consumerheaders)."""),
-        path=table.read_optional("path", kinds.PATH, """
+        path=table.read_optional("path", value_types.PATH, """
             Deliver everything to this path, [not to each message's own](../deliver.md#what-arrives-at-my-service). The message's
             query is appended, unless this has one."""),
-        routes=table.read("routes", kinds.RULES, [], """
+        routes=table.read("routes", value_types.RULES, [], """
             The paths of the routes whose messages it gets; `[]` is all."""),
-        concurrency=table.read("concurrency", kinds.CONCURRENCY, 32, """
+        concurrency=table.read("concurrency", value_types.CONCURRENCY, 32, """
             How many requests may be under way at once."""),
-        rate=table.read_optional("rate", kinds.RATE, """
+        rate=table.read_optional("rate", value_types.RATE, """
             How many attempts may start, repeated ones included. With `batch` messages count."""),
-        timeout_us=table.read("timeout", kinds.TIMEOUT, "15 s", """
+        timeout_us=table.read("timeout", value_types.TIMEOUT, "15 s", """
             How long an attempt may take, from connecting to the answer's end."""),
-        order=table.read("order", kinds.ORDER, "none", """
+        order=table.read("order", value_types.ORDER, "none", """
             [Which messages must not overtake each other](../deliver.md#in-which-order-messages-arrive)."""),
-        from_=table.read("from", kinds.FROM, "now", """
+        from_=table.read("from", value_types.FROM, "now", """
             [Where a new consumer begins](../deliver.md#from-when-on-a-new-consumer-gets-messages)."""),
         # first, as some options are in subtables closed below
         options=options.CONSUMER.read(table),
         retry=_retry(table.table("retry")),
-        backlog_bytes=table.read("backlog", kinds.SIZE, "5 GiB", """
+        backlog_bytes=table.read("backlog", value_types.SIZE, "5 GiB", """
             What this consumer may have waiting."""),
-        when_full=table.read("when_full", kinds.WHEN_FULL, "refuse", """
+        when_full=table.read("when_full", value_types.WHEN_FULL, "refuse", """
             What happens when its backlog is full: `"refuse"` gives producers [503](../guarantees.md#when-does-crowd-refuse),
             `"skip"` leaves out new messages for this consumer."""),
-        on_dead=table.read("on_dead", kinds.ON_DEAD, "release", """
+        on_dead=table.read("on_dead", value_types.ON_DEAD, "release", """
             Whether a dead letter lets the messages behind it in its `order` go on, or holds them until it is replayed or purged."""),
-        adaptive=table.read("adaptive", kinds.FLAG, True, """
+        adaptive=table.read("adaptive", value_types.FLAG, True, """
             Whether fewer requests than `concurrency` are sent [while the consumer is slow](../deliver.md#how-fast-they-come)."""),
         answers=_answers(table.table("answers")),
         breaker=_breaker(table.table("breaker")),
-        form=table.read("form", kinds.FORM, "request", """
+        form=table.read("form", value_types.FORM, "request", """
             What is sent: the producer's own request, or [an event that holds its body](forms.md#cloudevents)."""),
         batch=_batch(table),
-        gzip=table.read("gzip", kinds.FLAG, False, """
+        gzip=table.read("gzip", value_types.FLAG, False, """
             Whether bodies are [compressed](forms.md#gzip)."""),
         secrets=_signing_secrets(table),
         proof=_tls_config(table.table("tls")),
         reach=_reach(table.table("reach")),
         dead=_dead(table.table("dead")),
-        backlog_messages=table.read("backlog_messages", kinds.MESSAGES, 20_000_000, """
+        backlog_messages=table.read("backlog_messages", value_types.MESSAGES, 20_000_000, """
             The same as `backlog`, in messages."""),
     )  # fmt: skip
     if consumer.proof != TlsFiles() and consumer.url.startswith("http://"):
@@ -164,7 +164,7 @@ def read_notify(root: TableReader) -> ConsumerDefinition | None:
     table = root.optional_table("notify")
     if table is None:
         return None
-    url = table.read("url", kinds.WEBHOOK_URL, about="""
+    url = table.read("url", value_types.WEBHOOK_URL, about="""
         Where to, with path and query. The log shows only the host.""")  # fmt: skip
     origin = origin_of(url)
     notify = ConsumerDefinition(
@@ -183,7 +183,7 @@ def read_notify(root: TableReader) -> ConsumerDefinition | None:
 
 
 def _signing_secrets(table: TableReader) -> tuple[str, ...]:
-    return table.read("secrets", kinds.SECRETS, [], """
+    return table.read("secrets", value_types.SECRETS, [], """
         Where the secrets are with which requests are [signed](forms.md#signatures), each by all of them.""")  # fmt: skip
 
 
@@ -202,29 +202,29 @@ def _check_credentials(
     if bearer is not None and (user or password):
         table.table(login.auth).problem("bearer", f"none beside {both}")
     if (user or password or bearer) and any(
-        kinds.header_key(name) == "authorization" for name, _ in fields
+        value_types.header_key(name) == "authorization" for name, _ in fields
     ):
         table.problem(login.fields, f"no Authorization, as {login.auth} is set")
 
 
 def _retry(table: TableReader) -> Retry:
     retry = Retry(
-        first_us=table.read("first", kinds.DELAY, "1 s", """
+        first_us=table.read("first", value_types.DELAY, "1 s", """
             The longest wait before the second attempt."""),
-        factor=table.read("factor", kinds.FACTOR, 2.0, """
+        factor=table.read("factor", value_types.FACTOR, 2.0, """
             By how much the wait grows with each attempt."""),
-        most_us=table.read("most", kinds.DELAY, "5 min", """
+        most_us=table.read("most", value_types.DELAY, "5 min", """
             The longest wait of all; at least `retry.first`."""),
-        for_us=table.read("for", kinds.DELAY, "24 h", """
+        for_us=table.read("for", value_types.DELAY, "24 h", """
             How long a message is tried, [outages not counted](../deliver.md#retries-and-when-they-end)."""),
-        attempts=table.read("attempts", kinds.ATTEMPTS, 0, """
+        attempts=table.read("attempts", value_types.ATTEMPTS, 0, """
             How often a message is tried. [Which attempts count](../deliver.md#retries-and-when-they-end)."""),
-        jitter=table.read("jitter", kinds.SHARE, 1.0, """
+        jitter=table.read("jitter", value_types.SHARE, 1.0, """
             The share of each wait that is random. With 1 a wait may be anything from zero to all of it."""),
-        schedule_us=table.read("schedule", kinds.SCHEDULE, [], """
+        schedule_us=table.read("schedule", value_types.SCHEDULE, [], """
             The waits themselves, in place of `first`, `factor` and `most`. After the last one comes one more attempt. `"patient"`
             has nine, from 5 s to 24 h."""),
-        asked_most_us=table.read("asked_most", kinds.DELAY, "1 h", """
+        asked_most_us=table.read("asked_most", value_types.DELAY, "1 h", """
             The longest `Retry-After` that crowd follows."""),
     )  # fmt: skip
     if retry.schedule_us:
@@ -238,12 +238,12 @@ def _retry(table: TableReader) -> Retry:
 
 def _answers(table: TableReader) -> StatusRules:
     answers = StatusRules(
-        retry=table.read("retry", kinds.STATUSES, [], """
+        retry=table.read("retry", value_types.STATUSES, [], """
             Statuses after which a message is tried again for as long as `retry.for`.
             [Examples](../deliver.md#when-a-status-means-something-else-at-your-service)."""),
-        hold=table.read("hold", kinds.STATUSES, [], """
+        hold=table.read("hold", value_types.STATUSES, [], """
             Statuses after which the whole consumer is held at once."""),
-        dead=table.read("dead", kinds.STATUSES, [], """
+        dead=table.read("dead", value_types.STATUSES, [], """
             Statuses after which a message is a dead letter at once."""),
     )  # fmt: skip
     table.close()
@@ -259,14 +259,14 @@ def _check_answers(table: TableReader, consumer: ConsumerDefinition) -> None:
 
 def _breaker(table: TableReader) -> Breaker:
     breaker = Breaker(
-        failures=table.read("failures", kinds.FAILURES, 10, """
+        failures=table.read("failures", value_types.FAILURES, 10, """
             After how many failures in a row the consumer is [held](../deliver.md#what-each-answer-means). The default counts
             different messages, any other number every failure."""),
-        ratio=table.read("ratio", kinds.RATIO, 0.9, """
+        ratio=table.read("ratio", value_types.RATIO, 0.9, """
             The share of failures among the last 50 attempts that holds it, too. The default stands for none."""),
-        first_us=table.read("first", kinds.DELAY, "1 s", """
+        first_us=table.read("first", value_types.DELAY, "1 s", """
             The shortest interval between probes while the circuit breaker is open. It grows to a quarter of the outage so far."""),
-        most_us=table.read("most", kinds.DELAY, "1 min", """
+        most_us=table.read("most", value_types.DELAY, "1 min", """
             The longest interval; at least `breaker.first`."""),
     )  # fmt: skip
     if 0 < breaker.most_us < breaker.first_us:
@@ -282,13 +282,13 @@ def _batch(consumer: TableReader) -> BatchLimits | None:
         return None
     is_http = destinations.destination_of(consumer.text("url")) is None
     batch = BatchLimits(
-        form=table.read("form", kinds.BATCH_FORM, REQUIRED if is_http else "ndjson", """
+        form=table.read("form", value_types.BATCH_FORM, REQUIRED if is_http else "ndjson", """
             What the [body](forms.md#batches) is. Queues and tables have no need of it."""),
-        count=table.read("count", kinds.BATCH_COUNT, 500 if is_http else 100, """
+        count=table.read("count", value_types.BATCH_COUNT, 500 if is_http else 100, """
             The most messages in one request. 100 by default for queues and tables."""),
-        bytes_max=table.read("bytes", kinds.BODY, "1 MiB", """
+        bytes_max=table.read("bytes", value_types.BODY, "1 MiB", """
             The most bytes of bodies in one request. A larger message goes alone."""),
-        linger_us=table.read("linger", kinds.LINGER, "100 ms", """
+        linger_us=table.read("linger", value_types.LINGER, "100 ms", """
             How long a batch that is not full waits for more."""),
     )  # fmt: skip
     table.close()
@@ -297,11 +297,11 @@ def _batch(consumer: TableReader) -> BatchLimits | None:
 
 def _tls_config(table: TableReader) -> TlsFiles:
     tls = TlsFiles(
-        authority=table.read_optional("authority", kinds.FILE, """
+        authority=table.read_optional("authority", value_types.FILE, """
             The authorities (PEM) of the service's certificate, [in place of the system's](../deliver.md#tls-and-certificates)."""),
-        certificate=table.read_optional("certificate", kinds.FILE, """
+        certificate=table.read_optional("certificate", value_types.FILE, """
             crowd's own certificate (PEM), for services that ask for one."""),
-        private_key=table.read_optional("private_key", kinds.FILE, """
+        private_key=table.read_optional("private_key", value_types.FILE, """
             Its private key (PEM, not encrypted). Both or neither."""),
     )  # fmt: skip
     if (tls.certificate is None) != (tls.private_key is None):
@@ -312,10 +312,10 @@ def _tls_config(table: TableReader) -> TlsFiles:
 
 def _reach(table: TableReader) -> EgressRules:
     reach = EgressRules(
-        allow=table.read("allow", kinds.NETWORKS, [], """
+        allow=table.read("allow", value_types.NETWORKS, [], """
             The only [networks that crowd connects to](../deliver.md#which-addresses-crowd-connects-to) here; `[]` is any that
             `deny` does not name."""),
-        deny=table.read("deny", kinds.NETWORKS, list(EgressRules().deny), """
+        deny=table.read("deny", value_types.NETWORKS, list(EgressRules().deny), """
             Networks that crowd does not connect to here, if `allow` is empty."""),
     )  # fmt: skip
     if reach.allow:
@@ -326,9 +326,9 @@ def _reach(table: TableReader) -> EgressRules:
 
 def _dead(table: TableReader) -> DeadLetterRetention:
     dead = DeadLetterRetention(
-        for_us=table.read("for", kinds.DELAY, "30 d", """
+        for_us=table.read("for", value_types.DELAY, "30 d", """
             How long its dead letters are kept."""),
-        bytes_max=table.read("bytes", kinds.SIZE, "1 GiB", """
+        bytes_max=table.read("bytes", value_types.SIZE, "1 GiB", """
             How much room its dead letters may take. Beyond it further ones wait in the backlog."""),
     )  # fmt: skip
     table.close()

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, Type
 
 import msgspec
 
-from crowd.config import kinds
-from crowd.config.kind import ValueType, number
+from crowd.config import value_types
+from crowd.config.value_type import ValueType, number
 
 if TYPE_CHECKING:
-    from crowd.config.table import TableReader
+    from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ FORMAT_WITH_OPTIONS: Final = 2
 """The log format version that introduced options."""
 
 TEXT_MAX: Final = 4_096
-"""Maximum characters of a JSON-encoded value, as in the log (`crowd.model.value.Text`)."""
+"""Maximum characters of a JSON-encoded value, as in the log (`crowd.model.struct.Text`)."""
 
 _Plain: TypeAlias = str | int | float | bool | list[Any] | dict[str, Any]
 
@@ -165,14 +165,14 @@ class CredentialOptions:
         """Declare the options in `where`, with names that start with `prefix`."""
         self.auth = prefix + "auth"
         self.fields = prefix + "headers"
-        self.user = where.add(f"{self.auth}.user", kinds.USER, None, """
+        self.user = where.add(f"{self.auth}.user", value_types.USER, None, """
             Who [logs in](../deliver.md#logins-and-api-keys) by HTTP Basic. Name a reference if the user is a secret, too, as an
             API key is.""", since=2)  # fmt: skip
-        self.password = where.add(f"{self.auth}.password", kinds.SECRET, None, """
+        self.password = where.add(f"{self.auth}.password", value_types.SECRET, None, """
             Where the password is. It is one line of text.""", since=2)  # fmt: skip
-        self.bearer = where.add(f"{self.auth}.bearer", kinds.SECRET, None, """
+        self.bearer = where.add(f"{self.auth}.bearer", value_types.SECRET, None, """
             Where the token for `Authorization: Bearer` is, in place of `user` and `password`.""", since=2)  # fmt: skip
-        self.headers = where.add(self.fields, kinds.FIELDS, {}, """
+        self.headers = where.add(self.fields, value_types.FIELDS, {}, """
             Header fields that say who asks, each with [where its value is](../deliver.md#logins-and-api-keys). Without TLS,
             whoever is on the way can read them.""", since=2)  # fmt: skip
 
@@ -192,37 +192,37 @@ NOTIFY_LOGIN: Final = CredentialOptions(NOTIFY)
 UPSTREAM_LOGIN: Final = CredentialOptions(ROUTE, "upstream_")
 """Prefixed to distinguish them from the route's keys for authenticating producers."""
 
-LOG_LEVEL: Final = NODE.add("log_level", kinds.LOG_LEVEL, "info", """
+LOG_LEVEL: Final = NODE.add("log_level", value_types.LOG_LEVEL, "info", """
     From which level on the node logs. A change takes a restart.""")  # fmt: skip
-DONE: Final = CONSUMER.add("answers.done", kinds.STATUSES, [], """
+DONE: Final = CONSUMER.add("answers.done", value_types.STATUSES, [], """
     Statuses that mean done, beside 2xx. In a [bulk](forms.md#batches) request they count for each message's own status. A proxy
     may say 404 in your service's place, and then the message is lost.""", since=2)  # fmt: skip
 _KEEP_HOST: Final = """
     Whether to send the `Host` that was asked for, and not that of the URL, for an API that tells its tenants by it. The URL's
     host is still looked up, and a certificate must be for it. Not with `batch`."""
-KEEP_HOST: Final = CONSUMER.add("keep_host", kinds.FLAG, False, _KEEP_HOST, since=2)
-UPSTREAM_KEEP_HOST: Final = ROUTE.add("keep_host", kinds.FLAG, False, _KEEP_HOST, since=2)
-PASS_HEADERS: Final = CONSUMER.add("pass_headers", kinds.HEADER_NAMES, ["Content-Type"], """
+KEEP_HOST: Final = CONSUMER.add("keep_host", value_types.FLAG, False, _KEEP_HOST, since=2)
+UPSTREAM_KEEP_HOST: Final = ROUTE.add("keep_host", value_types.FLAG, False, _KEEP_HOST, since=2)
+PASS_HEADERS: Final = CONSUMER.add("pass_headers", value_types.HEADER_NAMES, ["Content-Type"], """
     Which of the producer's headers go along to a [queue or a table](../deliver.md#queues-and-tables). An HTTP service gets all.""", since=2)  # fmt: skip
-REPLAY_OF: Final = CONSUMER.add_internal("replay.of", kinds.NAME, since=2)
+REPLAY_OF: Final = CONSUMER.add_internal("replay.of", value_types.NAME, since=2)
 """The consumer that a replay delivers for (`crowd.config.replays`)."""
-REPLAY_THROUGH: Final = CONSUMER.add_internal("replay.through", kinds.POSITION, since=2)
+REPLAY_THROUGH: Final = CONSUMER.add_internal("replay.through", value_types.POSITION, since=2)
 """The position of a replay's last message."""
-REPLAY_TEXT: Final = CONSUMER.add_internal("replay.text", kinds.TEXT, since=2)
-"""Text that a message's body must contain to be replayed (`crowd.model.body_text`)."""
-THANKS: Final = ADMISSION.add("thanks", kinds.PAGE, None, """
+REPLAY_TEXT: Final = CONSUMER.add_internal("replay.text", value_types.TEXT, since=2)
+"""Text that a message's body must contain to be replayed (`crowd.model.body_search`)."""
+THANKS: Final = ADMISSION.add("thanks", value_types.PAGE, None, """
     Where people are sent once [their form](../post.md#post-from-a-browser) is stored, with a 303. Programs get the usual
     answer. A path leads to the host that the form went to: crowd has no pages, so a route with `reads` must.""")  # fmt: skip
-SORRY: Final = ADMISSION.add("sorry", kinds.PAGE, None, """
+SORRY: Final = ADMISSION.add("sorry", value_types.PAGE, None, """
     Where people are sent if [their form](../post.md#post-from-a-browser) is not stored: a page that says how else to reach
     you, say.""")  # fmt: skip
-RETAIN: Final = NODE.add("retain", kinds.SIZE, None, """
+RETAIN: Final = NODE.add("retain", value_types.SIZE, None, """
     How much of what every consumer has had stays in this node's log at most, however young it is: up to twice that on the disk,
     beside `limits.backlog`. With it, [`limits.retention`](#limitsretention) is `"24 h"` by default. `crowd init` writes it.""")  # fmt: skip
-IDEMPOTENT: Final = CONSUMER.add("idempotent", kinds.FLAG, True, """
+IDEMPOTENT: Final = CONSUMER.add("idempotent", value_types.FLAG, True, """
     Whether the consumer may receive a POST or PATCH twice. With `false`, a request that it may have processed (a 500 or 504, a
     timeout, a connection lost after sending) becomes a dead letter and is not retried. HTTP consumers only.""", since=3)  # fmt: skip
-DELIVERY_MEMORY: Final = LIMITS.add("delivery_memory", kinds.SIZE, "64 MiB", """
+DELIVERY_MEMORY: Final = LIMITS.add("delivery_memory", value_types.SIZE, "64 MiB", """
     Total size of the messages that the leader has in flight to all consumers. Further deliveries wait. Each consumer can always
     have one request in flight.""")  # fmt: skip
 # The two maxima leave at least 5 000 of a node's 20 000 connections to stored routes.

@@ -1,7 +1,7 @@
 """Reads a route's admission `Policy` from its TOML tables.
 
 This module declares the policy's keys, with their defaults and help text, and validates their
-consistency. The value types are in `crowd.config.policy_kinds`.
+consistency. The value types are in `crowd.config.policy_types`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.config import kinds, options, policy_kinds
+from crowd.config import options, policy_types, value_types
+from crowd.config.encoding import text_of
+from crowd.config.json_schema import compile_schema
 from crowd.config.policy import (
     FORMS,
     CertificatePolicy,
@@ -22,13 +24,11 @@ from crowd.config.policy import (
     SignaturePolicy,
     SignatureScheme,
 )
-from crowd.config.saved import text_of
-from crowd.config.schema import compile_schema
-from crowd.config.table import show
-from crowd.model.quantity import rate_per_s
+from crowd.config.table_reader import show
+from crowd.model.units import rate_per_s
 
 if TYPE_CHECKING:
-    from crowd.config.table import TableReader
+    from crowd.config.table_reader import TableReader
 
 SCHEMA_BYTES_MAX: Final = 1024 * 1024
 """Ten times the largest realistic schema. Schemas are compiled at startup and on every SIGHUP."""
@@ -44,32 +44,32 @@ def read_policy(route: TableReader, path: str, methods: tuple[str, ...], body_by
 
     `body_bytes` is the node-wide body size limit.
     """
-    answer = route.read("answer", policy_kinds.ANSWER, "crowd", """
+    answer = route.read("answer", policy_types.ANSWER, "crowd", """
         Whose answer producers get: crowd's 200 once the message is stored, or [your
         API's](../post.md#put-crowd-in-front-of-an-api), which is the first `[[consumer]]` that takes the route. That consumer
         can have neither `batch` nor a `form` of its own.""")  # fmt: skip
     is_own = answer == "upstream"
-    wait, default = (policy_kinds.UPSTREAM_WAIT, "10 s") if is_own else (policy_kinds.WAIT, "0 s")
+    wait, default = (policy_types.UPSTREAM_WAIT, "10 s") if is_own else (policy_types.WAIT, "0 s")
     wait_us = route.read("wait", wait, default, """
         How long producers may [wait for your API's answer](../post.md#let-producers-ask-for-the-answer), rounded up to whole
         seconds: by default not at all, and `"10 s"` with `answer = "upstream"`.""")  # fmt: skip
     policy = Policy(
         path,
         methods,
-        require=route.read("require", policy_kinds.REQUIRE, "all", """
+        require=route.read("require", policy_types.REQUIRE, "all", """
             Whether a producer must show each kind of proof that the route asks for, or any one: key, signature, certificate."""),
         keys=_keys(route),
-        key_from=route.read("key_from", policy_kinds.KEY_FROM, ["bearer"], """
+        key_from=route.read("key_from", policy_types.KEY_FROM, ["bearer"], """
             Where a key may stand: `"bearer"` is `Authorization: Bearer KEY`. With `"basic"` the user is the producer's name, and
             the password its key."""),
         signature=_signature(route),
         certificates=_certificates(route),
         cors=_cors(route),
         content=_content(route, body_bytes),
-        many=route.read("many", kinds.FLAG, False, """
+        many=route.read("many", value_types.FLAG, False, """
             Whether a request may be [many messages](../post.md#post-many-messages-in-one-request). A node whose file lacks this
             stores the whole body as one message."""),
-        idempotency=route.read("idempotency", policy_kinds.IDEMPOTENCY, "header", """
+        idempotency=route.read("idempotency", policy_types.IDEMPOTENCY, "header", """
             What keeps a message from being stored twice: `Idempotency-Key`, or without one a [CloudEvent's `source` and
             `id`](../post.md#cloudevents-as-their-own-keys)."""),
         answer=answer,
@@ -108,9 +108,9 @@ def _keys(route: TableReader) -> tuple[KeyPolicy, ...]:
         A table `[[route.key]]` for each [producer with a key](../post.md#keys), at most 1 000.""",
     ):  # fmt: skip
         key = KeyPolicy(
-            name=table.read("name", kinds.NAME, about="""
+            name=table.read("name", value_types.NAME, about="""
                 The producer's name. Each producer has its own idempotency keys."""),
-            sha256=table.read("sha256", policy_kinds.HASHES, about="""
+            sha256=table.read("sha256", policy_types.HASHES, about="""
                 The hash of its key, as [`crowd key`](commands.md#crowd-key-name) prints it. While the key is changed, name the old
                 and the new one."""),
         )  # fmt: skip
@@ -133,18 +133,18 @@ def _signature(route: TableReader) -> SignaturePolicy | None:
         webhooks](../post.md#take-webhooks-from-other-services).""")  # fmt: skip
     if table is None:
         return None
-    form = table.read("form", policy_kinds.SIGNED, about="""
+    form = table.read("form", policy_types.SIGNED, about="""
         How they are signed. Most services have [a form of their own](../post.md#take-webhooks-from-other-services); with
         `"hmac"` the keys below say it. [What each form looks like](../internals/options.md#forms-of-signatures).""")  # fmt: skip
     signature = SignaturePolicy(
         form=form,
-        name=table.read("name", kinds.NAME, form, """
+        name=table.read("name", value_types.NAME, form, """
             The name of this producer, by default the form's."""),
-        secrets=table.read("secrets", kinds.SIGNATURE_SECRETS, about="""
+        secrets=table.read("secrets", value_types.SIGNATURE_SECRETS, about="""
             Where the secrets are, written as the service shows them. Any of them may have signed. crowd reads a changed file
             within a minute, or at once with SIGHUP. A node that cannot read one does not start; if that happens later, requests
             get 503."""),
-        tolerance_s=table.read("tolerance", policy_kinds.TOLERANCE, "5 min", """
+        tolerance_s=table.read("tolerance", policy_types.TOLERANCE, "5 min", """
             How far a signature's time may be from the node's clock.""") / 1e6,
         custom=_custom_scheme(table) if form == "hmac" else _renamed_scheme(table, FORMS[form]),
     )  # fmt: skip
@@ -166,23 +166,23 @@ def _renamed_scheme(table: TableReader, form: SignatureScheme) -> SignatureSchem
     names = {
         key: name
         for key, about in (("header", _HEADER), ("timestamp", _TIMESTAMP), ("id", _ID))
-        if getattr(form, key) and (name := table.read_optional(key, policy_kinds.FIELD, about))
+        if getattr(form, key) and (name := table.read_optional(key, policy_types.FIELD, about))
     }
     return msgspec.structs.replace(form, **names) if names else None
 
 
 def _custom_scheme(table: TableReader) -> SignatureScheme:
     form = SignatureScheme(
-        header=table.read("header", policy_kinds.FIELD, about=_HEADER),
-        prefix=table.read("prefix", policy_kinds.PREFIX, "", """
+        header=table.read("header", policy_types.FIELD, about=_HEADER),
+        prefix=table.read("prefix", policy_types.PREFIX, "", """
             For `"hmac"`: what stands before the signature, such as `"sha256="`."""),
-        encoding=table.read("encoding", policy_kinds.ENCODING, "hex", """
+        encoding=table.read("encoding", policy_types.ENCODING, "hex", """
             For `"hmac"`: how the signature is written."""),
-        hash=table.read("hash", policy_kinds.HASH, "sha256", """
+        hash=table.read("hash", policy_types.HASH, "sha256", """
             For `"hmac"`: which hash."""),
-        content=table.read("content", policy_kinds.TEMPLATE, "{body}", """
+        content=table.read("content", policy_types.TEMPLATE, "{body}", """
             For `"hmac"`: what is signed, such as `"{timestamp}.{body}"`."""),
-        timestamp=table.read_optional("timestamp", policy_kinds.FIELD, _TIMESTAMP) or "",
+        timestamp=table.read_optional("timestamp", policy_types.FIELD, _TIMESTAMP) or "",
     )  # fmt: skip
     if form.content and ("{timestamp}" in form.content) != bool(form.timestamp):
         table.problem("timestamp", "a field where {timestamp} is in content, and none where not")
@@ -195,9 +195,9 @@ def _certificates(route: TableReader) -> tuple[CertificatePolicy, ...]:
         A table `[[route.certificate]]` for each [producer with a certificate](../post.md#certificates).""",
     ):  # fmt: skip
         certificate = CertificatePolicy(
-            name=table.read("name", kinds.NAME, about="""
+            name=table.read("name", value_types.NAME, about="""
                 The producer's name."""),
-            names=table.read("names", policy_kinds.CERTIFICATE_NAMES, about="""
+            names=table.read("names", policy_types.CERTIFICATE_NAMES, about="""
                 Names in its certificate, any of which will do. `cn` is the subject's common name, the others are alternative names."""),
         )  # fmt: skip
         table.close()
@@ -214,16 +214,16 @@ def _cors(route: TableReader) -> CorsPolicy | None:
     if table is None:
         return None
     cors = CorsPolicy(
-        origins=table.read("origins", policy_kinds.ORIGINS, about="""
+        origins=table.read("origins", policy_types.ORIGINS, about="""
             Which pages, as browsers write their origin. A star is one or more names before a domain, `["*"]` any page, and
             `"null"` one without an origin, such as a file. A page may always post to the host that it came from."""),
-        headers=table.read("headers", policy_kinds.FIELDS, ["Content-Type", "Idempotency-Key"], """
+        headers=table.read("headers", policy_types.FIELDS, ["Content-Type", "Idempotency-Key"], """
             Which header fields a page may set; `["*"]` is all. If the route asks for a key, name the key's field."""),
-        expose=table.read("expose", policy_kinds.FIELDS, ["Crowd-Message-Id", "Retry-After"], """
+        expose=table.read("expose", policy_types.FIELDS, ["Crowd-Message-Id", "Retry-After"], """
             Which fields of the answer a page may read."""),
-        credentials=table.read("credentials", kinds.FLAG, False, """
+        credentials=table.read("credentials", value_types.FLAG, False, """
             Whether a page may send cookies, or a `Blob` by `sendBeacon`. Not with `origins = ["*"]`."""),
-        max_age_s=table.read("max_age", policy_kinds.MAX_AGE, "10 min", """
+        max_age_s=table.read("max_age", policy_types.MAX_AGE, "10 min", """
             How long a browser may remember these rules.""") // 1_000_000,
     )  # fmt: skip
     if cors.credentials and "*" in cors.origins:
@@ -244,29 +244,29 @@ def _content(route: TableReader, body_bytes: int) -> ContentPolicy | None:
         With this table, crowd [checks what is posted](../post.md#check-what-comes-in) before it stores it.""")  # fmt: skip
     if table is None:
         return None
-    schema = table.read_optional("schema", kinds.TEXT, """
+    schema = table.read_optional("schema", value_types.TEXT, """
         A file with a JSON Schema, drafts 4 to 2020-12. A body that does not fit gets 422. SIGHUP reads the file again. It
         needs `pip install 'jsonschema-rs==0.61.*'`.""")  # fmt: skip
     schema = None if schema is None else table.absolute(schema)
     content = ContentPolicy(
-        types=table.read("types", policy_kinds.MEDIA, [], """
+        types=table.read("types", policy_types.MEDIA, [], """
             Which `Content-Type` is taken; `[]` is any. Others get 415."""),
-        json=table.read("json", kinds.FLAG, schema is not None, """
+        json=table.read("json", value_types.FLAG, schema is not None, """
             Whether the body must be JSON; `true` if there is a `schema`."""),
-        depth=table.read("depth", policy_kinds.DEPTH, 64, """
+        depth=table.read("depth", policy_types.DEPTH, 64, """
             How deep JSON may be nested."""),
-        unique=table.read("unique", kinds.FLAG, True, """
+        unique=table.read("unique", value_types.FLAG, True, """
             Whether objects with the same name twice are refused, as programs differ in which one they use."""),
         schema=schema,
         schema_text=None if schema is None else _schema_text(table, schema),
-        body_bytes_max=table.read("body", kinds.BODY, "16 MiB", """
+        body_bytes_max=table.read("body", value_types.BODY, "16 MiB", """
             The largest body on this route; `limits.body` holds as well."""),
-        decoded_bytes_max=table.read("decoded", kinds.BODY, "1 MiB", """
+        decoded_bytes_max=table.read("decoded", value_types.BODY, "1 MiB", """
             How large a gzip or deflate body may become when it is [decoded for the check](../internals/http.md#checks). A larger
             one gets 413."""),
-        head_bytes_max=table.read("head", policy_kinds.HEAD, "32 KiB", """
+        head_bytes_max=table.read("head", policy_types.HEAD, "32 KiB", """
             The largest header on this route."""),
-        fields_max=table.read("fields", policy_kinds.HEADER_COUNT, 128, """
+        fields_max=table.read("fields", policy_types.HEADER_COUNT, 128, """
             The most header fields on this route."""),
     )  # fmt: skip
     if content.body_bytes_max > body_bytes:
@@ -308,14 +308,14 @@ def _rate(route: TableReader, *, requires_auth: bool) -> RatePolicy | None:
         for itself, and each of its `workers`.""")  # fmt: skip
     if table is None:
         return None
-    limit = table.read("limit", kinds.RATE, about="""
+    limit = table.read("limit", value_types.RATE, about="""
         How often on average.""")  # fmt: skip
     per_s = rate_per_s(limit) if limit else 1.0
     rate = RatePolicy(
         per_s=per_s,
-        burst=table.read("burst", policy_kinds.BURST, min(100_000, max(1, int(per_s))), """
+        burst=table.read("burst", policy_types.BURST, min(100_000, max(1, int(per_s))), """
             How many at once after a pause. By default what `limit` allows in a second."""),
-        by=table.read("by", policy_kinds.BY, "credential" if requires_auth else "address", """
+        by=table.read("by", policy_types.BY, "credential" if requires_auth else "address", """
             What tells producers apart: the name of their key, signature or certificate, which is the default where the route asks
             for one, or else their address."""),
     )  # fmt: skip

@@ -50,8 +50,8 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.command import Settle, SettleLetters
 from crowd.model.errors import DamagedEntryError, FatalError, MalformedMessageError
+from crowd.model.histogram import LatencyHistogram
 from crowd.model.message import decode_message, wait_mark
-from crowd.model.timings import LatencyHistogram
 
 if TYPE_CHECKING:
     import random

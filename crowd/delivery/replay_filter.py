@@ -1,6 +1,6 @@
 """Incremental body-text filter for replays.
 
-Limits the searching done per turn; ``crowd.model.body_text`` does the matching. A message that does
+Limits the searching done per turn; ``crowd.model.body_search`` does the matching. A message that does
 not match is settled as if delivered, without an attempt. It does not count against the replay's
 rate, and the next leader does not search it again.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config import options
-from crowd.model.body_text import BodySearch
+from crowd.model.body_search import BodySearch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence

@@ -11,7 +11,7 @@ import os
 import stat
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from crowd.config.saved import key_of
+from crowd.config.encoding import key_of
 from crowd.delivery.formats.signing import Secret, parse_key
 from crowd.model.errors import SecretUnreadableError
 

@@ -7,7 +7,7 @@ from crowd.ledger.definitions import RemovedConsumer, Route
 from crowd.ledger.ledger import Ledger
 from crowd.ledger.letters import NOBODY, Letter, LetterCounters
 from crowd.ledger.members import ROSTER_BYTES_MAX, MemberState, roster_bytes
-from crowd.ledger.rows import LogLocation
+from crowd.ledger.position_index import LogLocation
 
 __all__ = [
     "NOBODY",

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.questions import LedgerQueries
+    from crowd.ledger.queries import LedgerQueries
 
 
 class PendingTotal(NamedTuple):

@@ -20,18 +20,18 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.config import options
-from crowd.ledger.head import expect
 from crowd.ledger.ranges import RangeSet
+from crowd.ledger.snapshot_header import expect
 from crowd.model.definition import plain_fields
 from crowd.model.errors import MalformedError
 from crowd.model.message import Position, SkippedPositions
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-    from crowd.ledger.head import ConsumerPart, SnapshotHeader
-    from crowd.ledger.rows import PositionIndex
+    from crowd.ledger.position_index import PositionIndex
+    from crowd.ledger.snapshot_header import ConsumerPart, SnapshotHeader
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, RouteId
 

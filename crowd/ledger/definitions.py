@@ -4,7 +4,7 @@ Also resolves a new consumer's start position and keeps tombstones of removed co
 
 Invariant: ids are assigned from 1 in order of definition and are never reused. Omitting a consumer
 from a file never removes it. A route is removed only to make room for others, and only when no file
-references it (``crowd.ledger.named_routes``).
+references it (``crowd.ledger.route_references``).
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import msgspec
 from crowd.config import options
 from crowd.config.replays import following
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
-from crowd.ledger.head import expect
-from crowd.ledger.named_routes import RouteReferences
+from crowd.ledger.route_references import RouteReferences
+from crowd.ledger.snapshot_header import expect
 from crowd.model.command import NO_FILE, Index
 from crowd.model.definition import (
     CONSUMERS_MAX,
@@ -32,9 +32,9 @@ from crowd.model.message import ConsumerId, Position, RouteId
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from crowd.ledger.head import SnapshotHeader
-    from crowd.ledger.marks import TimeIndex
-    from crowd.ledger.rows import PositionIndex
+    from crowd.ledger.position_index import PositionIndex
+    from crowd.ledger.snapshot_header import SnapshotHeader
+    from crowd.ledger.time_index import TimeIndex
     from crowd.model.command import Define
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
@@ -122,7 +122,7 @@ class Definitions:
         Applying a node's previous file again has no effect, so a node that restarts with an old
         file does not undo another node's changes. A file that exceeds a limit changes nothing and
         its hash is not recorded, so its node reports it as not applied. An operator's request
-        (`NO_FILE`) records no hash either; ``crowd.ledger.heard`` deduplicates it.
+        (`NO_FILE`) records no hash either; ``crowd.ledger.request_dedup`` deduplicates it.
         """
         if self.file_hashes.get(file.node) == file.file_hash:
             return False

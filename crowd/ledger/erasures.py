@@ -21,17 +21,17 @@ import msgspec
 from crowd.config import options
 from crowd.config.replays import has_erased_text
 from crowd.ledger.ranges import RangeSet
-from crowd.model.blank import is_blank
 from crowd.model.command import Define, OperatorRequest
 from crowd.model.errors import MalformedError
 from crowd.model.idempotency import MISMATCH, GroupResult, left_out_spans
 from crowd.model.message import Position
+from crowd.model.tombstone import is_blank
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.rows import PositionIndex
+    from crowd.ledger.position_index import PositionIndex
     from crowd.ledger.sessions import Session
     from crowd.model.command import Accept, Command, Index, LetterPayload
 

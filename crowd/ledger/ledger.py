@@ -2,7 +2,7 @@
 
 Applies committed commands to the membership, the accepted proposals (I2) and their positions, the
 routes and consumers, the settled messages (I3) and the compaction index. It stores positions only:
-message bodies stay in the journal. The read-only methods are in ``crowd.ledger.questions``.
+message bodies stay in the journal. The read-only methods are in ``crowd.ledger.queries``.
 
 Invariant: the state depends only on the sequence of applied entries, never on clocks, randomness,
 hash order or queries. Caches are never part of `state`.
@@ -27,7 +27,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from crowd.ledger.head import (
+from crowd.ledger.queries import LedgerQueries
+from crowd.ledger.relocations import relocate
+from crowd.ledger.snapshot_header import (
     DIGEST_EVERY,
     DIGESTS_KEPT,
     ORIGINS_MAX,
@@ -36,9 +38,6 @@ from crowd.ledger.head import (
     expect,
     read_head,
 )
-from crowd.ledger.questions import LedgerQueries
-from crowd.ledger.relocations import relocate
-from crowd.model.blank import TOMBSTONE_UPPER_BOUND
 from crowd.model.codec import pack
 from crowd.model.command import (
     ERASE_SINCE,
@@ -76,6 +75,7 @@ from crowd.model.command import (
 from crowd.model.errors import MalformedError, NeedsNewerCrowdError
 from crowd.model.idempotency import OWNERS_SINCE, left_out_offsets
 from crowd.model.message import MessageIds, Position, PredecessorCluster
+from crowd.model.tombstone import TOMBSTONE_UPPER_BOUND
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -1,6 +1,6 @@
 """Replicated state of letters: messages copied out of the log and out of a consumer's backlog.
 
-This module tracks each letter's state and metadata (``crowd.ledger.records``). The payloads are in
+This module tracks each letter's state and metadata (``crowd.ledger.letter_records``). The payloads are in
 each node's letter store, which follows additions and removals through `take_changes`.
 
 State transitions:
@@ -27,9 +27,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from crowd.ledger.head import expect
+from crowd.ledger.letter_records import Record, Records
 from crowd.ledger.ranges import RangeSet
-from crowd.ledger.records import Record, Records
+from crowd.ledger.snapshot_header import expect
 from crowd.model.errors import MalformedError
 from crowd.model.message import ConsumerId, Position
 
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.head import SnapshotHeader
-    from crowd.ledger.rows import PositionIndex
+    from crowd.ledger.position_index import PositionIndex
+    from crowd.ledger.snapshot_header import SnapshotHeader
     from crowd.model.command import LetterPayload, MakeLetters
 
 State: TypeAlias = Literal["dead", "parked", "replay"]

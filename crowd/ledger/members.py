@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.ledger.head import expect
+from crowd.ledger.snapshot_header import expect
 from crowd.model.command import MEMBERS_MAX, AddMember, Demote, Index, Promote, RemoveMember
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from crowd.ledger.head import MembersPart
+    from crowd.ledger.snapshot_header import MembersPart
     from crowd.model.command import Member
 
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.ledger.head import expect
 from crowd.ledger.ranges import RangeSet
+from crowd.ledger.snapshot_header import expect
 from crowd.model.command import REJECT_SINCE
 from crowd.model.errors import MalformedError
 from crowd.model.message import Position
@@ -19,7 +19,7 @@ from crowd.model.message import Position
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.ledger.head import SnapshotHeader
+    from crowd.ledger.snapshot_header import SnapshotHeader
 
 RANGES_MAX: Final = 131_072
 """Ranges kept: 2 MiB in each checkpoint and digest. Beyond that the oldest are dropped."""

@@ -27,7 +27,7 @@ from bisect import bisect_left, bisect_right
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from crowd.ledger.head import expect
+from crowd.ledger.snapshot_header import expect
 from crowd.model.command import MESSAGES_MAX, Index
 from crowd.model.message import Position, RouteId
 
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.head import SnapshotHeader
-    from crowd.ledger.rows import PositionIndex
+    from crowd.ledger.position_index import PositionIndex
+    from crowd.ledger.snapshot_header import SnapshotHeader
     from crowd.model.command import Relocate
 
 RELOCATED_MAX: Final = 250_000

@@ -18,13 +18,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.ledger.head import expect
+from crowd.ledger.snapshot_header import expect
 from crowd.model.command import MESSAGES_MAX, PROPOSALS_MAX
 from crowd.model.idempotency import is_valid_left_out
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
-    from crowd.ledger.head import SessionPart, SnapshotHeader
+    from crowd.ledger.snapshot_header import SessionPart, SnapshotHeader
     from crowd.model.command import SessionId
 
 NONCES_MAX: Final = 8

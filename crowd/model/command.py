@@ -35,7 +35,7 @@ from crowd.model.definition import (
 from crowd.model.errors import MalformedCommandError, MalformedError, NeedsNewerCrowdError
 from crowd.model.idempotency import KEYED_BYTES, are_valid_key_records
 from crowd.model.message import ConsumerId, Position, RouteId
-from crowd.model.value import INTEGER_MAX, Amount, Bytes16, Bytes32, Counted, Name, Value, by_kind
+from crowd.model.struct import INTEGER_MAX, Amount, Bytes16, Bytes32, Counted, Name, Value, by_kind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -17,8 +17,8 @@ import msgspec
 from msgspec import Meta
 
 from crowd.model.idempotency import KEYS_MAX
-from crowd.model.quantity import time_us
-from crowd.model.value import INTEGER_MAX, Amount, Counted, Name, Text, Value
+from crowd.model.struct import INTEGER_MAX, Amount, Counted, Name, Text, Value
+from crowd.model.units import time_us
 
 ROUTE_IDS_MAX: Final = 65_535
 """Maximum routes over a cluster's lifetime. The ledger stores a route id in two bytes, and ids are
@@ -206,7 +206,7 @@ def read_start(text: str) -> Start:
     """Parse a consumer's ``from`` setting.
 
     Accepts ``now``, ``beginning``, ``position:123`` (the first message to deliver, 1-based), or a
-    time in the format of `crowd.model.quantity.time_us`. Raises ValueError otherwise.
+    time in the format of `crowd.model.units.time_us`. Raises ValueError otherwise.
     """
     if text == "now":
         return Start("now")
@@ -225,7 +225,7 @@ class ConsumerDefinition(Value, frozen=True):
 
     - ``routes`` lists route paths; empty means all routes.
     - ``from_`` is a new consumer's starting point, in the format of `read_start`.
-    - ``rate`` and ``order`` use the configuration syntax, validated by ``crowd.config.kinds``.
+    - ``rate`` and ``order`` use the configuration syntax, validated by ``crowd.config.value_types``.
     - ``path`` is None to keep each message's own request target.
     - ``on_dead`` selects whether a dead letter blocks later messages with its ordering key.
     - ``secrets`` are references (``"file:/path"`` or ``"env:NAME"``), never the values.

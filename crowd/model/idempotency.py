@@ -3,7 +3,7 @@
 A batch lists which of its messages have a key, and the ledger reports which messages it omitted
 instead of assigning them a position. Both lists are packed bytes, so the common batch without keys
 carries only an empty string. ``crowd.producers.idempotency`` extracts keys from requests, and
-``crowd.ledger.keys`` stores them.
+``crowd.ledger.idempotency`` stores them.
 
 A key covers one message or one group: the contiguous messages of a single request. The receiving
 node computes a 16-byte digest of the key and another of the request. The first 14 bytes of the key

@@ -23,7 +23,7 @@ class MetricType(enum.Enum):
     GAUGE = "gauge"
     """Goes up and down."""
     HISTOGRAM = "histogram"
-    """Counts durations in the buckets of `crowd.model.timings.BOUNDS_S`."""
+    """Counts durations in the buckets of `crowd.model.histogram.BOUNDS_S`."""
 
 
 class Metric(msgspec.Struct, frozen=True):

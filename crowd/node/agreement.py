@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.ledger.unclaimed import ConfigWarning, abbreviate_names
+from crowd.ledger.route_warnings import ConfigWarning, abbreviate_names
 
 if TYPE_CHECKING:
-    from crowd.config.file import Configuration
+    from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.node.consumer_warnings import DUPLICATE, ORPHANED
 from crowd.raft.membership import MembershipState
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from crowd.delivery.dispatcher import DeliveryProgress
-    from crowd.ledger.unclaimed import ConfigWarning
+    from crowd.ledger.route_warnings import ConfigWarning
     from crowd.replica.engine import Engine
 
 OLD_BACKLOG_S: Final = 900.0

@@ -17,7 +17,7 @@ from twisted.logger import Logger
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from crowd.ledger.unclaimed import ConfigWarning
+    from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.clock import Clock, Timer
     from crowd.node.systemd import Systemd
 

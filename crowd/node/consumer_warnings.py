@@ -19,13 +19,13 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.config.destinations import DESTINATIONS
 from crowd.config.destinations.void import VOID
-from crowd.ledger.unclaimed import ConfigWarning
+from crowd.ledger.route_warnings import ConfigWarning
 from crowd.model.command import NO_FILE
 
 if TYPE_CHECKING:
     from collections.abc import Container, Hashable, Iterator
 
-    from crowd.config.file import Configuration
+    from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.command import Define

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, succeed
 
-from crowd.ledger import standings
+from crowd.ledger import message_status
 from crowd.model.idempotency import OWNERS_SINCE
 from crowd.producers.status_api import Absence
 
@@ -46,11 +46,11 @@ class EngineMessageStatuses:
         """Mapping between positions and message ids."""
         return self._ledger.ids
 
-    def find(self, position: Position) -> Deferred[standings.MessageStatus | Absence]:
+    def find(self, position: Position) -> Deferred[message_status.MessageStatus | Absence]:
         """Return an already fired Deferred with a message's status, or why it has none."""
         if not 0 < position <= self._ledger.tip:
             return succeed(Absence.UNKNOWN)
         try:
-            return succeed(standings.message_status_of(self._ledger, position))
+            return succeed(message_status.message_status_of(self._ledger, position))
         except LookupError:
             return succeed(Absence.RELEASED)

@@ -13,14 +13,14 @@ import msgspec
 from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred
 from twisted.logger import Logger
 
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
     from pathlib import Path
 
-    from crowd.config.file import Configuration
+    from crowd.config.loader import Configuration
 
 PARTS: Final = ("node", "cluster", "limits", "notify")
 """Configuration sections whose changes need a restart."""

@@ -11,7 +11,7 @@ from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint
 
-from crowd.config.kinds import split_address
+from crowd.config.value_types import split_address
 from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from crowd.model.codec import pack, unpack
 from crowd.model.errors import MalformedError, MalformedFrameError, PeerRejectedError
-from crowd.model.value import (
+from crowd.model.struct import (
     PLAIN,
     Amount,
     Bytes16,
@@ -48,7 +48,7 @@ SNAPSHOT_CHUNK_BYTES_MAX: Final = 256 * 1024
 """Maximum size of a snapshot chunk: about a millisecond of disk I/O. At most four are in flight."""
 
 WITHIN_MS_MAX: Final = 60_000
-"""Maximum time a producer may wait for a consumer's response (`crowd.config.policy_kinds.WAIT`)."""
+"""Maximum time a producer may wait for a consumer's response (`crowd.config.policy_types.WAIT`)."""
 
 RESPONSE_HEADERS_MAX: Final = 256
 ANSWER_BYTES_MAX: Final = 1 << 20

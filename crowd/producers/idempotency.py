@@ -1,6 +1,6 @@
 """Parsing of ``Idempotency-Key``, and the digests that identify keys and requests. No I/O.
 
-The ledger detects duplicates by these digests (``crowd.ledger.keys``).
+The ledger detects duplicates by these digests (``crowd.ledger.idempotency``).
 
 draft-ietf-httpapi-idempotency-key-header defines the value as a quoted string (RFC 9651, section
 3.3.3). Most producers send arbitrary unquoted text, which is treated as the same key as its quoted

@@ -16,8 +16,8 @@ from twisted.application.service import Service
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.config.file import definitions
-from crowd.config.kinds import split_port
+from crowd.config.loader import definitions
+from crowd.config.value_types import split_port
 from crowd.delivery.secrets import Keyring
 from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory, ProducerListener, WrappedEndpoint
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.config.file import Configuration
+    from crowd.config.loader import Configuration
     from crowd.http.server.tls import ProducerTLS
     from crowd.producers.admission.signatures import Verifier
     from crowd.producers.api import MessageLog

@@ -53,7 +53,7 @@ from crowd.model.errors import (
     NeedsNewerCrowdError,
     PeerRejectedError,
 )
-from crowd.model.timings import LatencyHistogram
+from crowd.model.histogram import LatencyHistogram
 from crowd.peers.wire import (
     PROTOCOL,
     Await,

@@ -34,8 +34,8 @@ from crowd.model.errors import (
     OutcomeUnknownError,
     RefusedError,
 )
+from crowd.model.histogram import LatencyHistogram
 from crowd.model.idempotency import NO_KEY, keyed, moved
-from crowd.model.timings import LatencyHistogram
 from crowd.replica.proposal import MESSAGE_OVERHEAD_BYTES, Proposal, group_bytes, notify_duplicate
 from crowd.replica.retry_after import with_jitter
 

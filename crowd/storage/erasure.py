@@ -23,7 +23,6 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config.replays import without_text
-from crowd.model.blank import erase_letters, erase_messages
 from crowd.model.command import (
     Accept,
     Define,
@@ -37,6 +36,7 @@ from crowd.model.command import (
     stamp,
 )
 from crowd.model.errors import DamagedEntryError
+from crowd.model.tombstone import erase_letters, erase_messages
 from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from crowd.model.quantity import canonical_rate, duration_us, format_utc_time, time_us
+from crowd.model.units import canonical_rate, duration_us, format_utc_time, time_us
 
 if TYPE_CHECKING:
     from collections.abc import Callable

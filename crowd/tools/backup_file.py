@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.ledger.head import read_head
+from crowd.ledger.snapshot_header import read_head
 from crowd.model.command import BootstrapCluster, ForkCluster, read_command, split_entry
 from crowd.model.errors import DamagedError, MalformedError
 from crowd.raft.interfaces import REGULAR

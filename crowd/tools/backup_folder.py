@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.model.errors import CrowdError, DamagedError
-from crowd.model.quantity import counted, duration_us, format_utc_time
+from crowd.model.units import counted, duration_us, format_utc_time
 from crowd.tools.backup_file import NAME, ancestors_of, is_intact, open_file
 
 if TYPE_CHECKING:

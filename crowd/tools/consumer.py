@@ -11,7 +11,7 @@ from urllib.parse import quote
 import msgspec
 
 from crowd.model.errors import CrowdError
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.tools.admin_port import (
     LOOK_EVERY_S,
     NotChangedError,
@@ -157,8 +157,8 @@ def apply(ports: Sequence[AdminPort], file: Path, wait: ChangeWait) -> None:
     """
     # Imported here because configuration parsing is slower to load than all the other verbs.
     from crowd.admin.consumers import plain  # noqa: PLC0415
-    from crowd.config.file import consumer_tables, read_consumer  # noqa: PLC0415
-    from crowd.ledger.unclaimed import missing_route_warning  # noqa: PLC0415
+    from crowd.config.loader import consumer_tables, read_consumer  # noqa: PLC0415
+    from crowd.ledger.route_warnings import missing_route_warning  # noqa: PLC0415
 
     tables = consumer_tables(file)
     port = best_port(ports)

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from crowd.model.errors import CrowdError
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.tools.admin_port import (
     LOOK_EVERY_S,
     AdminResponseError,

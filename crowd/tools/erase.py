@@ -15,7 +15,7 @@ import msgspec
 from crowd.admin.operator_commands import PATIENCE_S
 from crowd.model.command import ERASE_BATCH_MAX
 from crowd.model.errors import CrowdError, UsageError
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.tools.admin_port import (
     LOOK_EVERY_S,
     NotChangedError,

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.config.file import EVERYTHING, from_text, load_file
-from crowd.config.kinds import split_address
-from crowd.config.saved import text_of
+from crowd.config.encoding import text_of
+from crowd.config.loader import EVERYTHING, from_text, load_file
+from crowd.config.value_types import split_address
 from crowd.model.errors import DirectoryError
 from crowd.peers.certificates import make_authority, make_node
 from crowd.tools.toml_text import merged, toml_text

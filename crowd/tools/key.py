@@ -10,8 +10,8 @@ import secrets
 from hashlib import sha256
 from typing import Final
 
-from crowd.config import kinds
-from crowd.config.table import show
+from crowd.config import value_types
+from crowd.config.table_reader import show
 
 PREFIX: Final = "crowd_"
 KEY_BYTES: Final = 32
@@ -29,9 +29,9 @@ def key_lines(name: str, key: str) -> list[str]:
     Raises ValueError if `name` is not a valid producer name.
     """
     try:
-        kinds.NAME.parse(name)
+        value_types.NAME.parse(name)
     except ValueError:
-        raise ValueError(f"found {show(name)}; expected {kinds.NAME.expected}") from None
+        raise ValueError(f"found {show(name)}; expected {value_types.NAME.expected}") from None
     return [
         key,
         "",

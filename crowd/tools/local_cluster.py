@@ -26,9 +26,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 import crowd
-from crowd.config.file import load_file
-from crowd.config.kinds import admin_url
-from crowd.config.saved import text_of
+from crowd.config.encoding import text_of
+from crowd.config.loader import load_file
+from crowd.config.value_types import admin_url
 from crowd.model.errors import ConfigurationError, CrowdError
 from crowd.tools.arguments import port_number
 from crowd.tools.init import PORT, ClusterPlan, node_plans, write_cluster

@@ -98,7 +98,7 @@ def change_members(ports: Sequence[AdminPort], change: MemberChange, wait: Chang
     be read, or ValueError for an invalid address.
     """
     if change.address is not None:
-        from crowd.config.kinds import split_address  # noqa: PLC0415  slow to import
+        from crowd.config.value_types import split_address  # noqa: PLC0415  slow to import
 
         split_address(change.address)
     node, port = _choose_node(ports, change)

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.admin.token import FILE_NAME
 from crowd.config.destinations import destination_of
-from crowd.config.file import load_file
-from crowd.config.kinds import admin_url, split_address
-from crowd.ledger.unclaimed import unclaimed, unclaimed_warning_text
+from crowd.config.loader import load_file
+from crowd.config.value_types import admin_url, split_address
+from crowd.ledger.route_warnings import unclaimed, unclaimed_warning_text
 from crowd.model.errors import ConfigurationError
 from crowd.tools.terminal import print_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from crowd.config.file import Configuration
+    from crowd.config.loader import Configuration
 
 _FOREIGN_SYNTAX: Final = re.compile(r"\*|(?<=/):\w+|\{.*?\}")
 """Wildcard and parameter syntax of other frameworks' routes, which crowd matches literally."""

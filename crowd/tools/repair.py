@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, Self
 import msgspec
 
 from crowd.admin.token import FILE_NAME as TOKEN
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError, DamagedError, DirectoryError, MalformedError
 from crowd.raft.membership import decode_raft_config
 from crowd.storage.checkpoints.files import NAME, RECEIVED

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from crowd.model.errors import CrowdError
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.tools.admin_port import (
     LOOK_EVERY_S,
     AdminResponseError,

@@ -13,9 +13,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError, DirectoryError, UsageError
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.storage.checkpoints.files import RECEIVED
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.metadata_file import FILE_NAME as MEMORY
@@ -28,7 +28,7 @@ from crowd.tools.repair import NODE_FILE, restore_owner
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from crowd.config.file import Configuration
+    from crowd.config.loader import Configuration
     from crowd.storage.journal.interfaces import FileSystem, Lock
     from crowd.storage.repair.offline_node import LogState
     from crowd.tools.backup_file import BackupFile

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.model.errors import CrowdError
-from crowd.model.quantity import counted
+from crowd.model.units import counted
 from crowd.tools.admin_connection import connection_to, describe_failure
 from crowd.tools.terminal import Tone, colored
 

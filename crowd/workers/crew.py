@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from twisted.python.failure import Failure
 
-    from crowd.config.file import Configuration
+    from crowd.config.loader import Configuration
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
     from crowd.workers.wire import Configure, State

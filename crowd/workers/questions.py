@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from twisted.internet.defer import Deferred, fail, succeed
 
 from crowd.delivery.response_waiters import UNKNOWN, WaitResult
-from crowd.ledger.standings import MessageStatus, PerConsumerStatus
+from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import ConsumerId, MessageIds
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 from crowd.producers.status_api import Absence
 from crowd.workers.wire import AwaitConsumer, CancelWait, FindMessage, MessageFound, WaitEnded
 

@@ -8,7 +8,7 @@ from crowd.model.idempotency import OWNERS_SINCE
 from crowd.workers.wire import State, refusal_of
 
 if TYPE_CHECKING:
-    from crowd.config.file import Configuration
+    from crowd.config.loader import Configuration
     from crowd.node.waits import EngineWaits
     from crowd.replica.engine import Engine
 

@@ -37,7 +37,7 @@ from crowd.workers.wire import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.config.file import Configuration
+    from crowd.config.loader import Configuration
     from crowd.model.clock import Clock
 
 METRICS_EVERY_S: Final = 1.0

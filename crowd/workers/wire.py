@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from crowd.config.file import Configuration
-from crowd.config.kinds import WORKERS_MAX
+from crowd.config.loader import Configuration
+from crowd.config.value_types import WORKERS_MAX
 from crowd.model.errors import (
     BacklogFullError,
     ConfigurationError,
@@ -27,7 +27,7 @@ from crowd.model.errors import (
 )
 from crowd.model.idempotency import DIGESTS_BYTES, are_valid_key_records
 from crowd.model.message import ConsumerId, MessageIds, Position, RouteId
-from crowd.model.value import (
+from crowd.model.struct import (
     INTEGER_MAX,
     Amount,
     Counted,

@@ -25,7 +25,7 @@ from twisted.internet.address import IPv4Address
 from twisted.internet.interfaces import ITCPTransport
 from zope.interface import implementer
 
-from crowd.config.file import definitions, from_text
+from crowd.config.loader import definitions, from_text
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import make_sender
 from crowd.http.server.listener import ProducerFactory

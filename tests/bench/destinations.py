@@ -23,7 +23,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.epollreactor import EPollReactor
 
-from crowd.config.file import read_consumer
+from crowd.config.loader import read_consumer
 from crowd.delivery.scheduling.outcome import CONFIRMED
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata

@@ -13,7 +13,7 @@ import timeit
 from functools import partial
 from hashlib import sha256
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.node import garbage
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.admission.verdict import AdmissionRequest, Admitted

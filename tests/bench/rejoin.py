@@ -21,7 +21,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from tests.bench.backlog_memory import BODY, resident_mib
 from tests.integration.cluster import Nodes, eventually, free_ports
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from crowd.config.file import load_file
-from crowd.config.kinds import admin_url
+from crowd.config.loader import load_file
+from crowd.config.value_types import admin_url
 from crowd.tools.init import ClusterPlan, write_cluster
 from crowd.tools.status import ask
 from tests.faults.waiting import FaultError, eventually

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import crowd
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 ROOT = str(Path(crowd.__file__).parents[1])

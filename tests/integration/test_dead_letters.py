@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from crowd.cli import main
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 

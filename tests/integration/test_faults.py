@@ -103,7 +103,7 @@ def test_wiped_node_rejoins_as_learner_and_votes_after_catching_up(cluster):
     wiped = next(name for name in cluster.nodes if name != cluster.leader())
     before = {n["name"]: n["journal_id"] for n in cluster.status()["nodes"]}
     cluster.kill(wiped)
-    from crowd.config.file import load_file
+    from crowd.config.loader import load_file
 
     shutil.rmtree(load_file(cluster.nodes[wiped].config).node.directory)
     cluster.up()

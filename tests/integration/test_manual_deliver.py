@@ -19,7 +19,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from tests.integration.cluster import eventually, free_ports
 from tests.integration.door import Single
 

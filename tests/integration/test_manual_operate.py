@@ -15,7 +15,7 @@ from textwrap import dedent
 import pytest
 
 from crowd.cli import main
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
 

@@ -9,7 +9,7 @@ from http.client import HTTPConnection
 import pytest
 from twisted.internet.selectreactor import SelectReactor
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.delivery.scheduling.outcome import CONFIRMED, Failed
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.failure import FailureKind

@@ -19,7 +19,7 @@ import msgspec
 import pytest
 from flask import Flask, request
 
-from crowd.config import kinds, options
+from crowd.config import options, value_types
 from crowd.model.command import FORMAT
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
@@ -27,8 +27,8 @@ from tests.released import lack, unpack
 
 ROOT = Path(__file__).parents[2]
 OPTION = """
-from crowd.config import kinds, options
-options.CONSUMER.add("tested", kinds.FLAG, False, "", since={since})
+from crowd.config import options, value_types
+options.CONSUMER.add("tested", value_types.FLAG, False, "", since={since})
 """
 """Source that defines a new option, loaded only by this test's upgraded nodes."""
 CONSUMER = """
@@ -156,7 +156,7 @@ def cluster(tmp_path):
     nodes = Mixed(tmp_path, upstream=f"http://127.0.0.1:{port}", extra=limits)
     nodes.sink(port)
     options.CONSUMER.add(
-        "tested", kinds.FLAG, False, "", since=FORMAT
+        "tested", value_types.FLAG, False, "", since=FORMAT
     )  # this process also parses the nodes' files
     yield nodes
     nodes.close()

@@ -298,7 +298,7 @@ DELIVERY = (
         "            pipeline.redefine(definition)\n", "", profile="operators",
     ),
     Mutation(
-        "an order has its effect each time", "an order is heard once", "crowd/ledger/heard.py",
+        "an order has its effect each time", "an order is heard once", "crowd/ledger/request_dedup.py",
         "        if request.order in self._request_ids:\n            return False\n", "", profile="operators",
         seeds=300,
     ),
@@ -550,18 +550,18 @@ DELIVERY = (
     ),
     Mutation(
         "what has not come is settled", "a follower may be ahead of its leader",
-        "crowd/ledger/questions.py",
+        "crowd/ledger/queries.py",
         "        if position > self.tip:\n            return None\n        number", "        number",
         test="tests/unit/node/test_waits.py::"
         "test_a_message_that_the_leader_has_not_applied_yet_is_waited_for",
     ),
     Mutation(
-        "what is parked is dead", "a letter that waits is tried on", "crowd/ledger/questions.py",
+        "what is parked is dead", "a letter that waits is tried on", "crowd/ledger/queries.py",
         'return "dead" if self._letters[number].state == "dead" else None', 'return "dead"',
         profile="waiting",
     ),
     Mutation(
-        "what was skipped was delivered", "no more is claimed than is kept", "crowd/ledger/questions.py",
+        "what was skipped was delivered", "no more is claimed than is kept", "crowd/ledger/queries.py",
         "known.is_filtered or known.skipped or counters.purged or counters.expired", "False",
         profile="waiting",
     ),

@@ -7,7 +7,6 @@ idempotency key, and in letters.
 from __future__ import annotations
 
 from crowd.config.replays import without_text
-from crowd.model.blank import is_blank
 from crowd.model.command import (
     Accept,
     Define,
@@ -18,6 +17,7 @@ from crowd.model.command import (
     split_entry,
 )
 from crowd.model.errors import DamagedEntryError
+from crowd.model.tombstone import is_blank
 from crowd.raft.interfaces import REGULAR
 from tests.simulation.check import Check
 

@@ -10,7 +10,7 @@ from collections import Counter
 
 import msgspec
 
-from crowd.ledger.key_index import RECORD_BYTES
+from crowd.ledger.idempotency_index import RECORD_BYTES
 from crowd.model.idempotency import MISMATCH, NAME_BYTES, key_records, left_out_spans
 from crowd.model.message import decode_message
 from tests.simulation.check import Check

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tests.simulation.mutation import Mutation
 
-KEYS_OF_LEDGER = "crowd/ledger/keys.py"
-KEY_SHARE = "crowd/ledger/key_share.py"
+KEYS_OF_LEDGER = "crowd/ledger/idempotency.py"
+KEY_SHARE = "crowd/ledger/idempotency_partition.py"
 SESSIONS = "crowd/ledger/sessions.py"
 LEDGER = "crowd/ledger/ledger.py"
 PACKED = "crowd/model/idempotency.py"
@@ -103,7 +103,7 @@ KEYED = (
     ),
     Mutation(
         "a dropped segment is still found", "what goes leaves the index",
-        "crowd/ledger/key_index.py", "        del bucket[at : at + _ENTRY.size]\n",
+        "crowd/ledger/idempotency_index.py", "        del bucket[at : at + _ENTRY.size]\n",
         "        pass\n", profile="keys",
     ),
     # --- Fair eviction ----------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from collections import deque
 
 from crowd.delivery.scheduling.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
-from crowd.model.quantity import rate_per_s
+from crowd.model.units import rate_per_s
 from tests.simulation.check import Check
 from tests.simulation.front import ROUTE
 

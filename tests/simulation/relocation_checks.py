@@ -6,8 +6,8 @@ them.
 
 from __future__ import annotations
 
-from crowd.model.blank import is_blank
 from crowd.model.command import Relocate, read_command, split_entry
+from crowd.model.tombstone import is_blank
 from crowd.raft.interfaces import REGULAR
 from tests.simulation.check import Check
 

@@ -21,7 +21,7 @@ RELOCATIONS = (
     ),
     Mutation(
         "read the released original", "a released message is read from its copy",
-        "crowd/ledger/questions.py", "        return copy or self._rows.run(position)\n",
+        "crowd/ledger/queries.py", "        return copy or self._rows.run(position)\n",
         "        return self._rows.run(position)\n", profile="backlog", seeds=100,
     ),
     Mutation(

@@ -35,7 +35,7 @@ REPLAYS = (
         test=OF_REPLAYS + "test_removing_parent_removes_its_replays_but_not_the_reverse",
     ),
     Mutation(
-        "the log lets go of a period", "what a replay has not had stays", "crowd/ledger/questions.py",
+        "the log lets go of a period", "what a replay has not had stays", "crowd/ledger/queries.py",
         "        return min(consumer.watermark for consumer in self.consumers.values())\n",
         "        return self._backlog_after\n", profile="replays", seeds=200,
     ),

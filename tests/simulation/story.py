@@ -13,7 +13,6 @@ import hashlib
 import json
 
 from crowd.config.replays import following
-from crowd.model.blank import is_blank
 from crowd.model.command import (
     NO_FILE,
     Accept,
@@ -33,6 +32,7 @@ from crowd.model.command import (
 )
 from crowd.model.definition import read_start
 from crowd.model.message import decode_message
+from crowd.model.tombstone import is_blank
 
 NOBODY = 0
 

@@ -14,7 +14,7 @@ import random
 
 import msgspec
 
-from crowd.config import kinds, options
+from crowd.config import options, value_types
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
     FORMAT,
@@ -41,7 +41,7 @@ ASKED = 6
 def declare():
     """Register the test-only option, as `crowd.config.options` would."""
     if OPTION not in options.CONSUMER.known:
-        options.CONSUMER.add(OPTION, kinds.FLAG, False, "", since=FORMAT)
+        options.CONSUMER.add(OPTION, value_types.FLAG, False, "", since=FORMAT)
 
 
 def put_back():

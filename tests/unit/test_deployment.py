@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 
 ROOT = Path(__file__).parents[2]
 CONTAINERS = ROOT / "cluster/containers"

@@ -64,11 +64,11 @@ SEAMS = {
         "crowd.http.server.request_parser", "crowd.http.client.connection", "crowd.tools.sink", "crowd.tools.sender"
     },
     "argcomplete": {"crowd.commands.completion"},
-    "jsonschema_rs": {"crowd.config.schema"},
+    "jsonschema_rs": {"crowd.config.json_schema"},
     "klein": {"crowd.admin.site", "crowd.producers.api", "crowd.producers.status_api", "crowd.producers.router"},
-    "werkzeug": {"crowd.config.kinds", "crowd.http.server.problems", "crowd.producers.route_admission", "crowd.producers.router", "crowd.producers.url_rules"},
+    "werkzeug": {"crowd.config.value_types", "crowd.http.server.problems", "crowd.producers.route_admission", "crowd.producers.router", "crowd.producers.url_rules"},
     "prometheus_client": {"crowd.admin.scrape"},
-    "tomllib": {"crowd.config.file", "crowd.tools.init", "crowd.tools.local_cluster"},
+    "tomllib": {"crowd.config.loader", "crowd.tools.init", "crowd.tools.local_cluster"},
     "asyncio": {"crowd.delivery.destinations"},
     "pika": {"crowd.delivery.destinations.amqp", "crowd.delivery.destinations.amqp_connection"},
     "asyncpg": {"crowd.delivery.destinations.postgresql"},
@@ -135,7 +135,7 @@ def test_a_room_imports_only_rooms_below_it(name):
 
 @pytest.mark.parametrize("name", [name for name in MODULES if within(name, PURE)])
 def test_a_pure_module_sees_no_clock_chance_file_or_reactor(name):
-    allowed = {"crowd.config.file": {"os"}, "crowd.model.quantity": {"datetime"}}.get(name, set())
+    allowed = {"crowd.config.loader": {"os"}, "crowd.model.units": {"datetime"}}.get(name, set())
     tops = {target.split(".")[0] for target in MODULES[name]}
     assert not (tops & IMPURE_MODULES) - allowed
 

@@ -9,18 +9,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.config import kinds
+from crowd.config import value_types
 from crowd.config.destinations.amqp import AMQP
 from crowd.config.destinations.kafka import KAFKA
 from crowd.config.destinations.postgresql import POSTGRESQL
 from crowd.config.destinations.sqs import SQS
 from crowd.config.destinations.void import VOID
-from crowd.config.kind import ValueType
 from crowd.config.options import PASS_HEADERS
+from crowd.config.value_type import ValueType
 
 if TYPE_CHECKING:
     from crowd.config.destinations.destination import Destination
-    from crowd.config.table import TableReader
+    from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 DESTINATIONS: Final = (AMQP, KAFKA, POSTGRESQL, SQS, VOID)
@@ -38,7 +38,7 @@ def destination_of(url: str) -> Destination | None:
 def _url(value: Any) -> str:
     destination = destination_of(value) if isinstance(value, str) else None
     if destination is None:
-        return kinds.URL.parse(value)
+        return value_types.URL.parse(value)
     if not value.isascii() or not value.isprintable() or " " in value or "@" in value:
         raise ValueError
     return destination.parse(value)
@@ -48,10 +48,10 @@ def url_type(text: str) -> ValueType[str]:
     """Return the value type of a consumer URL, with an example that matches `text`'s scheme."""
     destination = destination_of(text)
     if destination is None:
-        expected = kinds.URL.expected
+        expected = value_types.URL.expected
     else:
         expected = f'a URL such as "{destination.url}", without query or user'
-    return ValueType(expected, "", _url, shown=kinds.URL.shown)
+    return ValueType(expected, "", _url, shown=value_types.URL.shown)
 
 
 def check(table: TableReader, consumer: ConsumerDefinition) -> None:

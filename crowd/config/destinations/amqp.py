@@ -9,10 +9,10 @@ import msgspec
 
 from crowd.config import options
 from crowd.config.destinations.destination import Destination
-from crowd.config.kind import ValueType
+from crowd.config.value_type import ValueType
 
 if TYPE_CHECKING:
-    from crowd.config.table import TableReader
+    from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.config.options import Option
-    from crowd.config.table import TableReader
+    from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config import options
 from crowd.config.destinations.destination import Destination
-from crowd.config.kind import ValueType, matching, one_of
-from crowd.config.kinds import split_address
+from crowd.config.value_type import ValueType, matching, one_of
+from crowd.config.value_types import split_address
 from crowd.model.definition import TlsFiles
 
 if TYPE_CHECKING:
-    from crowd.config.table import TableReader
+    from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 SECURE: Final = "kafka+ssl"

@@ -9,13 +9,13 @@ import re
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote, urlsplit
 
-from crowd.config import kinds
+from crowd.config import value_types
 from crowd.config.destinations.destination import Destination
-from crowd.config.kind import ValueType, matching
 from crowd.config.options import CONSUMER
+from crowd.config.value_type import ValueType, matching
 
 if TYPE_CHECKING:
-    from crowd.config.table import TableReader
+    from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 PORT: Final = 5432
@@ -30,7 +30,7 @@ _TABLE: Final = ValueType(
 TABLE: Final = CONSUMER.add("postgresql.table", _TABLE, None, """
     The [table](../how-to/postgresql.md) that gets the messages, after its schema if that is not in the login's `search_path`.
     Capital letters count.""", since=2)  # fmt: skip
-TLS: Final = CONSUMER.add("postgresql.tls", kinds.FLAG, False, """
+TLS: Final = CONSUMER.add("postgresql.tls", value_types.FLAG, False, """
     Whether to connect with TLS alone, as `sslmode=verify-full` does elsewhere. crowd does in any case where
     [`tls`](#consumertlsauthority) names a file.""", since=2)  # fmt: skip
 

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.config import kinds, options
+from crowd.config import options, value_types
 from crowd.config.destinations.destination import Destination
 from crowd.model.definition import TlsFiles
 
 if TYPE_CHECKING:
-    from crowd.config.table import TableReader
+    from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 PASSED_HEADERS_MAX: Final = 5
@@ -68,10 +68,10 @@ def _check(table: TableReader, consumer: ConsumerDefinition) -> None:
         table.table("sqs").problem("endpoint", "a url that begins with https://, as tls is set")
 
 
-ENDPOINT: Final = options.CONSUMER.add("sqs.endpoint", kinds.URL, None, """
+ENDPOINT: Final = options.CONSUMER.add("sqs.endpoint", value_types.URL, None, """
     Where [SQS](../how-to/sqs.md) is, if not at `https://sqs.REGION.amazonaws.com`: a VPC endpoint, a region of China, or another
     service that speaks as it does.""", since=2)  # fmt: skip
-SESSION_TOKEN: Final = options.CONSUMER.add("sqs.session_token", kinds.SECRET, None, """
+SESSION_TOKEN: Final = options.CONSUMER.add("sqs.session_token", value_types.SECRET, None, """
     Where the session token of a temporary access key is.""", since=2)  # fmt: skip
 
 SQS: Final = Destination(

@@ -21,7 +21,7 @@ from crowd.delivery.formats.json_body import (
     media_type,
 )
 from crowd.model.cloudevent import EVENT, decode_header_value
-from crowd.model.coding import TooLargeError, decode
+from crowd.model.content_encoding import TooLargeError, decode
 from crowd.model.message import EVENT_MARK
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 
-from crowd.config.kinds import header_key
+from crowd.config.value_types import header_key
 from crowd.delivery.formats import batch as batches
 from crowd.delivery.formats import elasticsearch
 from crowd.delivery.formats.cloudevents import as_binary, as_structured

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from crowd.model.quantity import rate_per_s
+from crowd.model.units import rate_per_s
 
 SHARE: Final = 0.2
 """Delivery's share of a saturated reactor while producers wait. With unmeasured overhead (starting

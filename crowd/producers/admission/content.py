@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.config.schema import compile_schema
-from crowd.model.coding import WINDOWS, TooLargeError, decode
+from crowd.config.json_schema import compile_schema
+from crowd.model.content_encoding import WINDOWS, TooLargeError, decode
 from crowd.producers.admission.json_check import NotJsonError, line_and_column, read_json
 from crowd.producers.admission.verdict import Reason, Refused
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from crowd.model.errors import DamagedEntryError
-from crowd.model.timings import LatencyHistogram
+from crowd.model.histogram import LatencyHistogram
 from crowd.storage.journal.entry_cache import LogTailCache
 from crowd.storage.journal.format import SEGMENT_HEADER_BYTES, RecordKind
 from crowd.storage.journal.segment_summary import SegmentSummary

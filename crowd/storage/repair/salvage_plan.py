@@ -26,7 +26,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.ledger import Ledger
-from crowd.model.blank import TOMBSTONE_UPPER_BOUND, is_blank
 from crowd.model.command import (
     ERASE_BATCH_MAX,
     ERASE_SINCE,
@@ -54,6 +53,7 @@ from crowd.model.command import (
 )
 from crowd.model.errors import CrowdError
 from crowd.model.message import Position
+from crowd.model.tombstone import TOMBSTONE_UPPER_BOUND, is_blank
 from crowd.raft.interfaces import REGULAR
 from crowd.storage.journal.salvage import LOST, SalvagedSegment, read_log, rewrite
 

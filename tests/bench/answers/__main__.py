@@ -29,7 +29,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from crowd.tools import dead
 from crowd.tools.admin_port import ports_of
 from tests.bench.answers.api import ANSWERS, FRAMEWORKS, GOOD

@@ -13,7 +13,7 @@ from crowd.admin.consumers import ConsumerAdmin
 from crowd.admin.letters import WAITING_MAX, LetterAdmin, LetterSelection
 from crowd.admin.operator_commands import PATIENCE_S, OperatorCommands
 from crowd.admin.orders import JOBS_MAX, SLICE_MAX, LetterJobs
-from crowd.config.file import read_consumer
+from crowd.config.loader import read_consumer
 from crowd.ledger import Ledger
 from crowd.ledger.definitions import bounds
 from crowd.model.command import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.admin.overview import Overview
-from crowd.ledger.unclaimed import ConfigWarning
+from crowd.ledger.route_warnings import ConfigWarning
 from crowd.node.history import History
 from tests.unit.admin.test_deliveries import MESSAGE, Member
 from tests.unit.replica.cluster import Cluster

@@ -14,7 +14,7 @@ from crowd.admin.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
 from crowd.admin.site import AdminServices, admin_site
 from crowd.model.command import NO_FILE, Define, Release, Settle
 from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
-from crowd.model.quantity import format_utc_time
+from crowd.model.units import format_utc_time
 from tests.unit.admin.port import JSON, SHOWN, TOKEN, Nobody, asking, problem
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 

@@ -15,7 +15,7 @@ from crowd.admin.dashboard import FILES
 from crowd.admin.site import REQUEST_BYTES_MAX, Admin, AdminServices, admin_site
 from crowd.admin.token import open_token, read_token
 from crowd.model.errors import ChangeRefusedError, DirectoryError, UnknownMemberError
-from crowd.model.timings import LatencyHistogram
+from crowd.model.histogram import LatencyHistogram
 from tests.unit.admin.port import JSON, SHOWN, TOKEN, Nobody, asking, problem
 
 

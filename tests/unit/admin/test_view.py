@@ -10,7 +10,7 @@ import pytest
 
 from crowd.admin.members import MemberAdmin
 from crowd.admin.view import NodeStatusView
-from crowd.config.file import read_consumer
+from crowd.config.loader import read_consumer
 from crowd.ledger import Ledger
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
@@ -31,9 +31,9 @@ from crowd.model.command import (
 )
 from crowd.model.definition import KeyLimits, RouteDefinition
 from crowd.model.errors import ChangeRefusedError, UnknownMemberError
+from crowd.model.histogram import LatencyHistogram
 from crowd.model.idempotency import keyed
 from crowd.model.metrics import METRICS, parse_sample
-from crowd.model.timings import LatencyHistogram
 from crowd.node.waits import WaitCounters
 from crowd.raft.membership import MembershipState
 from crowd.replica.dependencies import Space

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.destinations.amqp import Broker, broker_of
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.model.errors import ConfigurationError
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from crowd.config import options
 from crowd.config.destinations.destination import Destination
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.model.command import Define
 from crowd.model.errors import ConfigurationError
 from crowd.replica.format_version import needs

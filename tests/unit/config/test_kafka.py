@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.destinations.kafka import MECHANISM, TOPIC, brokers_of
-from crowd.config.file import read_consumer
+from crowd.config.loader import read_consumer
 from crowd.model.errors import ConfigurationError
 
 GOOD = {"name": "leads", "url": "kafka://k1:9092,k2", "kafka": {"topic": "leads"}}

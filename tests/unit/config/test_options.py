@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from crowd.admin.consumers import plain
-from crowd.config import kinds, options
-from crowd.config.file import definitions, explain_file, from_text
+from crowd.config import options, value_types
+from crowd.config.loader import definitions, explain_file, from_text
 from crowd.ledger import Ledger
 from crowd.model.codec import pack, unpack
 from crowd.model.command import (
@@ -86,7 +86,7 @@ def problems(text):
 
 def test_encoding_without_options_matches_the_first_version(declare):
     """The expected hashes are those that the first version produced from the same file."""
-    declare(options.CONSUMER, "keep_host", kinds.FLAG, False)
+    declare(options.CONSUMER, "keep_host", value_types.FLAG, False)
     for text in (TEXT, TEXT.replace("rate =", "keep_host = false\nrate =")):
         define = file_of(text)
         ledger = ledger_with(define)
@@ -106,10 +106,10 @@ def test_encoding_without_options_matches_the_first_version(declare):
 
 
 def test_option_round_trips_through_file_log_and_checkpoint(declare):
-    done = declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
-    age = declare(options.CONSUMER, "max_age", kinds.TIMEOUT, "1 min")
-    user = declare(options.CONSUMER, "login.user", kinds.TEXT, None)
-    waits = declare(options.ROUTE, "waits", kinds.FLAG, False)
+    done = declare(options.CONSUMER, "answers.done", value_types.STATUSES, [])
+    age = declare(options.CONSUMER, "max_age", value_types.TIMEOUT, "1 min")
+    user = declare(options.CONSUMER, "login.user", value_types.TEXT, None)
+    waits = declare(options.ROUTE, "waits", value_types.FLAG, False)
     before = file_of(TEXT)
     (audit,) = before.consumers
     assert (done.of(audit), age.of(audit), user.of(audit)) == ((), 60_000_000, None)
@@ -134,9 +134,9 @@ def test_option_round_trips_through_file_log_and_checkpoint(declare):
 
 def test_node_local_option_is_never_written_to_the_log(declare):
     before = from_text(TEXT, "a")
-    cores = declare(options.NODE, "cores", kinds.WORKERS, 1, since=0)
-    letters = declare(options.LIMITS, "letters", kinds.SIZE, None, since=0)
-    greets = declare(options.ADMISSION, "greets", kinds.FLAG, False, since=0)
+    cores = declare(options.NODE, "cores", value_types.WORKERS, 1, since=0)
+    letters = declare(options.LIMITS, "letters", value_types.SIZE, None, since=0)
+    greets = declare(options.ADMISSION, "greets", value_types.FLAG, False, since=0)
     assert from_text(TEXT, "a").file_hash == before.file_hash
     text = "node.cores = 2\nlimits.letters = '1 MiB'\n" + TEXT
     used = from_text(text.replace('path = "/leads"', 'path = "/leads"\ngreets = true'), "a")
@@ -156,7 +156,7 @@ def test_replicated_options_declare_their_minimum_log_format():
 
 def test_only_options_in_use_are_shown(declare):
     """The first version's CLI compares the definition it reads back with the one it sent."""
-    declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
+    declare(options.CONSUMER, "answers.done", value_types.STATUSES, [])
     (audit,) = file_of(TEXT).consumers
     assert "options" not in plain(audit)
     (audit,) = file_of(TEXT.replace("answers.dead", "answers.done")).consumers
@@ -164,10 +164,10 @@ def test_only_options_in_use_are_shown(declare):
 
 
 def test_invalid_options_are_reported_like_other_keys(declare, tmp_path):
-    declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
-    declare(options.CONSUMER, "login.user", kinds.TEXT, None)
+    declare(options.CONSUMER, "answers.done", value_types.STATUSES, [])
+    declare(options.CONSUMER, "login.user", value_types.TEXT, None)
     assert problems(TEXT.replace("answers.dead", "answers.done").replace("409", "200")) == (
-        f'a: consumer[audit].answers.done: found ["200"]; expected {kinds.STATUSES.expected}',
+        f'a: consumer[audit].answers.done: found ["200"]; expected {value_types.STATUSES.expected}',
     )
     (problem,) = problems(TEXT.replace("answers.dead", "answers.won"))
     assert problem.startswith("a: consumer[audit].answers.won: found an unknown key; expected one")
@@ -188,7 +188,7 @@ def test_invalid_options_are_reported_like_other_keys(declare, tmp_path):
 
 def test_option_from_a_newer_version_is_reported_and_defaults_apply(declare):
     """A node that does not support an option suspends delivery to that consumer and says why."""
-    done = declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
+    done = declare(options.CONSUMER, "answers.done", value_types.STATUSES, [])
     (audit,) = file_of(TEXT).consumers
     options.CONSUMER.check(audit)
     for pair, words in (

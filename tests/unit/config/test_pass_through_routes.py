@@ -4,8 +4,8 @@ import pytest
 from twisted.python.usage import UsageError
 
 from crowd.config import options
-from crowd.config.file import definitions, explain_file, from_text, single_node
-from crowd.ledger.unclaimed import unclaimed
+from crowd.config.loader import definitions, explain_file, from_text, single_node
+from crowd.ledger.route_warnings import unclaimed
 from crowd.model.errors import ConfigurationError
 from crowd.node.reload import changes
 from crowd.service import Options

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.destinations.postgresql import POSTGRESQL, address
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.model.errors import ConfigurationError
 
 TABLE = 'postgresql.table = "leads"'

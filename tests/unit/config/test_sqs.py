@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from crowd.config.destinations.sqs import queue_of
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.model.errors import ConfigurationError
 
 FIFO = "sqs://eu-central-1/123456789012/leads.fifo"

@@ -11,7 +11,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.admin.consumers import plain
-from crowd.config.file import explain_file, from_text
+from crowd.config.loader import explain_file, from_text
 from crowd.config.options import LOGIN
 from crowd.delivery.credentials import Credentials
 from crowd.delivery.formats.encoder import replace_headers

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from crowd.delivery.progress_reporter import LETTERS_TIMEOUT_S
 from crowd.delivery.scheduling.outcome import Answered
-from crowd.ledger.records import Records
+from crowd.ledger.letter_records import Records
 from crowd.model.command import Purge
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer
 

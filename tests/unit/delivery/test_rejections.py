@@ -7,7 +7,7 @@ import pytest
 from crowd.config.replays import new_replay
 from crowd.delivery.client_response import TOO_LARGE
 from crowd.delivery.scheduling.outcome import Answered
-from crowd.ledger.standings import message_status_of
+from crowd.ledger.message_status import message_status_of
 from crowd.model.command import Replay
 from crowd.model.definition import BatchLimits
 from tests.unit.delivery.front import API, BUFFERED, Front, response

@@ -18,7 +18,7 @@ from crowd.delivery.response_waiters import (
     WaitResult,
 )
 from crowd.delivery.scheduling.outcome import Answered
-from crowd.ledger.records import Records
+from crowd.ledger.letter_records import Records
 from crowd.model.command import RemoveConsumer, Settle, Skip
 from crowd.model.definition import BatchLimits, StatusRules
 from crowd.model.message import ConsumerId, Position, wait_mark

@@ -19,7 +19,7 @@ import tracemalloc
 from time import perf_counter
 
 from crowd.ledger import Ledger
-from crowd.ledger.records import RECORDS_MAX
+from crowd.ledger.letter_records import RECORDS_MAX
 from crowd.model.command import (
     RETRY_STATES_MAX,
     Accept,

@@ -6,9 +6,9 @@ import pytest
 
 from crowd.ledger import Ledger, LogLocation, MemberState
 from crowd.ledger.definitions import bounds
-from crowd.ledger.head import TIME_SAMPLES_MAX
-from crowd.ledger.heard import APPLIED_REQUESTS_MAX, AppliedRequests
-from crowd.ledger.marks import TimeIndex
+from crowd.ledger.request_dedup import APPLIED_REQUESTS_MAX, AppliedRequests
+from crowd.ledger.snapshot_header import TIME_SAMPLES_MAX
+from crowd.ledger.time_index import TimeIndex
 from crowd.model.command import (
     FORMAT,
     NO_FILE,

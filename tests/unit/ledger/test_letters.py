@@ -9,10 +9,10 @@ from itertools import pairwise
 import pytest
 
 from crowd.ledger import Ledger
-from crowd.ledger.head import REMOVED_CONSUMERS_MAX
+from crowd.ledger.letter_records import LEAF_MAX, MERGED_MAX, RECORDS_BYTES_MAX, Record, Records
 from crowd.ledger.letters import NOBODY
-from crowd.ledger.memories import RetryStateTable
-from crowd.ledger.records import LEAF_MAX, MERGED_MAX, RECORDS_BYTES_MAX, Record, Records
+from crowd.ledger.retry_states import RetryStateTable
+from crowd.ledger.snapshot_header import REMOVED_CONSUMERS_MAX
 from crowd.model.command import (
     LETTERS_MAX,
     RETRY_STATES_MAX,

@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
-from crowd.ledger.head import DIGEST_EVERY, DIGESTS_KEPT
+from crowd.ledger.snapshot_header import DIGEST_EVERY, DIGESTS_KEPT
 from crowd.model.command import (
     AddMember,
     Control,

@@ -53,7 +53,7 @@ from crowd.model.definition import (
     read_start,
 )
 from crowd.model.errors import MalformedCommandError, NeedsNewerCrowdError
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 COUNTED = st.integers(1, INTEGER_MAX)
 AMOUNT = st.integers(0, INTEGER_MAX)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.model.command import NO_FILE, Define, RemoveConsumer
 from crowd.node.consumer_warnings import FILE_NAME, ConsumerWarnings
 from tests.unit.ledger.history import History

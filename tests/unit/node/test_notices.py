@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.delivery.scheduling.outcome import Answered
 from crowd.model.errors import BacklogFullError, ConfigurationError
 from crowd.node.notices import (

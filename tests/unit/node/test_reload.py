@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs
 
 from crowd import service
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from crowd.model.errors import ConfigurationError
 from crowd.node.reload import Reload
 

@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
-from crowd.ledger.unclaimed import ConfigWarning
+from crowd.ledger.route_warnings import ConfigWarning
 from crowd.node.announcements import ReadinessReporter, status_of
 from crowd.node.systemd import WATCHDOG_EVERY_S, Systemd
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 from crowd.peers.wire import (
     PROTOCOL,
     WITHIN_MS_MAX,

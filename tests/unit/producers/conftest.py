@@ -15,7 +15,7 @@ from twisted.internet.testing import StringTransport
 
 from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory
-from crowd.ledger.standings import MessageStatus, PerConsumerStatus
+from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import ConsumerId, Message, MessageIds, Position, RouteId, decode_message
 from crowd.producers.admission import checks as route_door

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from crowd.config import kinds
+from crowd.config import value_types
 from crowd.config.policy import Policy, RatePolicy
 from crowd.delivery.response_waiters import WaitResult
 from crowd.model.errors import BacklogFullError
@@ -105,7 +105,7 @@ def test_consumer_response_takes_precedence_over_redirect(door, ask):
     ],
 )
 def test_valid_page_url_is_accepted(typed, meant):
-    assert kinds.PAGE.parse(typed) == meant
+    assert value_types.PAGE.parse(typed) == meant
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_valid_page_url_is_accepted(typed, meant):
 )
 def test_invalid_page_url_is_rejected(typed):
     with pytest.raises((ValueError, TypeError)):
-        kinds.PAGE.parse(typed)
+        value_types.PAGE.parse(typed)
 
 
 @pytest.mark.parametrize(

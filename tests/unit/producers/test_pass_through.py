@@ -11,7 +11,7 @@ import pytest
 from twisted.internet.error import ConnectionLost
 from twisted.internet.task import Clock
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.http.long_lived import GOING_AWAY
 from crowd.http.server.limits import SLICE_BYTES, WebLimits
 from crowd.http.server.listener import ProducerFactory

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
 from crowd.ledger.erasures import Erasure
-from crowd.model.blank import is_blank
 from crowd.model.command import (
     Accept,
     Erase,
@@ -20,6 +19,7 @@ from crowd.model.command import (
     split_entry,
     stamp,
 )
+from crowd.model.tombstone import is_blank
 from crowd.raft.interfaces import REGULAR
 from crowd.storage.erasure import DAMAGED_S, _Sweep
 from tests.unit.ledger.test_model import STEP, play

@@ -6,9 +6,9 @@ import contextlib
 
 import pytest
 
-from crowd.model.blank import is_blank
 from crowd.model.command import Settle
 from crowd.model.errors import DamagedError
+from crowd.model.tombstone import is_blank
 from crowd.storage.journal.recovery import recover
 from crowd.storage.repair.salvage_plan import Losses
 from tests.unit.replica.written_log import Log

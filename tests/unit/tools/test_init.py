@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.cli import main
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from crowd.model.errors import ConfigurationError, CrowdError, DirectoryError
 from crowd.peers.tls import MutualTLS
 from crowd.tools.init import ClusterPlan, add_node, node_plans, renew_nodes, write_cluster

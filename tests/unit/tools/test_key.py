@@ -5,7 +5,7 @@ from __future__ import annotations
 from hashlib import sha256
 
 from crowd.cli import main
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 
 
 def test_printed_table_is_valid_configuration_for_the_printed_key(capsys):

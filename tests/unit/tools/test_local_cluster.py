@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from crowd.config.file import load_file
+from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError
 from crowd.tools.demo import free_port
 from crowd.tools.init import ClusterPlan, write_cluster

@@ -11,7 +11,7 @@ import pytest
 
 from crowd.admin.consumers import plain
 from crowd.cli import main
-from crowd.config.file import read_consumer
+from crowd.config.loader import read_consumer
 from crowd.tools.consumer import consumer_lines
 from crowd.tools.terminal import table_lines
 from tests.unit.tools import fake_admin

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.config.kinds import admin_url
+from crowd.config.value_types import admin_url
 from crowd.model.errors import ConfigurationError
 from crowd.tools.admin_port import AdminPort, ports_of
 from crowd.tools.init import ClusterPlan, write_cluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.internet.task import Clock
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.model.message import MessageIds
 from crowd.workers.crew import WorkerSupervisor
 from crowd.workers.link import WorkerLink

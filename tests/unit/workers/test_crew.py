@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from twisted.logger import capturedLogs
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.delivery.response_waiters import WaitResult
 from crowd.model.errors import BacklogFullError, ConfigurationError, KeyReusedError, NoQuorumError
 from crowd.model.idempotency import DuplicateResult

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.delivery.response_waiters import WaitResult
-from crowd.ledger.standings import MessageStatus, PerConsumerStatus
+from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import MessageIds
 from crowd.producers.status_api import Absence

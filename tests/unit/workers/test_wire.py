@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.config.file import from_text, single_node
+from crowd.config.loader import from_text, single_node
 from crowd.model import errors
 from crowd.model.codec import pack
 from crowd.model.errors import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position

@@ -15,7 +15,7 @@ pytest.importorskip("confluent_kafka")
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 
 from crowd.cli import main
-from crowd.config.file import read_consumer
+from crowd.config.loader import read_consumer
 from crowd.delivery.destinations.kafka import KafkaSender, record_of
 from crowd.delivery.destinations.record import QueueRecord
 from crowd.delivery.scheduling.outcome import CONFIRMED

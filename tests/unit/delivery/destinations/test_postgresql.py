@@ -13,7 +13,7 @@ from threading import Thread
 
 import pytest
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.delivery.destinations import postgresql
 from crowd.delivery.destinations.asyncio_bridge import asyncio_loop_for
 from crowd.delivery.scheduling.outcome import CONFIRMED, Failed, Outcome, is_shared, outcome_of

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.delivery.scheduling.outcome import CONFIRMED
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata

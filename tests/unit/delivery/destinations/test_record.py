@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.delivery.destinations.record import RecordEncoder
 from crowd.delivery.scheduling.outcome import CONFIRMED, Outcome, in_words, outcome_of
 from crowd.delivery.sender_factory import create_sender

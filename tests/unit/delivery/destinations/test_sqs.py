@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock
 
-from crowd.config.file import from_text
+from crowd.config.loader import from_text
 from crowd.delivery.destinations.record import QueueRecord
 from crowd.delivery.destinations.sigv4 import AccessKey
 from crowd.delivery.destinations.sqs import BYTES_MAX, Entry, entry_of, failure_of, split_requests

@@ -20,7 +20,7 @@ from crowd.config.policy import CertificatePolicy, CorsPolicy, KeyPolicy, Policy
 from crowd.delivery.response_waiters import WaitResult
 from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory, ProducerListener
-from crowd.ledger.standings import MessageStatus, PerConsumerStatus
+from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.definition import RouteDefinition, TlsFiles
 from crowd.model.errors import (
     BacklogFullError,

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from crowd.config.json_schema import compile_schema, pointer
 from crowd.config.policy import ContentPolicy, Policy
-from crowd.config.schema import compile_schema, pointer
-from crowd.model.coding import TooLargeError, decode
+from crowd.model.content_encoding import TooLargeError, decode
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.admission.content import ContentValidator
 from crowd.producers.admission.json_check import NotJsonError, line_and_column, read_json

@@ -1,6 +1,6 @@
 """Columnar storage and compression for one chunk of the position index.
 
-A chunk holds a few thousand rows (see ``crowd.ledger.rows``). It is serialized once, when it is
+A chunk holds a few thousand rows (see ``crowd.ledger.position_index``). It is serialized once, when it is
 sealed. The same bytes are then kept in memory, written to checkpoints and sent to peers.
 
 A serialized chunk is a CBOR array of the summary fields followed by the columns, which are
@@ -20,17 +20,17 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from crowd.ledger.head import expect
+from crowd.ledger.snapshot_header import expect
 from crowd.model.codec import pack, unpack
 from crowd.model.command import MESSAGES_MAX
 from crowd.model.definition import ROUTE_IDS_MAX
 from crowd.model.errors import MalformedError
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from crowd.ledger.head import RowsPart
+    from crowd.ledger.snapshot_header import RowsPart
 
 CHUNK_ROWS: Final = 4_096
 """Rows per chunk. Sealing or decompressing a chunk takes under 1 ms of a 5 ms tick, and the 10,000

@@ -1,7 +1,7 @@
 """`ValueType`, the type of a configuration value, and factories for common types.
 
 A factory derives the validation and its description from the same limits, so the two cannot
-diverge. The concrete types are in `crowd.config.kinds` and `crowd.config.policy_kinds`.
+diverge. The concrete types are in `crowd.config.value_types` and `crowd.config.policy_types`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import msgspec
 
-from crowd.model.quantity import duration_us, size_bytes
+from crowd.model.units import duration_us, size_bytes
 
 if TYPE_CHECKING:
     import re

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.ledger.unclaimed import config_warnings, left_behind, unclaimed, unclaimed_warning_text
+from crowd.ledger.route_warnings import (
+    config_warnings,
+    left_behind,
+    unclaimed,
+    unclaimed_warning_text,
+)
 from crowd.model.command import OpenSession, Release, RemoveConsumer
 from crowd.model.definition import RouteDefinition
 from tests.unit.ledger.history import History, consumer, route

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.ledger.head import expect
+from crowd.ledger.snapshot_header import expect
 from crowd.model.command import StoreRetryStates, decode_command, encode_command
 from crowd.model.errors import MalformedCommandError
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
 
-    from crowd.ledger.head import SnapshotHeader
+    from crowd.ledger.snapshot_header import SnapshotHeader
     from crowd.model.message import ConsumerId
 
 RETRY_STATES_BYTES_MAX: Final = 64 << 20

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 import msgspec
 
 if TYPE_CHECKING:
-    from crowd.ledger.questions import LedgerQueries
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Position
 
 State: TypeAlias = Literal["accepted", "delivered", "retrying", "rejected", "dead", "settled"]

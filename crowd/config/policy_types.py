@@ -1,4 +1,4 @@
-"""Value types for a route's admission policy. See also `crowd.config.kinds`."""
+"""Value types for a route's admission policy. See also `crowd.config.value_types`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import ipaddress
 import re
 from typing import Any, Final, Literal
 
-from crowd.config.kind import ValueType, array, duration, each, matching, number, one_of, size
-from crowd.config.kinds import TOKEN
 from crowd.config.policy import FORMS, UNIX
-from crowd.config.table import redacted
+from crowd.config.table_reader import redacted
+from crowd.config.value_type import ValueType, array, duration, each, matching, number, one_of, size
+from crowd.config.value_types import TOKEN
 from crowd.model.definition import NETWORKS_MAX
 
 HASHES_MAX: Final = 8

@@ -6,8 +6,8 @@ import codecs
 
 import pytest
 
-from crowd.config.file import from_text, load_file
-from crowd.config.saved import key_of, text_of
+from crowd.config.encoding import key_of, text_of
+from crowd.config.loader import from_text, load_file
 from crowd.model.errors import ConfigurationError
 
 CONFIGURATION = "# Müller\r\n[[route]]\r\npath = '/a'\r\n"

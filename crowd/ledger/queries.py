@@ -7,18 +7,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from crowd.ledger.chunk import CHUNK_ROWS
 from crowd.ledger.definitions import Definitions, RemovedConsumer, Route, StartResolver
 from crowd.ledger.erasures import Erasure, Erasures
-from crowd.ledger.heard import AppliedRequests
-from crowd.ledger.keys import KeyCounters, Keys
+from crowd.ledger.idempotency import KeyCounters, Keys
 from crowd.ledger.letters import Letter, LetterCounters, Letters, State
-from crowd.ledger.marks import TimeIndex
 from crowd.ledger.members import Members, MemberState
-from crowd.ledger.memories import RetryStateTable
+from crowd.ledger.position_chunk import CHUNK_ROWS
+from crowd.ledger.position_index import LogLocation, PositionIndex, Run
 from crowd.ledger.rejections import Rejections
-from crowd.ledger.rows import LogLocation, PositionIndex, Run
+from crowd.ledger.request_dedup import AppliedRequests
+from crowd.ledger.retry_states import RetryStateTable
 from crowd.ledger.sessions import Sessions
+from crowd.ledger.time_index import TimeIndex
 from crowd.model.command import Index, SessionId, Term
 from crowd.model.idempotency import left_out_offsets
 from crowd.model.message import ConsumerId, MessageIds, Position, RouteId
@@ -471,7 +471,7 @@ class LedgerQueries:
         """Return whether `count` more letters, with `detail_bytes` of error text in total, fit.
 
         A message that does not fit stays pending. The limits are cluster-wide and defined in
-        `crowd.ledger.records`.
+        `crowd.ledger.letter_records`.
         """
         return self._letters.has_room(count, detail_bytes)
 

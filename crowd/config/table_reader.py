@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from crowd.config.kind import WrongItemError
+from crowd.config.value_type import WrongItemError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.kind import ValueType
+    from crowd.config.value_type import ValueType
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.model.quantity import (
+from crowd.model.units import (
     DURATION_UNITS,
     SIZE_UNITS,
     canonical_rate,

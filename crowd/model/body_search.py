@@ -12,10 +12,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, quote_plus
 
-from crowd.model.blank import is_blank
-from crowd.model.coding import PIECE_BYTES, WINDOWS, TooLargeError, pieces
+from crowd.model.content_encoding import PIECE_BYTES, WINDOWS, TooLargeError, pieces
 from crowd.model.errors import MalformedMessageError
 from crowd.model.message import decode_message
+from crowd.model.tombstone import is_blank
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable

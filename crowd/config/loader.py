@@ -20,9 +20,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.config import definition_tables, kinds
+from crowd.config import definition_tables, value_types
 from crowd.config.definition_tables import METHODS_DEFAULT, read_notify, read_route
 from crowd.config.destinations import destination_of
+from crowd.config.encoding import text_of
 from crowd.config.node_tables import (
     Cluster,
     Limits,
@@ -33,8 +34,7 @@ from crowd.config.node_tables import (
 )
 from crowd.config.policy import Policy  # noqa: TC001  needed at runtime to decode a Configuration
 from crowd.config.policy_tables import for_pass_through, read_policy
-from crowd.config.saved import text_of
-from crowd.config.table import Findings, Setting, TableReader, host_of, show
+from crowd.config.table_reader import Findings, Setting, TableReader, host_of, show
 from crowd.model.codec import pack
 from crowd.model.definition import (
     CONSUMERS_MAX,
@@ -115,9 +115,9 @@ def single_node(
     reads are proxied. Raises ConfigurationError for an invalid URL or path.
     """
     try:
-        kinds.URL.parse(upstream)
+        value_types.URL.parse(upstream)
     except ValueError:
-        problem = f"--upstream: found {host_of(upstream)}; expected {kinds.URL.expected}"
+        problem = f"--upstream: found {host_of(upstream)}; expected {value_types.URL.expected}"
         raise ConfigurationError((problem,)) from None
     url = show(upstream)
     stored = "".join(f"[[route]]\npath = {show(path)}\n" for path in dict.fromkeys(store))
@@ -233,7 +233,7 @@ def _configuration(text: str, findings: Findings) -> Configuration:
     if findings.problems:
         raise ConfigurationError(tuple(findings.problems))
     if cluster is not None and node.peer is None:
-        host, port = kinds.split_address(cluster.peers[node.name])
+        host, port = value_types.split_address(cluster.peers[node.name])
         tcp = "tcp6" if ":" in host else "tcp"
         node = msgspec.structs.replace(node, peer=f"{tcp}:{port}")
     return Configuration(

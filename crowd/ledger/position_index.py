@@ -3,14 +3,14 @@
 A row is a run of messages of one route within one entry. Rows cover the positions without gaps, so
 a row stores only its start. A deduplicated message has no position and ends the run; each row
 counts those that precede it. Every `CHUNK_ROWS` rows are sealed into a compressed chunk
-(``crowd.ledger.chunk``), whose summary (span, route mask, bytes) lets searches skip it.
+(``crowd.ledger.position_chunk``), whose summary (span, route mask, bytes) lets searches skip it.
 
 Below `PositionIndex.first` only relocated messages are known (``crowd.ledger.relocations``). They include
 every pending message there, so a consumer's unsettled ranges give the same results before and after
 `PositionIndex.forget`.
 
 Memory: under 3 bytes per row for single-message entries (measured by
-tests/unit/ledger/test_rows.py), plus about 1 MiB of cached decompressed chunks.
+tests/unit/ledger/test_position_index.py), plus about 1 MiB of cached decompressed chunks.
 
 Invariant: row positions increase and entry indexes never decrease. The last row ends at `last`. All
 rows of an entry are in the same chunk.
@@ -27,17 +27,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.ledger.chunk import CHUNK_ROWS, Columns, read_chunk, seal
-from crowd.ledger.head import expect
+from crowd.ledger.position_chunk import CHUNK_ROWS, Columns, read_chunk, seal
 from crowd.ledger.relocations import Relocations
+from crowd.ledger.snapshot_header import expect
 from crowd.model.command import Index
 from crowd.model.message import Position, RouteId
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from crowd.ledger.chunk import Chunk
-    from crowd.ledger.head import RowsPart, SnapshotHeader
+    from crowd.ledger.position_chunk import Chunk
+    from crowd.ledger.snapshot_header import RowsPart, SnapshotHeader
 
 _DECOMPRESSED_MAX: Final = 8
 """Size of the LRU cache of decompressed chunks: about 1 MiB at 30 bytes per row. Consumers read

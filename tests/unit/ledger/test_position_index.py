@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.ledger.rows import LogLocation, PositionIndex
+from crowd.ledger.position_index import LogLocation, PositionIndex
 
 MESSAGE = st.tuples(
     st.integers(1, 4), st.integers(0, 9), st.sampled_from([True, True, True, False])

@@ -2,8 +2,8 @@
 
 The header holds all state that has no section of its own. It is untrusted input: this module checks
 types and limits, and the module that restores each part checks its invariants with `expect`. The
-other sections are defined in ``crowd.ledger.chunk``, ``crowd.ledger.keys``,
-``crowd.ledger.records`` and ``crowd.ledger.memories``.
+other sections are defined in ``crowd.ledger.position_chunk``, ``crowd.ledger.idempotency``,
+``crowd.ledger.letter_records`` and ``crowd.ledger.retry_states``.
 
 The header is one CBOR array; see docs/internals/ledger.md. The state digest covers the fields
 before ``rows``. The layout depends on the ledger's format version: a newer release writes the old
@@ -17,7 +17,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from crowd.ledger.heard import APPLIED_REQUESTS_MAX, REQUEST_ID_BYTES
+from crowd.ledger.request_dedup import APPLIED_REQUESTS_MAX, REQUEST_ID_BYTES
 from crowd.model.codec import unpack
 from crowd.model.command import FORMAT, MEMBERS_MAX, Index, SessionId, Term
 from crowd.model.definition import (
@@ -30,7 +30,7 @@ from crowd.model.definition import (
 )
 from crowd.model.errors import MalformedError, NeedsNewerCrowdError
 from crowd.model.message import ConsumerId, Position, PredecessorCluster, RouteId
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 ORIGINS_MAX: Final = 256
 """Maximum predecessor clusters recorded: enough for one disaster recovery a year."""

@@ -1,7 +1,7 @@
 """One partition of the idempotency keys, belonging to one producer or shared by several.
 
 Records are stored oldest first, in segments that are already in snapshot format.
-``crowd.ledger.keys`` assigns keys to partitions and decides when segments are dropped.
+``crowd.ledger.idempotency`` assigns keys to partitions and decides when segments are dropped.
 
 Invariant: positions and log times ascend across records and segments.
 """
@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.ledger.head import expect
-from crowd.ledger.key_index import RECORD_BYTES, names_of
+from crowd.ledger.idempotency_index import RECORD_BYTES, names_of
+from crowd.ledger.snapshot_header import expect
 from crowd.model.idempotency import DIGESTS_BYTES, NAME_BYTES
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from crowd.ledger.head import OpenKeysPart
-    from crowd.ledger.key_index import KeyIndex
+    from crowd.ledger.idempotency_index import KeyIndex
+    from crowd.ledger.snapshot_header import OpenKeysPart
 
 SEGMENT_KEYS_MAX: Final = 4_096
 """Maximum keys per segment: 160 KiB, which takes a few hundred microseconds to seal and at most a

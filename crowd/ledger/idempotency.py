@@ -2,7 +2,7 @@
 
 Maps each key to the digest of its request and the position of its first message. The receiving node
 computes the digests (``crowd.producers.idempotency``). Keys are stored by
-``crowd.ledger.key_share`` and looked up through ``crowd.ledger.key_index``.
+``crowd.ledger.idempotency_partition`` and looked up through ``crowd.ledger.idempotency_index``.
 
 A key is kept for at least the window, in log time, and up to 1/16 longer because segments expire as
 a whole. At the key limit, segments are evicted early and the evictions are counted. Segments are
@@ -31,9 +31,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.ledger.head import KEY_PARTITIONS_MAX, KEY_SEGMENTS_MAX, expect
-from crowd.ledger.key_index import RECORD_BYTES, KeyIndex
-from crowd.ledger.key_share import SEGMENT_KEYS_MAX, KeyPartition, position_of
+from crowd.ledger.idempotency_index import RECORD_BYTES, KeyIndex
+from crowd.ledger.idempotency_partition import SEGMENT_KEYS_MAX, KeyPartition, position_of
+from crowd.ledger.snapshot_header import KEY_PARTITIONS_MAX, KEY_SEGMENTS_MAX, expect
 from crowd.model.definition import KeyLimits
 from crowd.model.idempotency import (
     DIGEST_BYTES,
@@ -45,12 +45,12 @@ from crowd.model.idempotency import (
     key_records,
     pack_left_out,
 )
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from crowd.ledger.head import SnapshotHeader
+    from crowd.ledger.snapshot_header import SnapshotHeader
 
 SEGMENTS_PER_WINDOW: Final = 16
 """A segment spans at most 1/16 of the window and, in format 1, 1/16 of the key limit."""

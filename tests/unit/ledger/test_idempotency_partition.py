@@ -10,7 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
-from crowd.ledger.keys import OWN_PARTITION_DIVISOR, SEGMENTS_PER_WINDOW, SHARED_PARTITION, Keys
+from crowd.ledger.idempotency import (
+    OWN_PARTITION_DIVISOR,
+    SEGMENTS_PER_WINDOW,
+    SHARED_PARTITION,
+    Keys,
+)
 from crowd.model.command import RaiseFormat
 from crowd.model.definition import KeyLimits
 from crowd.model.errors import MalformedError

@@ -11,12 +11,21 @@ from urllib.parse import quote, unquote, urlsplit
 import msgspec
 from werkzeug.routing import Map, Rule
 
-from crowd.config.kind import ValueType, array, duration, matching, number, one_of, share, size
-from crowd.config.table import host_of, outline, redacted
+from crowd.config.table_reader import host_of, outline, redacted
+from crowd.config.value_type import (
+    ValueType,
+    array,
+    duration,
+    matching,
+    number,
+    one_of,
+    share,
+    size,
+)
 from crowd.model.definition import NETWORKS_MAX, ROUTES_MAX, SCHEDULE_MAX, SECRETS_MAX, read_start
 from crowd.model.idempotency import KEYS_MAX
-from crowd.model.quantity import canonical_rate, format_utc_time
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
+from crowd.model.units import canonical_rate, format_utc_time
 
 _PATIENT_SCHEDULE: Final = ["5 s", "5 min", "30 min", "2 h", "5 h", "10 h", "14 h", "20 h", "24 h"]
 """The example retry schedule of the Standard Webhooks specification: 75 h 35 min 5 s in total."""

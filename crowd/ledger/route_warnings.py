@@ -20,7 +20,7 @@ from crowd.model.message import Position
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
-    from crowd.ledger.questions import LedgerQueries
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 NAMES_SHOWN_MAX: Final = 3

@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
-from crowd.ledger.key_index import RECORD_BYTES, SEGMENT_NUMBERS, KeyIndex
-from crowd.ledger.key_share import SEGMENT_KEYS_MAX
-from crowd.ledger.keys import DROPPED_MAX, SEGMENTS_PER_WINDOW, Keys
+from crowd.ledger.idempotency import DROPPED_MAX, SEGMENTS_PER_WINDOW, Keys
+from crowd.ledger.idempotency_index import RECORD_BYTES, SEGMENT_NUMBERS, KeyIndex
+from crowd.ledger.idempotency_partition import SEGMENT_KEYS_MAX
 from crowd.model.command import Define
 from crowd.model.definition import KeyLimits
 from crowd.model.idempotency import (

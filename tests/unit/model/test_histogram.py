@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.model.timings import BOUNDS_S, LatencyHistogram
+from crowd.model.histogram import BOUNDS_S, LatencyHistogram
 
 TIMES = st.floats(0, 10_000) | st.sampled_from(BOUNDS_S)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.ledger.standings import MessageStatus, PerConsumerStatus, message_status_of
+from crowd.ledger.message_status import MessageStatus, PerConsumerStatus, message_status_of
 from crowd.model.command import (
     MakeLetters,
     Purge,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.ledger import Ledger
-from crowd.ledger.standings import message_status_of
+from crowd.ledger.message_status import message_status_of
 from crowd.model.command import Define, RaiseFormat, Release, RemoveMember
 from crowd.model.definition import ROUTES_MAX
 from crowd.model.message import Position

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from crowd.ledger.head import expect
+from crowd.ledger.snapshot_header import expect
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from crowd.ledger.head import SnapshotHeader
+    from crowd.ledger.snapshot_header import SnapshotHeader
     from crowd.model.message import RouteId
 
 

@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.admin.sought import MessageMatcher, SearchCriteria
-from crowd.model import body_text, coding
-from crowd.model.body_text import BodySearch
-from crowd.model.coding import TooLargeError, decode, pieces
+from crowd.model import body_search, content_encoding
+from crowd.model.body_search import BodySearch
+from crowd.model.content_encoding import TooLargeError, decode, pieces
 from crowd.model.message import Message, encode_message
 
 GZIP = (b"Content-Encoding", b"gzip")
@@ -39,8 +39,8 @@ def has(text, message):
 
 @pytest.fixture
 def small_pieces(monkeypatch):
-    monkeypatch.setattr(body_text, "PIECE_BYTES", 7)
-    monkeypatch.setattr(coding, "PIECE_BYTES", 7)
+    monkeypatch.setattr(body_search, "PIECE_BYTES", 7)
+    monkeypatch.setattr(content_encoding, "PIECE_BYTES", 7)
 
 
 @pytest.mark.usefixtures("small_pieces")
@@ -84,7 +84,7 @@ def test_large_body_is_searched_in_chunks():
     for message in (stored(whole), stored(gzip.compress(whole), GZIP)):
         is_there, steps = run(BodySearch("anna").search(message))
         assert is_there
-        assert max(steps) <= coding.PIECE_BYTES
+        assert max(steps) <= content_encoding.PIECE_BYTES
         assert sum(steps) >= len(whole)
     bomb = stored(gzip.compress(bytes(17 << 20) + b"anna"), GZIP)
     assert not has("anna", bomb), "nor does find look further"

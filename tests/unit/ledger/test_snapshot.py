@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
-from crowd.ledger.head import DIGEST_EVERY, SnapshotHeader
+from crowd.ledger.snapshot_header import DIGEST_EVERY, SnapshotHeader
 from crowd.model.codec import pack, unpack
 from crowd.model.command import FORMAT
 from crowd.model.errors import MalformedError, NeedsNewerCrowdError

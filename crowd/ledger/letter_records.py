@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from crowd.ledger.head import expect
+from crowd.ledger.snapshot_header import expect
 from crowd.model.codec import pack, unpack
 from crowd.model.command import DETAIL_LENGTH_MAX
 from crowd.model.errors import MalformedError
 from crowd.model.message import ConsumerId, Position
-from crowd.model.value import INTEGER_MAX
+from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

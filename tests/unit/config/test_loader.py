@@ -11,16 +11,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.config.file import (
+from crowd.config.loader import (
     definitions,
     explain_file,
     from_text,
     load_file,
     single_node,
 )
-from crowd.config.kinds import split_port
 from crowd.config.node_tables import ProducerPortTLS
 from crowd.config.policy import FORMS
+from crowd.config.value_types import split_port
 from crowd.model.command import Define, decode_command, encode_command
 from crowd.model.definition import KeyLimits
 from crowd.model.errors import ConfigurationError

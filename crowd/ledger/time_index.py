@@ -12,11 +12,11 @@ from bisect import bisect_left, bisect_right
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
-from crowd.ledger.head import TIME_SAMPLES_MAX, expect
+from crowd.ledger.snapshot_header import TIME_SAMPLES_MAX, expect
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
-    from crowd.ledger.head import SnapshotHeader
+    from crowd.ledger.snapshot_header import SnapshotHeader
 
 SAMPLE_EVERY_US: Final = 60_000_000
 """Sampling interval for a quiet log: one minute of log time, sampled at the next message."""

@@ -27,21 +27,21 @@ from twisted.python.usage import Options as UsageOptions
 from twisted.python.usage import UsageError
 
 from crowd.admin.backup import BackupApi
-from crowd.admin.cluster_pages import ClusterApi
+from crowd.admin.cluster_api import ClusterApi
 from crowd.admin.consumers import ConsumerAdmin
-from crowd.admin.deliveries import LeaderQueries
-from crowd.admin.erase_pages import EraseApi
+from crowd.admin.erase_api import EraseApi
 from crowd.admin.last_backup import LastBackup
+from crowd.admin.leader_queries import LeaderQueries
+from crowd.admin.letter_jobs import LetterJobs
 from crowd.admin.letters import LetterAdmin
 from crowd.admin.members import MemberAdmin
-from crowd.admin.operator_commands import OperatorCommands
-from crowd.admin.orders import LetterJobs
+from crowd.admin.node_status import NodeStatusView
 from crowd.admin.overview import Overview
+from crowd.admin.proposals import OperatorCommands
 from crowd.admin.replays import ReplayAdmin
 from crowd.admin.search import Searches
 from crowd.admin.site import AdminServices, admin_site
 from crowd.admin.token import open_token
-from crowd.admin.view import NodeStatusView
 from crowd.admin.why import MessageExplainer
 from crowd.config import options
 from crowd.config.loader import definitions, load_file, single_node
@@ -60,18 +60,18 @@ from crowd.model.errors import (
     FatalError,
     SecretUnreadableError,
 )
-from crowd.node import garbage, polling
-from crowd.node.agreement import agreement, difference, overridden_consumers
-from crowd.node.announcements import ReadinessReporter
+from crowd.node import gc_tuning, reactor_patch
+from crowd.node.config_drift import agreement, difference, overridden_consumers
 from crowd.node.consumer_warnings import ConsumerWarnings
+from crowd.node.engine_adapters import EngineMessageLog, EngineMessageStatuses
 from crowd.node.history import History
-from crowd.node.leftovers import PidFile, remove_stale_socket
-from crowd.node.messages import EngineMessageLog, EngineMessageStatuses
-from crowd.node.notices import WebhookNotifier
-from crowd.node.peer_files import PeerFiles
+from crowd.node.notifier import WebhookNotifier
+from crowd.node.peer_certificates import PeerFiles
+from crowd.node.readiness import ReadinessReporter
 from crowd.node.reload import Reload
+from crowd.node.response_waits import EngineWaits
+from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.systemd import Systemd
-from crowd.node.waits import EngineWaits
 from crowd.peers.dialer import client_endpoint
 from crowd.peers.transport import PeerLinks
 from crowd.producers.ingress import IngressBackend, LocalIngress, keyrings, utc_now, wall_us
@@ -308,9 +308,9 @@ class Node(Service):
         if self._notifier is not None:
             self._notifier.start()
         self._history.start()
-        sys.setswitchinterval(polling.SWITCH_INTERVAL_S)
-        garbage.settle()
-        polling.patch_reactor_dispatch(self._reactor)
+        sys.setswitchinterval(reactor_patch.SWITCH_INTERVAL_S)
+        gc_tuning.settle()
+        reactor_patch.patch_reactor_dispatch(self._reactor)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Shut down gracefully, starting with the ingress."""
@@ -415,7 +415,7 @@ class Node(Service):
         letters = LetterAdmin(
             self._reactor, self.engine, self._operator_commands, self._letter_jobs
         )
-        start = make_spawner(self._reactor, "crowd.admin.searcher")
+        start = make_spawner(self._reactor, "crowd.admin.search_process")
         self._searches = Searches(self._reactor, self.engine, letters, start)
         return AdminServices(
             MemberAdmin(self.engine),

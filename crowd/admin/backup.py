@@ -19,8 +19,8 @@ from twisted.internet.interfaces import IPullProducer
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from crowd.admin.access_check import AdminRequestError, told, wrong
-from crowd.admin.query import Query
+from crowd.admin.auth import AdminRequestError, told, wrong
+from crowd.admin.query_string import Query
 from crowd.http.server.problems import BAD_QUERY, CHANGE_REFUSED, NOT_HERE
 from crowd.model.errors import CrowdError, DamagedEntryError
 from crowd.model.struct import INTEGER_MAX, Counted
@@ -30,7 +30,7 @@ from crowd.sockets.frames import encode_frame
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.auth import AdminAuth
     from crowd.http.server.response import Reply
     from crowd.model.clock import Clock, Timer
     from crowd.raft.read_index import ReadRound

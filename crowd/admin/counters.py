@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.model.histogram import LatencyHistogram
-    from crowd.node.waits import EngineWaits
+    from crowd.node.response_waits import EngineWaits
     from crowd.replica.engine import Engine
 
 

@@ -1,6 +1,6 @@
 """Operator actions on letters: list and show them, and validate replays and purges.
 
-``crowd.admin.orders`` runs the resulting bulk jobs.
+``crowd.admin.letter_jobs`` runs the resulting bulk jobs.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from collections.abc import Set as AbstractSet
 
-    from crowd.admin.operator_commands import OperatorCommands
-    from crowd.admin.orders import LetterJobs, Slice
-    from crowd.admin.sought import State
+    from crowd.admin.letter_jobs import LetterJobs, Slice
+    from crowd.admin.proposals import OperatorCommands
+    from crowd.admin.search_filter import State
     from crowd.ledger import Ledger
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock
@@ -281,7 +281,7 @@ class _JobLetters:
         self._matches = fits
 
     def slice(self, after: int, limit: int) -> tuple[Slice, int | None]:
-        """Return the next slice of letters; see `crowd.admin.orders.LetterJobWork.slice`."""
+        """Return the next slice of letters; see `crowd.admin.letter_jobs.LetterJobWork.slice`."""
         through = after + limit
         found = (
             (number, self._ledger.letters.get(number)) for number in self._numbers[after:through]

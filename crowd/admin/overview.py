@@ -1,7 +1,7 @@
 """Cluster overview for the dashboard: alerts, consumers and nodes, as any node sees them.
 
-Combines ``crowd.node.alerts``, the leader's delivery progress (``crowd.admin.deliveries``) and each
-node's status (``crowd.admin.node_words``).
+Combines ``crowd.node.alerts``, the leader's delivery progress (``crowd.admin.leader_queries``) and each
+node's status (``crowd.admin.peer_status``).
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import msgspec
 from twisted.internet.defer import gatherResults
 
 from crowd import __version__
+from crowd.admin.backlog_age import BacklogAges
 from crowd.admin.dead_reasons import DeadLetterReasons
-from crowd.admin.erase_pages import is_erasing
-from crowd.admin.node_words import NodeReport, NodeReports
-from crowd.admin.oldest import BacklogAges
+from crowd.admin.erase_api import is_erasing
+from crowd.admin.peer_status import NodeReport, NodeReports
 from crowd.node.alerts import (
     Alert,
     absent_member_alert,
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.deliveries import LeaderQueries
+    from crowd.admin.leader_queries import LeaderQueries
     from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.clock import Clock
     from crowd.node.history import History

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.consumers import consumer_of
 from crowd.admin.replay_risks import ReplayRisks
-from crowd.admin.sought import SearchCriteria
+from crowd.admin.search_filter import SearchCriteria
 from crowd.config import options
 from crowd.config.options import TEXT_MAX
 from crowd.config.replays import new_replay
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Iterable
 
-    from crowd.admin.operator_commands import OperatorCommands
+    from crowd.admin.proposals import OperatorCommands
     from crowd.admin.search import Searches
     from crowd.delivery.dispatcher import DeliveryProgress
     from crowd.ledger import Consumer

@@ -1,7 +1,7 @@
 """Message search over this node's log and letters, for `crowd find`.
 
-A child process (``crowd.admin.searcher``) reads the log files one extent at a time and applies the
-filter (``crowd.admin.sought``). Between extents the reactor is free for producers and deliveries.
+A child process (``crowd.admin.search_process``) reads the log files one extent at a time and applies the
+filter (``crowd.admin.search_filter``). Between extents the reactor is free for producers and deliveries.
 There is no search index, and any node can search, leader or not.
 
 Results are in position order. A letter whose message is still in the log is found there. Letters
@@ -20,7 +20,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from crowd.admin.consumers import consumer_of
-from crowd.admin.searcher import SearchRequest, SearchResult
+from crowd.admin.search_process import SearchRequest, SearchResult
 from crowd.model.errors import DamagedEntryError, StorageFailedError
 from crowd.model.message import MessageIds, Position
 from crowd.producers.validation_queue import HelperConnection
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.admin.letters import LetterAdmin
-    from crowd.admin.sought import MessageSummary, SearchCriteria
+    from crowd.admin.search_filter import MessageSummary, SearchCriteria
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId

@@ -1,6 +1,6 @@
 """The admin port's HTTP server and routes: health checks, metrics, status, dashboard and API.
 
-It serves few requests, so it uses Twisted's own HTTP server. ``crowd.admin.access_check``
+It serves few requests, so it uses Twisted's own HTTP server. ``crowd.admin.auth``
 authenticates them. No CORS header is ever sent, so foreign web pages cannot read responses. To
 prevent DNS rebinding, a request that arrives on loopback must have an IP address or one of this
 machine's names as its Host.
@@ -19,16 +19,16 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.logger import Logger
 from twisted.web.server import Request, Site
 
-from crowd.admin.access_check import AdminAuth, redact_consumer
-from crowd.admin.change_log import AuditLog
-from crowd.admin.consumer_pages import ConsumerApi
+from crowd.admin.audit_log import AuditLog
+from crowd.admin.auth import AdminAuth, redact_consumer
+from crowd.admin.consumer_api import ConsumerApi
 from crowd.admin.dashboard import file, front
-from crowd.admin.dead_pages import DeadLetterApi
-from crowd.admin.find_pages import FindApi
-from crowd.admin.member_pages import MemberApi
-from crowd.admin.replay_pages import ReplayApi
-from crowd.admin.scrape import exposition
-from crowd.admin.why_pages import WhyApi
+from crowd.admin.dead_letter_api import DeadLetterApi
+from crowd.admin.find_api import FindApi
+from crowd.admin.member_api import MemberApi
+from crowd.admin.prometheus import exposition
+from crowd.admin.replay_api import ReplayApi
+from crowd.admin.why_api import WhyApi
 from crowd.http.server.problems import (
     BODY_TOO_LARGE,
     FOREIGN_HOST,
@@ -47,14 +47,14 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.admin.backup import BackupApi
-    from crowd.admin.cluster_pages import ClusterApi
+    from crowd.admin.cluster_api import ClusterApi
     from crowd.admin.consumers import ConsumerAdmin
-    from crowd.admin.erase_pages import EraseApi
+    from crowd.admin.erase_api import EraseApi
     from crowd.admin.letters import LetterAdmin
     from crowd.admin.members import MemberAdmin
+    from crowd.admin.node_status import NodeStatusView
     from crowd.admin.replays import ReplayAdmin
     from crowd.admin.search import Searches
-    from crowd.admin.view import NodeStatusView
     from crowd.admin.why import MessageExplainer
     from crowd.http.server.response import Reply
 

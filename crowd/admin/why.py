@@ -1,6 +1,6 @@
 """Explanation of one message's delivery state, for `crowd why` and ``/api/why``.
 
-``crowd.delivery.wait_reasons`` determines why a pending message waits, and ``crowd.admin.deliveries``
+``crowd.delivery.wait_reasons`` determines why a pending message waits, and ``crowd.admin.leader_queries``
 forwards the query to the leader. Only the leader has the full explanation. If it does not reply, a
 node reports what its own ledger contains, and why that is incomplete.
 """
@@ -23,7 +23,7 @@ from crowd.model.message import decode_message
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.admin.deliveries import LeaderQueries
+    from crowd.admin.leader_queries import LeaderQueries
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.delivery.scheduling.attempt_history import AttemptRecord
     from crowd.ledger.letters import Letter

@@ -45,7 +45,7 @@ KEPT_BYTES_MAX: Final = 32 << 20
 """Limits of the responses that are kept for repeated requests. The oldest are evicted first."""
 
 ASKED_MAX: Final = 4_096
-"""Maximum number of waiters: four nodes at their limit (`crowd.node.waits.WAITS_MAX`)."""
+"""Maximum number of waiters: four nodes at their limit (`crowd.node.response_waits.WAITS_MAX`)."""
 
 LOOK_EVERY_S: Final = 0.1
 """Interval for checking all of a consumer's waiters against the ledger: a millisecond at the limit.

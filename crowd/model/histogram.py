@@ -1,7 +1,7 @@
 """Latency histogram. No I/O.
 
 It is updated for every message, so it is a plain list and a sum: a library histogram would take a
-lock on each update. ``crowd.admin.scrape`` exports it.
+lock on each update. ``crowd.admin.prometheus`` exports it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """systemd notifications: readiness, watchdog pings, status and shutdown.
 
 Implements sd_notify(3): datagrams of ``NAME=value`` lines, sent to the UNIX socket in
-``NOTIFY_SOCKET``. Without that variable nothing is sent. ``crowd.node.announcements`` decides when
+``NOTIFY_SOCKET``. Without that variable nothing is sent. ``crowd.node.readiness`` decides when
 to notify.
 """
 

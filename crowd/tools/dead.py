@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from crowd.tools.change_wait import ChangeWait
 
 PAGE: Final = 1_000
-"""The maximum page size of a node (`crowd.admin.dead_pages.PAGE_MAX`)."""
+"""The maximum page size of a node (`crowd.admin.dead_letter_api.PAGE_MAX`)."""
 
 _TONES: Final = {"dead": Tone.BAD, "parked": Tone.WAITS, "replay": Tone.GOOD}
 """The color of each letter state."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.admin.operator_commands import PATIENCE_S
+from crowd.admin.proposals import PATIENCE_S
 from crowd.model.command import ERASE_BATCH_MAX
 from crowd.model.errors import CrowdError, UsageError
 from crowd.model.units import counted

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from crowd.tools.admin_port import AdminPort
 
 LIMIT_MAX: Final = 1_000_000
-"""The most that a node returns for one search (`crowd.admin.find_pages.LIMIT_MAX`)."""
+"""The most that a node returns for one search (`crowd.admin.find_api.LIMIT_MAX`)."""
 
 
 def find(ports: Sequence[AdminPort], criteria: dict[str, Any], *, as_json: bool) -> int:

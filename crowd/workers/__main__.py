@@ -18,7 +18,7 @@ from twisted.internet.threads import deferToThread
 from twisted.logger import globalLogBeginner
 
 from crowd.logs import json_lines
-from crowd.node import garbage, polling
+from crowd.node import gc_tuning, reactor_patch
 from crowd.sockets.dns import install_threaded_resolver
 from crowd.workers.link import SingleLinkFactory
 from crowd.workers.port import SharedEndpoint
@@ -51,9 +51,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: reactor.callFromThread(station.drain))
-    sys.setswitchinterval(polling.SWITCH_INTERVAL_S)
-    garbage.settle()
-    polling.patch_reactor_dispatch(reactor)
+    sys.setswitchinterval(reactor_patch.SWITCH_INTERVAL_S)
+    gc_tuning.settle()
+    reactor_patch.patch_reactor_dispatch(reactor)
     reactor.run(installSignalHandlers=False)
     return 0
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 QUERIES_MAX: Final = 4_096
 """Maximum outstanding status queries and waits together: four times a node's wait limit
-(`crowd.node.waits.WAITS_MAX`). The engine process responds to all others within one turn.
+(`crowd.node.response_waits.WAITS_MAX`). The engine process responds to all others within one turn.
 """
 
 

@@ -9,7 +9,7 @@ from crowd.workers.wire import State, refusal_of
 
 if TYPE_CHECKING:
     from crowd.config.loader import Configuration
-    from crowd.node.waits import EngineWaits
+    from crowd.node.response_waits import EngineWaits
     from crowd.replica.engine import Engine
 
 

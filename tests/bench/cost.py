@@ -29,8 +29,8 @@ from crowd.config.loader import definitions, from_text
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import make_sender
 from crowd.http.server.listener import ProducerFactory
-from crowd.node.messages import EngineMessageLog, EngineMessageStatuses
-from crowd.node.waits import EngineWaits
+from crowd.node.engine_adapters import EngineMessageLog, EngineMessageStatuses
+from crowd.node.response_waits import EngineWaits
 from crowd.producers.ingress import IngressBackend, RouterBuilder, web_limits
 from crowd.producers.pass_through_slots import PassThroughSlots
 from tests.bench.gathering import Stage

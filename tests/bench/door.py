@@ -14,7 +14,7 @@ from functools import partial
 from hashlib import sha256
 
 from crowd.config.loader import from_text
-from crowd.node import garbage
+from crowd.node import gc_tuning
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.admission.verdict import AdmissionRequest, Admitted
 
@@ -71,7 +71,7 @@ def main() -> None:
 
 def decoded() -> None:
     """Print the worst cases: hostile JSON with the default limits."""
-    garbage.settle()  # as in a node
+    gc_tuning.settle()  # as in a node
     print(f"{DECODED_BYTES} bytes of JSON, decoded; processor time, the median of 9")
     (read,) = from_text(ROUTE + POLICIES["JSON"], "bench").policies
     door = RouteAdmission(read)

@@ -29,7 +29,7 @@ from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory, ProducerListener
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import MessageIds, Position, RouteId
-from crowd.node import garbage, polling
+from crowd.node import gc_tuning, reactor_patch
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.api import ProducerAPI
 from crowd.producers.route_admission import AdmissionRegistry
@@ -116,8 +116,8 @@ def serve(candidate, seconds):
     producers = ProducerFactory(reactor, router, WebLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=1.0)
     listener.startService()
-    polling.patch_reactor_dispatch(reactor)
-    garbage.settle()
+    reactor_patch.patch_reactor_dispatch(reactor)
+    gc_tuning.settle()
 
     def start(ports):
         port = str(ports[0].getHost().port)

@@ -552,7 +552,7 @@ DELIVERY = (
         "what has not come is settled", "a follower may be ahead of its leader",
         "crowd/ledger/queries.py",
         "        if position > self.tip:\n            return None\n        number", "        number",
-        test="tests/unit/node/test_waits.py::"
+        test="tests/unit/node/test_response_waits.py::"
         "test_a_message_that_the_leader_has_not_applied_yet_is_waited_for",
     ),
     Mutation(

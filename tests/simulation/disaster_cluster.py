@@ -13,7 +13,7 @@ import msgspec
 from twisted.internet.defer import maybeDeferred, succeed
 from twisted.web.http_headers import Headers
 
-from crowd.admin.access_check import AdminAuth
+from crowd.admin.auth import AdminAuth
 from crowd.admin.backup import BackupApi
 from crowd.model.errors import CrowdError
 from crowd.storage.data_directory import open_storage

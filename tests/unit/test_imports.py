@@ -67,7 +67,7 @@ SEAMS = {
     "jsonschema_rs": {"crowd.config.json_schema"},
     "klein": {"crowd.admin.site", "crowd.producers.api", "crowd.producers.status_api", "crowd.producers.router"},
     "werkzeug": {"crowd.config.value_types", "crowd.http.server.problems", "crowd.producers.route_admission", "crowd.producers.router", "crowd.producers.url_rules"},
-    "prometheus_client": {"crowd.admin.scrape"},
+    "prometheus_client": {"crowd.admin.prometheus"},
     "tomllib": {"crowd.config.loader", "crowd.tools.init", "crowd.tools.local_cluster"},
     "asyncio": {"crowd.delivery.destinations"},
     "pika": {"crowd.delivery.destinations.amqp", "crowd.delivery.destinations.amqp_connection"},

@@ -10,9 +10,9 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.admin.consumers import ConsumerAdmin
+from crowd.admin.letter_jobs import JOBS_MAX, SLICE_MAX, LetterJobs
 from crowd.admin.letters import WAITING_MAX, LetterAdmin, LetterSelection
-from crowd.admin.operator_commands import PATIENCE_S, OperatorCommands
-from crowd.admin.orders import JOBS_MAX, SLICE_MAX, LetterJobs
+from crowd.admin.proposals import PATIENCE_S, OperatorCommands
 from crowd.config.loader import read_consumer
 from crowd.ledger import Ledger
 from crowd.ledger.definitions import bounds

@@ -7,7 +7,7 @@ import pytest
 from crowd.admin.overview import Overview
 from crowd.ledger.route_warnings import ConfigWarning
 from crowd.node.history import History
-from tests.unit.admin.test_deliveries import MESSAGE, Member
+from tests.unit.admin.test_leader_queries import MESSAGE, Member
 from tests.unit.replica.cluster import Cluster
 
 PARTS = [("damage", True, "none known"), ("certificate", True, "none, as no port does TLS")]

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
-from crowd.admin.operator_commands import OperatorCommands
+from crowd.admin.proposals import OperatorCommands
 from crowd.admin.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
 from crowd.admin.site import AdminServices, admin_site
 from crowd.model.command import NO_FILE, Define, Release, Settle

@@ -12,9 +12,9 @@ from twisted.internet.defer import succeed
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
-from crowd.admin import searcher
+from crowd.admin import search_process
 from crowd.admin.search import SEARCHES_MAX, Searches
-from crowd.admin.sought import SearchCriteria
+from crowd.admin.search_filter import SearchCriteria
 from crowd.model.command import (
     Index,
     LetterPayload,
@@ -85,9 +85,9 @@ class World:
 
         def write(data):
             for frame in frames.feed(data):
-                ask = msgspec.msgpack.decode(frame, type=searcher.SearchRequest)
+                ask = msgspec.msgpack.decode(frame, type=search_process.SearchRequest)
                 self.asked.append(ask)
-                told = msgspec.msgpack.encode(searcher.answer(ask))
+                told = msgspec.msgpack.encode(search_process.answer(ask))
                 self.clock.callLater(TAKES_S, link.dataReceived, encode_frame(told))
 
         link.makeConnection(SimpleNamespace(write=write))
@@ -141,7 +141,7 @@ def test_all_messages_are_found_in_order_across_pages(world):
 
 
 def test_hits_beyond_one_response_are_all_returned(world, monkeypatch):
-    monkeypatch.setattr(searcher, "HITS_MAX", 3)
+    monkeypatch.setattr(search_process, "HITS_MAX", 3)
     world.cluster.accept(*(b"x%d" % each for each in range(10)))
     world.cluster.accept(b"y")
     assert world.find()[0] == list(range(1, 12))
@@ -241,13 +241,15 @@ def test_entries_compacted_during_a_search_are_skipped(world, monkeypatch):
     world.clock.advance(TAKES_S)
     world.clock.advance(TAKES_S)
     world.first_index = 9
-    answer = searcher.answer
+    answer = search_process.answer
 
     def gone(ask):
         known = ask.stretch.index >= world.first_index
-        return answer(ask) if known else searcher.SearchResult(ask.stretch.index + 1, unread=1)
+        return (
+            answer(ask) if known else search_process.SearchResult(ask.stretch.index + 1, unread=1)
+        )
 
-    monkeypatch.setattr(searcher, "answer", gone)
+    monkeypatch.setattr(search_process, "answer", gone)
     while not lines or lines[-1] is not None:
         world.clock.advance(TAKES_S)
     assert json.loads(lines[-2])["looked"]["end"] == "all"
@@ -257,7 +259,7 @@ def test_entries_compacted_during_a_search_are_skipped(world, monkeypatch):
 def test_corrupt_entry_is_counted_as_unread(world, monkeypatch):
     world.cluster.accept(b"x")
     world.cluster.accept(b"y")
-    monkeypatch.setattr(searcher, "decode_entry", lambda *_: None)
+    monkeypatch.setattr(search_process, "decode_entry", lambda *_: None)
     found, looked = world.find()
     assert (found, looked["unread"] > 0) == ([], True)
 

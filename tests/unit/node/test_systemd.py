@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
 from crowd.ledger.route_warnings import ConfigWarning
-from crowd.node.announcements import ReadinessReporter, status_of
+from crowd.node.readiness import ReadinessReporter, status_of
 from crowd.node.systemd import WATCHDOG_EVERY_S, Systemd
 
 WELL = [("quorum", True, "a leads"), ("consumers", True, "WARNING: api is held")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.admin.oldest import BacklogAges
+from crowd.admin.backlog_age import BacklogAges
 from crowd.model.command import Erase, OperatorRequest, RaiseFormat, Relocate, Settle
 from crowd.replica.dependencies import Space
 from crowd.storage.journal.metadata_file import read_slots

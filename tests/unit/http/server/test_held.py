@@ -82,7 +82,7 @@ def test_idle_connection_does_not_retain_body(door, traced, kind):
     ids=["whole", "length", "chunked"],
 )
 def test_closed_connection_is_freed_without_cycle_collection(door, traced, data):
-    """Cycle collections are rare by design (`crowd.node.garbage`)."""
+    """Cycle collections are rare by design (`crowd.node.gc_tuning`)."""
     producer = door.connect()
     producer.send(data)
     door.message_log.answer_all()

@@ -12,7 +12,7 @@ from twisted.internet.task import Clock
 from crowd.config.loader import from_text
 from crowd.delivery.scheduling.outcome import Answered
 from crowd.model.errors import BacklogFullError, ConfigurationError
-from crowd.node.notices import (
+from crowd.node.notifier import (
     DEBOUNCE_S,
     GIVE_UP_S,
     HELD,

@@ -10,7 +10,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import MemoryReactorClock
 from twisted.python import context
 
-from crowd.node.polling import patch_reactor_dispatch
+from crowd.node.reactor_patch import patch_reactor_dispatch
 
 
 class Reader:

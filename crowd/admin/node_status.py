@@ -6,9 +6,9 @@ import math
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
+from crowd.admin.backlog_age import BacklogAges
 from crowd.admin.consumers import describe_consumer
 from crowd.admin.counters import of_consumers, of_node, wait_metrics
-from crowd.admin.oldest import BacklogAges
 from crowd.raft.membership import MembershipState
 from crowd.replica.status import describe
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from crowd.http.server.tls import ProducerTLS
     from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.histogram import LatencyHistogram
-    from crowd.node.waits import EngineWaits
+    from crowd.node.response_waits import EngineWaits
     from crowd.producers.ingress import Ingress
     from crowd.replica.engine import Engine
 

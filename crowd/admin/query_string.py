@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.admin.access_check import shown
+from crowd.admin.auth import shown
 from crowd.model.message import parse_message_id
 from crowd.model.struct import INTEGER_MAX
 

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.admin.access_check import answered, shown, told
+from crowd.admin.auth import answered, shown, told
 from crowd.config.value_types import NAME, split_address
 
 if TYPE_CHECKING:
-    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.auth import AdminAuth
     from crowd.admin.members import MemberAdmin
     from crowd.http.server.response import Reply
 

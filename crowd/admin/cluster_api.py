@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.admin.access_check import JSON, redact_consumer
+from crowd.admin.auth import JSON, redact_consumer
 from crowd.http.server.response import make_reply
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.auth import AdminAuth
     from crowd.admin.overview import Overview
     from crowd.http.server.response import Reply
 

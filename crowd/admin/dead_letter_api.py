@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
 import msgspec
 from msgspec import Meta
 
-from crowd.admin.access_check import AdminRequestError, answered, shown, told, wrong
+from crowd.admin.auth import AdminRequestError, answered, shown, told, wrong
 from crowd.admin.letters import LetterSelection, Reason
-from crowd.admin.query import Query, parse_period
-from crowd.admin.sought import State
+from crowd.admin.query_string import Query, parse_period
+from crowd.admin.search_filter import State
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE
 from crowd.model.body_search import DECODED_BYTES_MAX, content_encoding_of
 from crowd.model.command import LETTERS_MAX
@@ -30,7 +30,7 @@ from crowd.model.units import rate_per_s
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.auth import AdminAuth
     from crowd.admin.letters import LetterAdmin
     from crowd.http.server.response import Reply
 

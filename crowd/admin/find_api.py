@@ -13,16 +13,16 @@ from twisted.internet.interfaces import IPushProducer
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from crowd.admin.access_check import answered, told, wrong
-from crowd.admin.dead_pages import describe_message
-from crowd.admin.query import Query, parse_period
-from crowd.admin.sought import SearchCriteria, State
+from crowd.admin.auth import answered, told, wrong
+from crowd.admin.dead_letter_api import describe_message
+from crowd.admin.query_string import Query, parse_period
+from crowd.admin.search_filter import SearchCriteria, State
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE, TOO_MANY_READS, UNKNOWN_MESSAGE
 from crowd.model.tombstone import is_blank
 from crowd.model.units import duration_us
 
 if TYPE_CHECKING:
-    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.auth import AdminAuth
     from crowd.admin.search import MessageSearch, Searches
     from crowd.http.server.response import Reply
     from crowd.model.message import Position

@@ -8,7 +8,7 @@ import socket
 import pytest
 from twisted.scripts.twistd import ServerOptions
 
-from crowd.node.leftovers import PidFile, remove_stale_socket
+from crowd.node.stale_files import PidFile, remove_stale_socket
 
 
 def parsed(*words):

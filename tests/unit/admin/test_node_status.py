@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from crowd.admin.members import MemberAdmin
-from crowd.admin.view import NodeStatusView
+from crowd.admin.node_status import NodeStatusView
 from crowd.config.loader import read_consumer
 from crowd.ledger import Ledger
 from crowd.model.command import (
@@ -34,7 +34,7 @@ from crowd.model.errors import ChangeRefusedError, UnknownMemberError
 from crowd.model.histogram import LatencyHistogram
 from crowd.model.idempotency import keyed
 from crowd.model.metrics import METRICS, parse_sample
-from crowd.node.waits import WaitCounters
+from crowd.node.response_waits import WaitCounters
 from crowd.raft.membership import MembershipState
 from crowd.replica.dependencies import Space
 from crowd.replica.format_version import FormatGate

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.admin.access_check import told
+from crowd.admin.auth import told
 from crowd.http.server.problems import MESSAGE_GONE, UNKNOWN_MESSAGE, problem_reply
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.auth import AdminAuth
     from crowd.admin.why import MessageExplainer
     from crowd.http.server.response import Reply
 

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
-from crowd.admin.access_check import answered, told, wrong
+from crowd.admin.auth import answered, told, wrong
 from crowd.http.server.problems import NOT_FOUND
 from crowd.model.command import ERASE_BATCH_MAX, Erase
 from crowd.model.errors import ChangeRefusedError
 
 if TYPE_CHECKING:
-    from crowd.admin.access_check import AdminAuth
-    from crowd.admin.operator_commands import OperatorCommands
+    from crowd.admin.auth import AdminAuth
+    from crowd.admin.proposals import OperatorCommands
     from crowd.http.server.response import Reply
     from crowd.model.message import Position
     from crowd.replica.engine import Engine

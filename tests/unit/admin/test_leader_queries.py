@@ -7,7 +7,13 @@ import random
 import msgspec
 import pytest
 
-from crowd.admin.deliveries import ASKED_MAX, EVERY_S, REPLY_TIMEOUT_S, STALE_AFTER_S, LeaderQueries
+from crowd.admin.leader_queries import (
+    ASKED_MAX,
+    EVERY_S,
+    REPLY_TIMEOUT_S,
+    STALE_AFTER_S,
+    LeaderQueries,
+)
 from crowd.admin.why import MessageExplainer
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.model.command import Define

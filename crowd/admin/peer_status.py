@@ -1,6 +1,6 @@
 """Status reports of all nodes, collected on demand and cached.
 
-The queries are sent through ``crowd.admin.deliveries``.
+The queries are sent through ``crowd.admin.leader_queries``.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 import msgspec
 from twisted.internet.defer import Deferred, gatherResults, succeed
 
-from crowd.admin.deliveries import EVERY_S, NODE_REPORT_QUERY
+from crowd.admin.leader_queries import EVERY_S, NODE_REPORT_QUERY
 from crowd.node.alerts import Alert  # noqa: TC001  msgspec resolves the types of `NodeReport`
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.admin.deliveries import LeaderQueries
+    from crowd.admin.leader_queries import LeaderQueries
     from crowd.model.clock import Clock
     from crowd.replica.engine import Engine
 

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from twisted.logger import Logger
 
-from crowd.admin.operator_commands import PATIENCE_S
+from crowd.admin.proposals import PATIENCE_S
 from crowd.model.command import Replay
 from crowd.model.errors import ChangeRefusedError, UnknownOrderError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.admin.operator_commands import OperatorCommands
+    from crowd.admin.proposals import OperatorCommands
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock, Timer
     from crowd.model.command import Purge

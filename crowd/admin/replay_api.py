@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.logger import Logger
 
-from crowd.admin.access_check import REDACTED, answered, told, wrong
-from crowd.admin.consumer_pages import EmptyRequest
+from crowd.admin.auth import REDACTED, answered, told, wrong
+from crowd.admin.consumer_api import EmptyRequest
 from crowd.admin.replays import ReplayRequest
 from crowd.http.server.problems import NOT_FOUND
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.auth import AdminAuth
     from crowd.admin.replays import ReplayAdmin
     from crowd.http.server.response import Reply
 

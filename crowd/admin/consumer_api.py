@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from crowd.admin.access_check import answered, redact_consumer, told, wrong
+from crowd.admin.auth import answered, redact_consumer, told, wrong
 from crowd.http.server.problems import NOT_FOUND
 from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.auth import AdminAuth
     from crowd.admin.consumers import ConsumerAdmin
     from crowd.http.server.response import Reply
 

@@ -6,7 +6,7 @@ import pytest
 from twisted.logger import capturedLogs, formatEvent
 
 from crowd.admin import site
-from crowd.admin.change_log import AuditLog
+from crowd.admin.audit_log import AuditLog
 from tests.unit.admin.port import JSON, SHOWN, TOKEN, asking
 from tests.unit.admin.test_site import Changes, View, operators
 
@@ -24,7 +24,7 @@ def said(monkeypatch):
         now_s[0] = at_s
         with capturedLogs() as events:
             ask(path, method, fields=fields, body=body)
-        return [formatEvent(event) for event in events if "change_log" in event["log_namespace"]]
+        return [formatEvent(event) for event in events if "audit_log" in event["log_namespace"]]
 
     return said
 

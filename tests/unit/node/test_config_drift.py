@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from crowd.config.loader import from_text
 from crowd.model.command import NO_FILE, Define, RemoveConsumer
-from crowd.node.agreement import agreement, overridden_consumers
+from crowd.node.config_drift import agreement, overridden_consumers
 from tests.unit.ledger.history import History
 
 FILE = """

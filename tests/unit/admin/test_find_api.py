@@ -12,8 +12,8 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 
+from crowd.admin.search_filter import SearchCriteria
 from crowd.admin.site import AdminServices, admin_site
-from crowd.admin.sought import SearchCriteria
 from crowd.model.errors import UnknownConsumerError
 from crowd.model.message import Message, MessageIds, encode_message
 from tests.unit.admin.port import SHOWN, TOKEN, Nobody, asking, problem

@@ -11,7 +11,7 @@ from crowd.delivery.response_waiters import ResponseWaiters, WaitResult
 from crowd.model.command import Define, RaiseFormat, Reject, Settle
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import ResponseReceiver
-from crowd.node.waits import WAITS_MAX, EngineWaits
+from crowd.node.response_waits import WAITS_MAX, EngineWaits
 from crowd.peers.wire import (
     ANSWER_BYTES_MAX,
     LEGACY_BODY_BYTES_MAX,

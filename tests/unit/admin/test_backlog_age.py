@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from crowd.admin.oldest import READS_MAX, BacklogAges
+from crowd.admin.backlog_age import READS_MAX, BacklogAges
 from crowd.config.loader import read_consumer
 from crowd.ledger import Ledger
 from crowd.model.command import (

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.defer import succeed
 
-from crowd.admin.dead_pages import BODY_PREVIEW_BYTES_MAX, describe_message
+from crowd.admin.dead_letter_api import BODY_PREVIEW_BYTES_MAX, describe_message
 from crowd.admin.letters import LetterSelection
 from crowd.admin.site import AdminServices, admin_site
 from crowd.model.errors import ChangeRefusedError, UnknownLetterError, UnknownOrderError

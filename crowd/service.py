@@ -85,10 +85,10 @@ from crowd.sockets.error_text import describe_failure
 from crowd.storage.data_directory import open_storage
 from crowd.storage.journal import DiskFileSystem, ThreadWriter
 from crowd.storage.letters import LetterStore, SqliteLetterBackend
-from crowd.workers.crew import WorkerSupervisor
 from crowd.workers.process import Spawner
 from crowd.workers.state import state_of
-from crowd.workers.worker import EngineSide
+from crowd.workers.supervisor import WorkerSupervisor
+from crowd.workers.worker_handle import EngineSide
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from crowd.model.message import parse_message_id
-from crowd.tools.admin_port import ports_of, status_of
+from crowd.tools.admin_client import ports_of, status_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

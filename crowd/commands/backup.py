@@ -36,7 +36,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     from crowd.tools.backup import sources_of, take
     from crowd.tools.backup_folder import read_retention, timestamp
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.output import CommandOutput, show
     from crowd.tools.terminal import ProgressLine, print_error
 
     keep = None if options.keep is None else read_retention(options.keep)

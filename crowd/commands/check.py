@@ -31,7 +31,7 @@ def _run(options: argparse.Namespace) -> int:
     import msgspec
 
     from crowd.config.table_reader import REQUIRED
-    from crowd.tools.node_files import print_warnings
+    from crowd.tools.node_configs import print_warnings
     from crowd.tools.terminal import Tone, colored, print_error, say
 
     all_problems: list[str] = []

@@ -25,7 +25,7 @@ from crowd.tools.terminal import confirmed, print_error
 if TYPE_CHECKING:
     import argparse
 
-    from crowd.tools.shown import CommandOutput
+    from crowd.tools.output import CommandOutput
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
@@ -99,7 +99,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 def _list(options: argparse.Namespace) -> int:
     from crowd.tools.consumer import consumer_lines, consumers
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.output import CommandOutput, show
 
     ports = ports_of(options)
 
@@ -112,7 +112,7 @@ def _list(options: argparse.Namespace) -> int:
 
 def _show(options: argparse.Namespace) -> int:
     from crowd.tools.consumer import consumers, detail_lines, find_by_name
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.output import CommandOutput, show
 
     ports = ports_of(options)
 

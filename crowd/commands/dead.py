@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     import argparse
 
     from crowd.tools.dead import Filters
-    from crowd.tools.shown import CommandOutput
+    from crowd.tools.output import CommandOutput
 
 REASONS = ("answer", "attempts", "age", "undeliverable", "operator", "window")
 
@@ -116,10 +116,10 @@ def _filters(options: argparse.Namespace) -> Filters:
 
 
 def _list(options: argparse.Namespace) -> int:
-    from crowd.tools.admin_port import best_port
+    from crowd.tools.admin_client import best_port
     from crowd.tools.dead import last_letter_of, letter_lines, letters
     from crowd.tools.freshness import warn_if_stale
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.output import CommandOutput, show
 
     ports, filters = ports_of(options), _filters(options)
     limit = options.limit or (sys.maxsize if options.json else LIMIT_DEFAULT)
@@ -140,7 +140,7 @@ def _list(options: argparse.Namespace) -> int:
 
 def _show(options: argparse.Namespace) -> int:
     from crowd.tools.dead import get_from_any, letter_detail_lines
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.output import CommandOutput, show
 
     ports = ports_of(options)
 
@@ -155,7 +155,7 @@ def _show(options: argparse.Namespace) -> int:
 
 def _orders(options: argparse.Namespace) -> int:
     from crowd.tools.dead import job_lines, orders
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.output import CommandOutput, show
 
     ports = ports_of(options)
 

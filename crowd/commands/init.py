@@ -43,7 +43,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.output import CommandOutput, show
 
     paths = [str(path) for path in _write_files(options)]
     return show(options, lambda: CommandOutput({"files": paths}, paths))
@@ -60,7 +60,7 @@ def _write_files(options: argparse.Namespace) -> list[Path]:
         renew_nodes,
         write_cluster,
     )
-    from crowd.tools.node_files import print_warnings
+    from crowd.tools.node_configs import print_warnings
 
     if options.renew:
         if any((options.add, options.nodes, options.cluster, options.upstream, options.host)):

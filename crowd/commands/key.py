@@ -24,7 +24,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 def _run(options: argparse.Namespace) -> int:
     from crowd.tools.key import key_lines, make_key
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.output import CommandOutput, show
 
     key = make_key()
     lines = key_lines(options.name, key)

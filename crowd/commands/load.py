@@ -56,10 +56,10 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
+    from crowd.tools.epoll_loop import Loop
     from crowd.tools.load import BODY_DEFAULT, Load, LoadPlan
-    from crowd.tools.loop import Loop
-    from crowd.tools.shown import CommandOutput, show
-    from crowd.tools.tally import report_lines
+    from crowd.tools.load_stats import report_lines
+    from crowd.tools.output import CommandOutput, show
 
     if options.connections < 1 or options.rate < 0 or options.seconds <= 0:
         raise UsageError("expected --connections of 1, --rate of 0 and --seconds above 0, at least")

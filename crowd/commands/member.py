@@ -19,7 +19,7 @@ from crowd.tools.arguments import (
 if TYPE_CHECKING:
     import argparse
 
-    from crowd.tools.shown import CommandOutput
+    from crowd.tools.output import CommandOutput
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
@@ -56,9 +56,9 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _list(options: argparse.Namespace) -> int:
+    from crowd.tools.cluster_summary import cluster_status
     from crowd.tools.member import member_lines, members
-    from crowd.tools.shown import CommandOutput, show
-    from crowd.tools.surroundings import cluster_status
+    from crowd.tools.output import CommandOutput, show
 
     ports = ports_of(options)
 

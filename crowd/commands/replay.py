@@ -52,10 +52,10 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.admin_port import best_port
+    from crowd.tools.admin_client import best_port
     from crowd.tools.freshness import warn_if_stale
+    from crowd.tools.output import CommandOutput, show
     from crowd.tools.replay import begin, change, replay_lines, replays
-    from crowd.tools.shown import CommandOutput, show
 
     is_of_one = options.what in VERBS[1:]
     if is_of_one != (options.replay is not None):

@@ -9,7 +9,7 @@ from crowd.tools.arguments import add_node_options, add_output_options, explain,
 if TYPE_CHECKING:
     import argparse
 
-    from crowd.tools.shown import CommandOutput
+    from crowd.tools.output import CommandOutput
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
@@ -29,9 +29,9 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.cluster_summary import cluster_status
+    from crowd.tools.output import CommandOutput, show
     from crowd.tools.status import status_lines
-    from crowd.tools.surroundings import cluster_status
 
     ports = ports_of(options)
 

@@ -9,7 +9,7 @@ from crowd.tools.arguments import add_node_options, add_output_options, explain,
 if TYPE_CHECKING:
     import argparse
 
-    from crowd.tools.shown import CommandOutput
+    from crowd.tools.output import CommandOutput
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
@@ -26,7 +26,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.shown import CommandOutput, show
+    from crowd.tools.output import CommandOutput, show
     from crowd.tools.why import explain as explained
     from crowd.tools.why import why_lines
 

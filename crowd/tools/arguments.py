@@ -12,7 +12,7 @@ from crowd.model.units import canonical_rate, duration_us, format_utc_time, time
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
     from crowd.tools.change_wait import ChangeWait
 
     Verbs: TypeAlias = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -88,7 +88,7 @@ def add_node_options(command: argparse.ArgumentParser, *, several: bool = False)
 
 def ports_of(options: argparse.Namespace) -> list[AdminPort]:
     """Return the admin ports that the options select."""
-    from crowd.tools.admin_port import find_ports  # noqa: PLC0415  keeps `--help` fast
+    from crowd.tools.admin_client import find_ports  # noqa: PLC0415  keeps `--help` fast
 
     return find_ports(options.admin, options.directory, options.token_file, options.cacert)
 
@@ -101,7 +101,7 @@ def add_json(command: argparse.ArgumentParser, help_text: str = "one JSON object
 def add_output_options(
     command: argparse.ArgumentParser, help_text: str = "one JSON object"
 ) -> None:
-    """Add `--json` and `--watch`, which `crowd.tools.shown.show` reads."""
+    """Add `--json` and `--watch`, which `crowd.tools.output.show` reads."""
     add_json(command, help_text)
     command.add_argument(
         "--watch",

@@ -21,7 +21,7 @@ import msgspec
 from crowd.model.errors import CrowdError
 from crowd.sockets.frames import FrameDecoder, encode_frame
 from crowd.storage.journal import DiskFileSystem
-from crowd.tools.admin_port import AdminResponseError, download, send, status_of, token_of
+from crowd.tools.admin_client import AdminResponseError, download, send, status_of, token_of
 from crowd.tools.backup_file import ancestors_of, decode_frame, decode_header, is_intact, open_file
 from crowd.tools.backup_folder import Folder, timestamp
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
     from pathlib import Path
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
     from crowd.tools.backup_file import BackupFile, Header
     from crowd.tools.backup_folder import Retention
 

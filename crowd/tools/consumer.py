@@ -12,7 +12,7 @@ import msgspec
 
 from crowd.model.errors import CrowdError
 from crowd.model.units import counted
-from crowd.tools.admin_port import (
+from crowd.tools.admin_client import (
     LOOK_EVERY_S,
     NotChangedError,
     best_port,
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
     from crowd.tools.change_wait import ChangeWait
 
 Found = dict[str, Any]

@@ -11,7 +11,7 @@ import msgspec
 
 from crowd.model.errors import CrowdError
 from crowd.model.units import counted
-from crowd.tools.admin_port import (
+from crowd.tools.admin_client import (
     LOOK_EVERY_S,
     AdminResponseError,
     NotChangedError,
@@ -25,7 +25,7 @@ from crowd.tools.terminal import ProgressLine, Tone, colored, table_lines
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
     from crowd.tools.change_wait import ChangeWait
 
 PAGE: Final = 1_000

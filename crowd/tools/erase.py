@@ -16,7 +16,7 @@ from crowd.admin.proposals import PATIENCE_S
 from crowd.model.command import ERASE_BATCH_MAX
 from crowd.model.errors import CrowdError, UsageError
 from crowd.model.units import counted
-from crowd.tools.admin_port import (
+from crowd.tools.admin_client import (
     LOOK_EVERY_S,
     NotChangedError,
     best_port,
@@ -30,7 +30,7 @@ from crowd.tools.terminal import print_error, say
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
 
     Report = Callable[[str, dict[str, Any]], None]
 

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
-from crowd.tools.admin_port import (
+from crowd.tools.admin_client import (
     NotChangedError,
     best_port,
     stream,
@@ -20,7 +20,7 @@ from crowd.tools.terminal import ProgressLine, print_error, say
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
 
 LIMIT_MAX: Final = 1_000_000
 """The most that a node returns for one search (`crowd.admin.find_api.LIMIT_MAX`)."""

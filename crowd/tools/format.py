@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.tools.admin_port import (
+from crowd.tools.admin_client import (
     LOOK_EVERY_S,
     NotChangedError,
     best_port,
@@ -15,7 +15,7 @@ from crowd.tools.admin_port import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
     from crowd.tools.change_wait import ChangeWait
 
 

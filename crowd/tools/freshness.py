@@ -12,11 +12,11 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.tools.admin_port import AdminResponseError, NotChangedError, send
+from crowd.tools.admin_client import AdminResponseError, NotChangedError, send
 from crowd.tools.terminal import print_error
 
 if TYPE_CHECKING:
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
 
 CATCH_UP_S: Final = 4.0
 """Long enough for an election, short enough not to delay an operator during an outage."""

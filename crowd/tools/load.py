@@ -19,12 +19,12 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from crowd.tools.lines import BufferedLog
-from crowd.tools.sender import LoadConnection
-from crowd.tools.tally import LoadReport, LoadStats, RequestOutcome
+from crowd.tools.buffered_log import BufferedLog
+from crowd.tools.load_connection import LoadConnection
+from crowd.tools.load_stats import LoadReport, LoadStats, RequestOutcome
 
 if TYPE_CHECKING:
-    from crowd.tools.loop import Loop
+    from crowd.tools.epoll_loop import Loop
 
 BODY_DEFAULT: Final = b'{"message":"this is a lead message", "shop": "a23m07b23"}'
 

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from crowd.tools.admin_port import (
+from crowd.tools.admin_client import (
     LOOK_EVERY_S,
     NotChangedError,
     send,
@@ -24,7 +24,7 @@ from crowd.tools.terminal import Tone, colored
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
     from crowd.tools.change_wait import ChangeWait
 
 

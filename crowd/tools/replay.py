@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from crowd.model.errors import CrowdError
 from crowd.model.units import counted
-from crowd.tools.admin_port import (
+from crowd.tools.admin_client import (
     LOOK_EVERY_S,
     AdminResponseError,
     NotChangedError,
@@ -29,7 +29,7 @@ from crowd.tools.terminal import can_redraw, confirmed, print_error, say, table_
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
 
 UNREACHABLE_S: Final = 60.0
 """How long to wait for news of a replay. An election takes only a few seconds."""

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
-from crowd.tools.lines import BufferedLog
-from crowd.tools.loop import READ, WRITE, Loop
+from crowd.tools.buffered_log import BufferedLog
+from crowd.tools.epoll_loop import READ, WRITE, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -1,7 +1,7 @@
 """`crowd status`: fetch ``/api/status`` from several nodes, and format the results.
 
 The leader is the node that reports itself as leader in the highest term. If no queried node does,
-it is the unqueried node that they name as their leader. ``crowd.tools.surroundings`` adds
+it is the unqueried node that they name as their leader. ``crowd.tools.cluster_summary`` adds
 information about nodes that were not queried.
 """
 

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from crowd.delivery.scheduling.outcome import printable
-from crowd.tools.admin_port import best_port, optional_token, send
+from crowd.tools.admin_client import best_port, optional_token, send
 from crowd.tools.dead import moment
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
 
 Found = dict[str, Any]
 """A message, as ``/api/why`` explains it."""

@@ -20,10 +20,10 @@ from twisted.logger import globalLogBeginner
 from crowd.logs import json_lines
 from crowd.node import gc_tuning, reactor_patch
 from crowd.sockets.dns import install_threaded_resolver
-from crowd.workers.link import SingleLinkFactory
+from crowd.workers.ipc import SingleLinkFactory
 from crowd.workers.port import SharedEndpoint
 from crowd.workers.process import LINK_FD, LISTENING_FD
-from crowd.workers.station import WorkerService
+from crowd.workers.worker_service import WorkerService
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

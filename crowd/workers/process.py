@@ -20,14 +20,14 @@ from twisted.logger import InvalidLogLevelError, Logger, LogLevel
 from twisted.protocols.basic import LineReceiver
 
 from crowd.producers.validation_queue import environment
-from crowd.workers.link import SingleLinkFactory, WorkerLink
+from crowd.workers.ipc import SingleLinkFactory, WorkerLink
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from twisted.python.failure import Failure
 
-    from crowd.workers.worker import WorkerHandle
+    from crowd.workers.worker_handle import WorkerHandle
 
 LINK_FD: Final = 3
 LISTENING_FD: Final = 4
@@ -37,7 +37,7 @@ LINE_BYTES_MAX: Final = 64 * 1024
 
 
 class Spawner:
-    """Starts the workers of the named node; implements `crowd.workers.crew.SpawnWorker`."""
+    """Starts the workers of the named node; implements `crowd.workers.supervisor.SpawnWorker`."""
 
     def __init__(self, reactor: Any, node: str) -> None:
         self._reactor = reactor

@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
-from crowd.tools.admin_port import AdminPort, stream, token_of
+from crowd.tools.admin_client import AdminPort, stream, token_of
 from tests.bench.backlog_memory import resident_mib
 from tests.bench.many import ELEMENT, ELEMENT_BYTES, Connection, load
 from tests.integration.cluster import Nodes, free_ports

@@ -19,7 +19,7 @@ from crowd.model.errors import CrowdError
 from crowd.storage.data_directory import open_storage
 from crowd.storage.letters import LetterStore
 from crowd.storage.repair.offline_node import OfflineNode
-from crowd.tools.admin_port import AdminResponseError
+from crowd.tools.admin_client import AdminResponseError
 from crowd.tools.restore import load, select_members, write_checkpoint
 from tests.simulation import manners
 from tests.simulation.cluster import Cluster

@@ -61,7 +61,7 @@ SEAMS = {
     "confluent_kafka": {"crowd.delivery.destinations.kafka_client"},
     "sqlite3": {"crowd.storage.letters.sqlite"},
     "httptools": {
-        "crowd.http.server.request_parser", "crowd.http.client.connection", "crowd.tools.sink", "crowd.tools.sender"
+        "crowd.http.server.request_parser", "crowd.http.client.connection", "crowd.tools.sink", "crowd.tools.load_connection"
     },
     "argcomplete": {"crowd.commands.completion"},
     "jsonschema_rs": {"crowd.config.json_schema"},

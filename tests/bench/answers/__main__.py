@@ -31,7 +31,7 @@ from pathlib import Path
 
 from crowd.config.loader import load_file
 from crowd.tools import dead
-from crowd.tools.admin_port import ports_of
+from crowd.tools.admin_client import ports_of
 from tests.bench.answers.api import ANSWERS, FRAMEWORKS, GOOD
 from tests.bench.answers.figures import delays, done_again, processed_by_order
 from tests.bench.answers.producer import Producer

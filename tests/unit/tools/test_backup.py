@@ -16,7 +16,7 @@ from crowd.model.errors import CrowdError, DamagedError
 from crowd.raft.interfaces import REGULAR
 from crowd.sockets.frames import encode_frame
 from crowd.storage.journal import DiskFileSystem
-from crowd.tools.admin_port import AdminResponseError
+from crowd.tools.admin_client import AdminResponseError
 from crowd.tools.backup import take
 from crowd.tools.backup_file import frames, is_intact, open_file
 from crowd.tools.backup_folder import DAY_US, Folder, Retention, read_retention

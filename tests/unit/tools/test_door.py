@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from crowd.model.errors import ConfigurationError
+from crowd.tools.admin_client import AdminPort, find_ports
 from crowd.tools.admin_connection import ALONE, describe_failure
-from crowd.tools.admin_port import AdminPort, find_ports
 
 NODE = """
 [node]

@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from crowd.cli import main
-from crowd.tools import admin_port
+from crowd.tools import admin_client
 from crowd.tools.arguments import parse_time
 from tests.unit.tools import fake_admin
 
@@ -145,10 +145,10 @@ def test_older_leader_is_chosen_only_if_no_upgrade_is_required(monkeypatch):
         {"admin": "a", "name": "a", "applied_index": 9},
         {"admin": "b", "name": "b", "applied_index": 8, "version": "0.2.0"},
     ]
-    monkeypatch.setattr(admin_port, "status_of", lambda _: {"leader": "a", "nodes": [*nodes]})
-    ports = [admin_port.AdminPort(admin, None) for admin in "ab"]
-    assert admin_port.best_port(ports).admin == "b"
-    assert admin_port.best_port(ports, upgraded=False).admin == "a"
+    monkeypatch.setattr(admin_client, "status_of", lambda _: {"leader": "a", "nodes": [*nodes]})
+    ports = [admin_client.AdminPort(admin, None) for admin in "ab"]
+    assert admin_client.best_port(ports).admin == "b"
+    assert admin_client.best_port(ports, upgraded=False).admin == "a"
 
 
 def test_id_cannot_be_combined_with_search_text(find):

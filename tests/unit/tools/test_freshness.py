@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.tools.admin_port import AdminPort
+from crowd.tools.admin_client import AdminPort
 from crowd.tools.freshness import staleness
 from tests.unit.tools.fake_admin import FakeAdmin, peer, status, use_fake_time
 

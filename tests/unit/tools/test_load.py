@@ -7,10 +7,10 @@ import socket
 
 import pytest
 
+from crowd.tools.epoll_loop import READ, Loop
 from crowd.tools.load import Load, LoadPlan, LoadTarget, parse_target, request_parts
-from crowd.tools.loop import READ, Loop
+from crowd.tools.load_stats import LoadStats, RequestOutcome, report_lines
 from crowd.tools.sink import Sink, SinkPlan
-from crowd.tools.tally import LoadStats, RequestOutcome, report_lines
 
 
 def run(plan_of, sink_plan, *, log=None, sink_log=None):

@@ -10,7 +10,7 @@ import pytest
 
 from crowd.cli import main
 from crowd.model.errors import ConfigurationError, CrowdError, DirectoryError
-from crowd.tools.admin_port import AdminPort, NotChangedError, ports_of
+from crowd.tools.admin_client import AdminPort, NotChangedError, ports_of
 from crowd.tools.change_wait import ChangeWait
 from crowd.tools.init import ClusterPlan, write_cluster
 from crowd.tools.member import MemberChange, change_members, member_lines, members

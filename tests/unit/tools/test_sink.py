@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.tools.loop import READ, Loop
+from crowd.tools.epoll_loop import READ, Loop
 from crowd.tools.sink import RequestReader, Sink, SinkPlan, response_bytes
 
 REQUEST = (

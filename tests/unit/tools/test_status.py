@@ -6,7 +6,7 @@ import pytest
 
 from crowd.config.value_types import admin_url
 from crowd.model.errors import ConfigurationError
-from crowd.tools.admin_port import AdminPort, ports_of
+from crowd.tools.admin_client import AdminPort, ports_of
 from crowd.tools.init import ClusterPlan, write_cluster
 from crowd.tools.status import ask, gather, status_lines
 

@@ -6,11 +6,11 @@ from twisted.internet.task import Clock
 
 from crowd.config.loader import from_text
 from crowd.model.message import MessageIds
-from crowd.workers.crew import WorkerSupervisor
-from crowd.workers.link import WorkerLink
-from crowd.workers.station import WorkerService
+from crowd.workers.ipc import WorkerLink
+from crowd.workers.supervisor import WorkerSupervisor
 from crowd.workers.wire import State, refusal_of
-from crowd.workers.worker import EngineSide
+from crowd.workers.worker_handle import EngineSide
+from crowd.workers.worker_service import WorkerService
 from tests.unit.producers.conftest import FakeStandings
 from tests.unit.workers.pair import Port, Proposer, Waits, join, pass_s, settle
 

@@ -72,7 +72,7 @@ seconds, size in bytes, and the group's message count (0 for a single message).
 
 
 class OfferLink(Protocol):
-    """The connection that carries offers; implemented by `crowd.workers.link.WorkerLink`."""
+    """The connection that carries offers; implemented by `crowd.workers.ipc.WorkerLink`."""
 
     writable: bool
     """Whether the other end keeps up."""

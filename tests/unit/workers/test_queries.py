@@ -9,7 +9,7 @@ from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import MessageIds
 from crowd.producers.status_api import Absence
-from crowd.workers.questions import QUERIES_MAX, EngineQueryClient
+from crowd.workers.queries import QUERIES_MAX, EngineQueryClient
 from crowd.workers.wire import (
     AwaitConsumer,
     CancelWait,

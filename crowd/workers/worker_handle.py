@@ -17,7 +17,7 @@ from crowd.model.metrics import MetricType, parse_sample
 from crowd.producers.status_api import Absence
 from crowd.replica.proposal import group_bytes
 from crowd.sockets.frames import FRAME_BYTES_MAX
-from crowd.workers.message_log import OFFER_BYTES_MAX, WINDOW_BYTES
+from crowd.workers.proposal_client import OFFER_BYTES_MAX, WINDOW_BYTES
 from crowd.workers.wire import (
     Accepted,
     AwaitConsumer,
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from crowd.producers.status_api import MessageStatusSource, MessageStatusView
     from crowd.producers.wait_for_response import ConsumerResponseSource
     from crowd.replica.proposal import Outcome, Submission
-    from crowd.workers.link import WorkerLink
+    from crowd.workers.ipc import WorkerLink
     from crowd.workers.wire import MetricSamples, State, ToWorker
 
 IN_FLIGHT_BYTES_MAX: Final = WINDOW_BYTES + FRAME_BYTES_MAX
@@ -138,7 +138,7 @@ class _Run:
 
 
 class WorkerHandle:
-    """The engine's end of one worker's link; a `crowd.workers.link.WorkerLinkListener`.
+    """The engine's end of one worker's link; a `crowd.workers.ipc.WorkerLinkListener`.
 
     `samples` has the worker's latest metrics. `ready` becomes true when the first ones arrive.
     """

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from crowd.tools.admin_port import NotChangedError, send, status_of
+from crowd.tools.admin_client import NotChangedError, send, status_of
 from crowd.tools.status import best_node
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.tools.admin_port import AdminPort
+    from crowd.tools.admin_client import AdminPort
 
 
 def cluster_status(ports: Sequence[AdminPort], *, at: int | None = None) -> dict[str, Any]:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from crowd.tools.loop import READ, WRITE
-from crowd.tools.tally import RequestOutcome
+from crowd.tools.epoll_loop import READ, WRITE
+from crowd.tools.load_stats import RequestOutcome
 
 if TYPE_CHECKING:
+    from crowd.tools.epoll_loop import Loop
     from crowd.tools.load import LoadTarget
-    from crowd.tools.loop import Loop
 
 _RECONNECT_S: Final = 0.1
 """Reconnection delay; short, so that a restarted node is found promptly."""

@@ -22,7 +22,7 @@ from twisted.logger import Logger
 from crowd.http.server.listener import zero_backlog
 from crowd.producers.ingress import DRAIN_S, IngressBackend, RouterBuilder
 from crowd.workers.wire import Drain, RenewTLSFiles, configure
-from crowd.workers.worker import WorkerHandle, counted, total
+from crowd.workers.worker_handle import WorkerHandle, counted, total
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
     from crowd.workers.wire import Configure, State
-    from crowd.workers.worker import EngineSide
+    from crowd.workers.worker_handle import EngineSide
 
 STATE_PUSH_S: Final = 0.1
 """Interval for pushing engine state changes to workers. Workers add up to this delay before a new

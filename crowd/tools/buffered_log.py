@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from crowd.tools.loop import Loop
+    from crowd.tools.epoll_loop import Loop
 
 FLUSH_EVERY_S: Final = 0.1
 """Maximum delay before a line is written; short enough for `tail -f`."""

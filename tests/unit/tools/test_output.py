@@ -7,9 +7,9 @@ from argparse import Namespace
 import pytest
 
 from crowd.model.errors import CrowdError, UsageError
-from crowd.tools import shown
-from crowd.tools.admin_port import AdminResponseError, NotChangedError
-from crowd.tools.shown import CommandOutput, show
+from crowd.tools import output
+from crowd.tools.admin_client import AdminResponseError, NotChangedError
+from crowd.tools.output import CommandOutput, show
 
 
 def options(*, json=False, watch=None):
@@ -20,7 +20,7 @@ def options(*, json=False, watch=None):
 def looks(monkeypatch):
     """Return a factory of queries that return or raise each value in turn, then raise Ctrl-C."""
     slept = []
-    monkeypatch.setattr(shown.time, "sleep", slept.append)
+    monkeypatch.setattr(output.time, "sleep", slept.append)
 
     def looks(*facts):
         left = list(facts)

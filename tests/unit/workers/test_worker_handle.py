@@ -10,7 +10,7 @@ from crowd.delivery.response_waiters import WaitResult
 from crowd.model.errors import BacklogFullError, KeyReusedError, MalformedFrameError, NoQuorumError
 from crowd.model.idempotency import DuplicateResult, GroupResult, keyed
 from crowd.model.message import MessageIds
-from crowd.workers.link import WorkerLink
+from crowd.workers.ipc import WorkerLink
 from crowd.workers.wire import (
     Accepted,
     AwaitConsumer,
@@ -28,7 +28,13 @@ from crowd.workers.wire import (
     encode,
     refusal_of,
 )
-from crowd.workers.worker import IN_FLIGHT_BYTES_MAX, EngineSide, WorkerHandle, counted, total
+from crowd.workers.worker_handle import (
+    IN_FLIGHT_BYTES_MAX,
+    EngineSide,
+    WorkerHandle,
+    counted,
+    total,
+)
 from tests.unit.producers.conftest import FakeStandings
 from tests.unit.workers.pair import FULL_BYTES, Proposer, Waits, join, settle
 

@@ -17,7 +17,7 @@ from crowd.model.errors import (
 from crowd.model.idempotency import DuplicateResult, GroupResult, keyed
 from crowd.model.message import MessageIds
 from crowd.replica.proposer import BATCH_MESSAGES_MAX, GROUPS_BYTES_MAX
-from crowd.workers.message_log import (
+from crowd.workers.proposal_client import (
     GRACE_S,
     OFFER_BYTES_MAX,
     SPREAD_S,

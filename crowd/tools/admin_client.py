@@ -73,7 +73,7 @@ def ports_of(directory: Path) -> list[AdminPort]:
 def _ports_of_files(files: Sequence[Path], *, among_others: bool = False) -> list[AdminPort]:
     # Imported here because configuration parsing takes longer to load than most commands take to
     # run.
-    from crowd.tools.node_files import asked_of  # noqa: PLC0415
+    from crowd.tools.node_configs import asked_of  # noqa: PLC0415
 
     return [AdminPort(*found) for found in asked_of(files, among_others=among_others).items()]
 

@@ -31,7 +31,7 @@ QUERIES_MAX: Final = 4_096
 
 
 class QueryLink(Protocol):
-    """The connection that carries queries; implemented by `crowd.workers.link.WorkerLink`."""
+    """The connection that carries queries; implemented by `crowd.workers.ipc.WorkerLink`."""
 
     def write(self, frames: Sequence[FindMessage | AwaitConsumer | CancelWait]) -> None:
         """Send queries."""

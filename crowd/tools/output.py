@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from crowd.model.errors import ConfigurationError, CrowdError, UsageError
-from crowd.tools.admin_port import AdminResponseError
+from crowd.tools.admin_client import AdminResponseError
 from crowd.tools.terminal import Tone, can_redraw, colored, print_error, say, size_of, wrapped
 
 if TYPE_CHECKING:

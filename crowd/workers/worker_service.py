@@ -15,9 +15,9 @@ from twisted.logger import Logger
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError, MalformedFrameError
 from crowd.producers.ingress import IngressBackend, LocalIngress, utc_now
-from crowd.workers.link import WorkerLink
-from crowd.workers.message_log import LinkMessageLog
-from crowd.workers.questions import EngineQueryClient
+from crowd.workers.ipc import WorkerLink
+from crowd.workers.proposal_client import LinkMessageLog
+from crowd.workers.queries import EngineQueryClient
 from crowd.workers.wire import (
     Accepted,
     Configure,
@@ -47,7 +47,7 @@ LEAVE_S: Final = 1.0
 
 
 class WorkerService:
-    """Connects a worker's ingress to the engine; a `crowd.workers.link.WorkerLinkListener`.
+    """Connects a worker's ingress to the engine; a `crowd.workers.ipc.WorkerLinkListener`.
 
     `endpoints` are the producer endpoints, in the order of `node.http`. `ended` is called once,
     when the worker can exit. `away` runs a slow call in another thread.

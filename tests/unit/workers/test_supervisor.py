@@ -16,7 +16,7 @@ from crowd.model.idempotency import DuplicateResult
 from crowd.model.message import decode_message
 from crowd.model.metrics import parse_sample
 from crowd.producers.ingress import DRAIN_S
-from crowd.workers.crew import (
+from crowd.workers.supervisor import (
     DELAY_MAX_S,
     LEAVE_S,
     SERVED_S,

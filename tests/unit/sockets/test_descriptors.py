@@ -12,10 +12,10 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (100, {limit}))
 descriptors.raise_limit()
 assert descriptors.limit() == {limit}
 watch, sockets = descriptors.Descriptors(), []
-assert watch.are_back() and not watch.are_few()
-while not watch.are_few():
+assert watch.may_resume() and not watch.should_pause()
+while not watch.should_pause():
     sockets.append(socket.socket())
-assert not watch.are_back()
+assert not watch.may_resume()
 few = len(sockets)
 while not descriptors.are_short():
     sockets.append(socket.socket())

@@ -10,7 +10,7 @@ import socket, sys, time
 from twisted.internet import reactor
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.protocol import Factory, Protocol
-from crowd.sockets.dns import look_up_apart
+from crowd.sockets.dns import install_threaded_resolver
 
 def getaddrinfo(host, *rest, real=socket.getaddrinfo):
     if host != "localhost":
@@ -19,7 +19,7 @@ def getaddrinfo(host, *rest, real=socket.getaddrinfo):
 
 import twisted.internet._resolver as resolver
 resolver.GAIResolver.__init__.__defaults__ = (None, getaddrinfo)
-look_up_apart(reactor)
+install_threaded_resolver(reactor)
 port = reactor.listenTCP(0, Factory.forProtocol(Protocol), interface="127.0.0.1").getHost().port
 def connect(host):
     return HostnameEndpoint(reactor, host, port).connect(Factory.forProtocol(Protocol))

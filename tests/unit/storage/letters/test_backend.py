@@ -191,8 +191,8 @@ def test_failed_write_raises_storage_error(tmp_path):
 
 WRITER = """
 import hashlib, sys
-from crowd.storage.letters import SqliteShelf
-shelf = SqliteShelf(sys.argv[1])
+from crowd.storage.letters import SqliteLetterBackend
+shelf = SqliteLetterBackend(sys.argv[1])
 for number in range(1, 100_000):
     shelf.write([(number, b"%d " % number * 700)], [number - 5] if number > 5 else [])
     print(number, flush=True)

@@ -1,1 +1,1 @@
-"""Raft consensus: the engine around pysyncobj, its storage, and the peer transport."""
+"""Raft consensus on pysyncobj: elections, replication, membership and linearizable reads."""

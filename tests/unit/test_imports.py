@@ -1,4 +1,4 @@
-"""Imports run one way, and each third-party seam has its place (docs/internals/architecture.md)."""
+"""Imports run one way, and only listed modules import each third-party library (docs/internals/architecture.md)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-ROOMS = (
+LAYERS = (
     "crowd.cli", "crowd.commands", "crowd.tools",
     "crowd.service",
     "crowd.admin",
@@ -28,7 +28,7 @@ ROOMS = (
     "crowd.model",
     "crowd.logs", "crowd",
 )  # fmt: skip
-"""From the top: a room imports itself and those below it."""
+"""Packages from the top down: each may import itself and those below it."""
 
 PURE = (
     "crowd.config", "crowd.delivery.response_waiters", "crowd.delivery.formats", "crowd.delivery.scheduling",
@@ -45,7 +45,7 @@ IMPURE_MODULES = {
     "subprocess", "threading", "time", "twisted",
 }  # fmt: skip
 
-SEAMS = {
+LIBRARY_USERS = {
     "pysyncobj": {"crowd.raft.consensus"},
     "cbor2": {"crowd.model.codec"},
     "treq": {"crowd.http.client.client"},
@@ -75,7 +75,7 @@ SEAMS = {
     "pickle": set(),
     "marshal": set(),
 }  # fmt: skip
-"""Who alone may import what."""
+"""The only modules that may import each library."""
 
 
 def imports(path: Path) -> set[str]:
@@ -112,13 +112,13 @@ def within(name: str, places: set[str] | tuple[str, ...]) -> bool:
 
 
 def rank(name: str) -> int:
-    """Return the number of a module's room: that of the longest name that holds it."""
+    """Return the index of the layer that contains a module, by longest prefix."""
     fits = [
         (len(place), number)
-        for number, place in enumerate(ROOMS)
+        for number, place in enumerate(LAYERS)
         if name == place or (place != "crowd" and name.startswith(f"{place}."))
     ]
-    assert fits, f"{name} belongs to no room: add it to ROOMS and to docs/internals/architecture.md"
+    assert fits, f"{name} belongs to no layer: add it to LAYERS and to docs/internals/architecture.md"
     return max(fits)[1]
 
 
@@ -128,29 +128,29 @@ def of_crowd(names: set[str]) -> set[str]:
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_a_room_imports_only_rooms_below_it(name):
+def test_package_imports_only_lower_layers(name):
     wrong = {target for target in of_crowd(MODULES[name]) if rank(target) < rank(name)}
     assert not wrong
 
 
 @pytest.mark.parametrize("name", [name for name in MODULES if within(name, PURE)])
-def test_a_pure_module_sees_no_clock_chance_file_or_reactor(name):
+def test_pure_module_imports_no_clock_randomness_or_io(name):
     allowed = {"crowd.config.loader": {"os"}, "crowd.model.units": {"datetime"}}.get(name, set())
     tops = {target.split(".")[0] for target in MODULES[name]}
     assert not (tops & IMPURE_MODULES) - allowed
 
 
-@pytest.mark.parametrize("seam", SEAMS)
-def test_a_third_party_seam_has_one_place(seam):
+@pytest.mark.parametrize("library", LIBRARY_USERS)
+def test_library_is_imported_only_by_its_listed_modules(library):
     importers = {
         name
         for name, targets in MODULES.items()
-        if any(target == seam or target.startswith(f"{seam}.") for target in targets)
+        if any(target == library or target.startswith(f"{library}.") for target in targets)
     }
-    assert not {name for name in importers if not within(name, SEAMS[seam])}
+    assert not {name for name in importers if not within(name, LIBRARY_USERS[library])}
 
 
-def test_only_what_builds_a_process_names_the_reactor():
+def test_only_entry_points_import_the_reactor():
     importers = {name for name, targets in MODULES.items() if "twisted.internet.reactor" in targets}
     assert importers <= {"crowd.service", "crowd.workers.__main__"}
 

@@ -81,7 +81,7 @@ LIBRARY_USERS = {
 def imports(path: Path) -> set[str]:
     """Every module that a file names in an import, wherever in the file."""
     names = set()
-    for node in ast.cursor(ast.parse(path.read_text("utf-8"))):
+    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
         if isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}: a relative import"
             names.add(node.module)
@@ -118,7 +118,9 @@ def rank(name: str) -> int:
         for number, place in enumerate(LAYERS)
         if name == place or (place != "crowd" and name.startswith(f"{place}."))
     ]
-    assert fits, f"{name} belongs to no layer: add it to LAYERS and to docs/internals/architecture.md"
+    assert fits, (
+        f"{name} belongs to no layer: add it to LAYERS and to docs/internals/architecture.md"
+    )
     return max(fits)[1]
 
 

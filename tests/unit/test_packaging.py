@@ -41,7 +41,7 @@ def required(metadata):
 def imported():
     names = set()
     for path in (ROOT / "crowd").rglob("*.py"):
-        for node in ast.cursor(ast.parse(path.read_text("utf-8"))):
+        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.ImportFrom):
                 names.add(node.module.split(".")[0])
             elif isinstance(node, ast.Import):

@@ -365,6 +365,8 @@ class DeliveryPipeline:
             self._more = bool(pending) and scheduler.cursor < ledger.tip
             if not pending:
                 self._passthrough.caught_up()
+        if not wanted and scheduler.cursor < ledger.tip:
+            self._more = True  # read them as soon as the scheduler has capacity
 
     def _past_gate(self, pending: Sequence[Position], now_s: float) -> Sequence[Position]:
         """Return the pending messages before the first one that another consumer may still reject."""

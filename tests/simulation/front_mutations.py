@@ -110,4 +110,9 @@ FRONT = (
         "a failover skips ahead", "after an outage the next leader starts with the oldest message", PLAN,
         "if remembered.held and trial.position > 0", "if False and trial.position > 0", test=FAILOVER,
     ),
+    Mutation(
+        "the end of a burst waits", "messages are read as soon as there is capacity",
+        "crowd/delivery/pipeline.py", "if not wanted and scheduler.cursor < ledger.tip:", "if False:",
+        test=TESTS + "test_properties.py::test_end_of_a_burst_does_not_wait_for_the_progress_timer",
+    ),
 )  # fmt: skip

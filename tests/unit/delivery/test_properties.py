@@ -215,6 +215,23 @@ def test_failing_consumer_does_not_affect_a_healthy_ones_latency(how, order, gap
     assert arrivals(consumer("bad", order=order)) == alone
 
 
+def test_end_of_a_burst_does_not_wait_for_the_progress_timer():
+    cluster, arrived = Cluster(consumer("live")), []
+
+    def answer(name, message, naming):
+        arrived.append(cluster.clock.seconds())
+        return OK, 0.005
+
+    node = Node(cluster, answer=answer)
+    node.dispatcher.lead()
+    for number in range(6):
+        cluster.accept(message_of(0, number))
+        node.pass_s(0)
+    node.pass_s(1)
+    assert len(arrived) == 6
+    assert max(arrived) < 0.03
+
+
 NOBODY = [
     DOWN, Failed(FailureKind.TLS, "no"), Failed(FailureKind.TIMEOUT, "late"),
     Failed(FailureKind.BROKEN, "cut"), Answered(502), Answered(503), Answered(504), Answered(429),

@@ -12,6 +12,8 @@ import pytest
 
 from tests.integration.cluster import Nodes, eventually, free_ports
 
+pytestmark = pytest.mark.smoke
+
 REQUESTS = 60
 ELEMENTS = 40
 REFUSED = 3

@@ -11,6 +11,8 @@ from crowd.cli import main
 from crowd.config.loader import load_file
 from tests.integration.cluster import Nodes, eventually, free_ports
 
+pytestmark = pytest.mark.smoke
+
 
 class Shop:
     """A consumer that rejects orders for unknown shops until `repaired` is set."""

@@ -12,6 +12,8 @@ import pytest
 from crowd.cli import main
 from tests.integration.cluster import Nodes, eventually
 
+pytestmark = pytest.mark.smoke
+
 SENTENCE = "no consumer takes the messages of /<path:rest>, so nobody gets them"
 
 

@@ -16,6 +16,8 @@ import pytest
 
 from tests.integration.cluster import eventually, free_ports
 
+pytestmark = pytest.mark.smoke
+
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/post.md").read_text("utf-8")
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)

@@ -13,6 +13,8 @@ from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually
 from tests.integration.door import Single, answer
 
+pytestmark = pytest.mark.smoke
+
 TABLES = """
 [[route]]
 path = "/orders"

@@ -14,6 +14,8 @@ import pytest
 
 from tests.integration.cluster import Nodes, eventually
 
+pytestmark = pytest.mark.smoke
+
 KEY = "crowd_one"
 SHOWN = {"Authorization": f"Bearer {KEY}"}
 DIGEST = sha256(KEY.encode()).hexdigest()

@@ -9,7 +9,8 @@ import pytest
 from tests.simulation.disasters import run_seed
 
 
-@pytest.mark.parametrize("seeds", [4, pytest.param(20, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [4, 20])
 def test_invariants_hold(seeds):
     done = Counter()
     for seed in range(seeds):

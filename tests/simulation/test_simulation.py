@@ -181,6 +181,7 @@ def test_every_mutation_matches_source_exactly_once():
     assert len({mutation.name for mutation in MUTATIONS}) == len(MUTATIONS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "check"),
     [

@@ -34,6 +34,7 @@ def change(history, week, nodes="abc"):
     return len(history.ledger.routes)
 
 
+@pytest.mark.long
 def test_unreferenced_routes_are_evicted_at_the_limit(history):
     """Route IDs are never reused, and the references survive a restore."""
     assert change(history, 1) == MANY

@@ -27,6 +27,8 @@ from crowd.model.message import Message, Position
 from crowd.peers.certificates import make_authority, make_node
 from tests.unit.delivery.destinations.kafka_brokers import Brokers, Door
 
+pytestmark = pytest.mark.processes
+
 MESSAGE = Message(
     b"POST", b"/leads", ((b"Content-Type", b"application/json"), (b"X-Shop", b"7")),
     b'{"shop": 7}', 1, b"192.0.2.1", b"https",

@@ -10,6 +10,8 @@ from tests.integration.destinations.pgbouncer import LOGIN, PgBouncer
 from tests.integration.destinations.postgresql import PostgreSQLServer
 from tests.unit.delivery.destinations.desk import BODY, Desk
 
+pytestmark = pytest.mark.processes
+
 AUTH = 'auth = { user = "pooled", password = "env:CROWD_TEST_POOLED" }\n'
 MODES = ("session", "transaction", "statement")
 

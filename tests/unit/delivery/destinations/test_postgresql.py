@@ -24,6 +24,8 @@ from crowd.peers.certificates import make_authority, make_node
 from tests.integration.destinations.postgresql import PostgreSQLServer
 from tests.unit.delivery.destinations.desk import BODY, Desk
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):

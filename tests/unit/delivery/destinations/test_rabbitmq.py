@@ -14,6 +14,8 @@ from crowd.model.message import Message, Position
 from crowd.peers.certificates import make_authority, make_node
 from tests.integration.destinations.rabbitmq import RabbitMQ
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):

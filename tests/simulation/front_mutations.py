@@ -113,6 +113,6 @@ FRONT = (
     Mutation(
         "the end of a burst waits", "messages are read as soon as there is capacity",
         "crowd/delivery/pipeline.py", "if not wanted and scheduler.cursor < ledger.tip:", "if False:",
-        test=TESTS + "test_properties.py::test_end_of_a_burst_does_not_wait_for_the_progress_timer",
+        test="tests/unit/delivery/test_properties.py::test_end_of_a_burst_does_not_wait_for_the_progress_timer",
     ),
 )  # fmt: skip

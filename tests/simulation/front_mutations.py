@@ -61,7 +61,8 @@ FRONT = (
     Mutation(
         "repeat a batch", "idempotent = false holds for batches too",
         "crowd/delivery/scheduling/batch_scheduler.py", "repeatable=self.rules.idempotent,",
-        "repeatable=True,", profile="front",
+        "repeatable=True,",
+        test="tests/unit/delivery/test_not_idempotent.py::test_batch_that_may_have_been_processed_is_not_split_and_resent",
     ),
     Mutation(
         "repeat without room", "a full dead-letter queue causes no repeat", PLAN,

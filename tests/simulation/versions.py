@@ -31,6 +31,8 @@ from crowd.replica.format_version import needs
 from tests.simulation.plans import FAULTS_S
 from tests.simulation.sizes import ROUTES_BEFORE
 
+MORE_ROUTES_FORMAT = 2
+"""The log format that raised the limit on routes."""
 OPTION = "simulated"
 USED = ((OPTION, "true"),)
 OLD = 0.5
@@ -176,8 +178,9 @@ class Versions:
     def _ask(self, process):
         ledger = process.engine.ledger
         known = self._rng.choice(list(ledger.consumers.values())).definition
-        behind = ledger.format < FORMAT and self._outdated_members(process)
         self._asked += 1
+        needed = FORMAT if self._asked % 2 else MORE_ROUTES_FORMAT
+        behind = ledger.format < needed and self._outdated_members(process)
         try:
             if self._asked % 2:
                 self._cluster.injector.operators.define(

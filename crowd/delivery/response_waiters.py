@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 import msgspec
 
+from crowd.http.server.problems import RESPONSE_UNAVAILABLE, problem_reply
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
@@ -54,6 +56,11 @@ POLL_EVERY_S: Final = 0.1
 Most waiters are notified earlier, by the attempt itself.
 """
 
+_REJECTED_AFTER_SKIP: Final = (
+    "The API rejected the write, but an operator had just skipped or erased it, so the rejection "
+    "is not recorded: other consumers and replays may receive it. Use a new idempotency key to retry"
+)
+
 
 class WaitResult(msgspec.Struct, frozen=True, gc=False):
     """A message's final state for one consumer, with the response if it can be returned.
@@ -85,6 +92,22 @@ class _CachedResult(msgspec.Struct, gc=False):
     result: WaitResult
     size_bytes: int
     is_confirmed: bool  # if False, the ledger must confirm it first
+
+    def confirm(self, recorded: State | None) -> bool:
+        """Mark the result as final if it agrees with the state in the ledger; return whether it does.
+
+        The ledger may record only ``settled``, not why. It always records a rejection, unless a
+        skip or an erasure was committed first. The client must then not be told that the write is
+        void, nor that it succeeded, so the result becomes an error.
+        """
+        if recorded == "settled" and self.result.state == "rejected":
+            reply = problem_reply(RESPONSE_UNAVAILABLE, _REJECTED_AFTER_SKIP)
+            self.result = WaitResult("settled", reply.status, reply.headers, reply.body)
+        agrees = recorded == self.result.state or (
+            recorded == "settled" and self.result.state in {"delivered", "filtered"}
+        )
+        self.is_confirmed |= agrees
+        return agrees
 
 
 class _ConsumerWaiters:
@@ -164,9 +187,7 @@ class ResponseWaiters:
         cached = self._cached_result(consumer, position)
         if cached is not None and cached.result is UNKNOWN and recorded is not None:
             cached = None  # the message has ended since
-        if cached is not None and (
-            cached.is_confirmed or _result_matches_ledger_state(recorded, cached.result)
-        ):
+        if cached is not None and (cached.is_confirmed or cached.confirm(recorded)):
             self._make_response_evictable(consumer, position)
             callback(cached.result)
             return
@@ -286,8 +307,8 @@ class ResponseWaiters:
         self, consumer: ConsumerId, position: Position, recorded: State
     ) -> None:
         cached, result = self._cached_result(consumer, position), WaitResult(recorded)
-        if cached is not None and _result_matches_ledger_state(recorded, cached.result):
-            result, cached.is_confirmed = cached.result, True
+        if cached is not None and cached.confirm(recorded):
+            result = cached.result
         self._notify(consumer, position, result)
 
     def _notify(self, consumer: ConsumerId, position: Position, result: WaitResult) -> None:
@@ -355,10 +376,3 @@ class ResponseWaiters:
             for consumer, position, node in expired:
                 self.remove_waiter(consumer, position, node)
         return self.waiter_count >= WAITERS_MAX
-
-
-def _result_matches_ledger_state(recorded: State | None, result: WaitResult) -> bool:
-    """Return whether the ledger confirms a result; it may record only ``settled``, not why."""
-    return recorded == result.state or (
-        recorded == "settled" and result.state in {"delivered", "rejected", "filtered"}
-    )

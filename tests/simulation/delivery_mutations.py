@@ -765,6 +765,14 @@ DELIVERY = (
         profile="waiting",
     ),
     Mutation(
+        "report a rejection that a skip overtook",
+        "a client gets the API's rejection only if the log records it",
+        "crowd/delivery/response_waiters.py",
+        'self.result = WaitResult("settled", reply.status, reply.headers, reply.body)', "return True",
+        test="tests/unit/delivery/test_response_waiters.py::"
+        "test_rejection_that_a_skip_overtakes_is_not_reported_as_final",
+    ),
+    Mutation(
         "report an unapplied message as settled",
         "a follower may have applied more than its leader", "crowd/ledger/queries.py",
         "if position > self.last_position or not known.is_settled(position):",

@@ -319,6 +319,26 @@ def test_skipped_message_is_reported_as_settled():
     assert notified == [WaitResult("settled")]
 
 
+@pytest.mark.parametrize("registers", ["before the skip", "after the skip"])
+def test_rejection_that_a_skip_overtakes_is_not_reported_as_final(registers):
+    """The log ignores the late `Reject`, so other consumers and replays may get the write."""
+    cluster = Cluster(consumer("c"))
+    node = Node(cluster)
+    cluster.accept(stored(b"x", headers=(wait_for_consumer_header(FIRST),)))
+    waiters, now_s = node.dispatcher.awaited, cluster.clock.seconds()
+    if registers == "before the skip":
+        notified = ask(waiters, now_s=now_s, until_s=now_s + 10)
+    waiters.notify_waiters_after_commit(FIRST, Position(1), WaitResult("rejected", 422), now_s)
+    cluster.append(Skip(FIRST, 1))
+    waiters.notify_committed(FIRST, cluster.ledger, now_s)
+    if registers == "after the skip":
+        notified = ask(waiters, now_s=now_s, until_s=now_s + 10, end="settled")
+    [result] = notified
+    assert (result.state, result.status) == ("settled", 502)
+    assert b"other consumers and replays may receive it" in result.body
+    assert ask(waiters, now_s=now_s, end="settled", who="b") == notified, "a retry gets the same"
+
+
 def test_message_settled_by_previous_leader_is_reported():
     """The waiter registered before this leader applied the settlement."""
     cluster = Cluster(consumer("c"))

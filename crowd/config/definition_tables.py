@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config import body_template, destinations, key_format, options, value_types
 from crowd.config.policy import ANY_METHOD
-from crowd.config.table_reader import format_value
+from crowd.config.table_reader import format_for_error
 from crowd.model.definition import ConsumerDefinition, Retry, RouteDefinition, TlsFiles, url_origin
 from crowd.model.message_filter import implies
 from crowd.model.selector import Selector, route_regex
@@ -204,5 +204,5 @@ def _check_status_rules(table: TableReader, consumer: ConsumerDefinition) -> Non
         table.add_problem(
             status,
             "each status in only one of answers.retry, answers.hold, answers.dead and answers.done",
-            found=f"{format_value(status)} twice",
+            found=f"{format_for_error(status)} twice",
         )

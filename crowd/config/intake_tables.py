@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.destinations import destination_of
-from crowd.config.policy import ReplyPolicy
+from crowd.config.policy import CustomReply
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from crowd.config.policy import HandshakePolicy, Policy
+    from crowd.config.policy import AdmissionPolicy, WebhookHandshakePolicy
     from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
@@ -25,7 +25,7 @@ _TYPES_BY_FIRST_BYTE: Final = {b"<": "text/xml; charset=utf-8", b"{": "applicati
 def build_reply_policy(
     table: TableReader, status: int, headers: tuple[tuple[str, str], ...], body: str | None,
     file: str | None,
-) -> ReplyPolicy:  # fmt: skip
+) -> CustomReply:  # fmt: skip
     key = "body" if file is None else "file"
     if file is not None and body is not None:
         table.add_problem("file", "either reply.body or reply.file, not both")
@@ -40,7 +40,7 @@ def build_reply_policy(
             ("Content-Type", _TYPES_BY_FIRST_BYTE.get(content.lstrip()[:1], other)),
             *headers,
         )
-    return ReplyPolicy(status, headers, content)
+    return CustomReply(status, headers, content)
 
 
 def _read_reply_file(table: TableReader, path: str) -> bytes:
@@ -53,7 +53,7 @@ def _read_reply_file(table: TableReader, path: str) -> bytes:
 
 
 def check_get_reply_and_handshake(
-    table: TableReader, route: RouteDefinition, policy: Policy
+    table: TableReader, route: RouteDefinition, policy: AdmissionPolicy
 ) -> None:
     """Report route settings that conflict with storing GETs, a custom reply or a handshake."""
     stores_gets = "GET" in route.methods
@@ -73,7 +73,9 @@ def check_get_reply_and_handshake(
         _check_handshake(table, route, policy.handshake)
 
 
-def _check_handshake(table: TableReader, route: RouteDefinition, policy: HandshakePolicy) -> None:
+def _check_handshake(
+    table: TableReader, route: RouteDefinition, policy: WebhookHandshakePolicy
+) -> None:
     if policy.form == "get" and ("GET" in route.methods or route.reads == "proxy"):
         expected = "another form, because this route already stores or proxies GET"
         table.subtable("handshake").add_problem("form", expected)

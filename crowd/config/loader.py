@@ -33,7 +33,7 @@ from crowd.config.node_tables import (
     read_limits,
     read_node,
 )
-from crowd.config.policy import Policy  # noqa: TC001  needed at runtime to decode a Configuration
+from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed at runtime to decode a Configuration
 from crowd.config.policy_tables import (
     drop_settings_that_need_storage,
     read_policy,
@@ -43,9 +43,9 @@ from crowd.config.table_reader import (
     ConfigReport,
     EffectiveSetting,
     TableReader,
+    format_for_error,
     format_toml,
     format_url_redacted,
-    format_value,
 )
 from crowd.model.codec import pack
 from crowd.model.definition import (
@@ -78,7 +78,7 @@ class Configuration(msgspec.Struct, frozen=True):
     message refers to them, so they stay out of the log and need neither a quorum nor a log format.
 
     ``file_hash`` covers only the routes of both kinds, consumers, ``idempotency`` and policies.
-    ``json_keys_hash`` is the hash that crowd 0.2.0 computes for the same file, if the default of
+    ``legacy_file_hash`` is the hash that crowd 0.2.0 computes for the same file, if the default of
     ``key_format`` makes it differ.
     """
 
@@ -89,10 +89,10 @@ class Configuration(msgspec.Struct, frozen=True):
     consumers: tuple[ConsumerDefinition, ...]
     idempotency: IdempotencyKeyLimits
     file_hash: bytes
-    policies: tuple[Policy, ...] = ()
+    policies: tuple[AdmissionPolicy, ...] = ()
     notify: ConsumerDefinition | None = None
     pass_through: tuple[RouteDefinition, ...] = ()
-    json_keys_hash: bytes = b""
+    legacy_file_hash: bytes = b""
 
     @property
     def cluster_name(self) -> str:
@@ -202,12 +202,6 @@ def load_consumer_tables(path: str | Path) -> list[dict[str, Any]]:
     return tables
 
 
-def routes_and_consumers(
-    configuration: Configuration,
-) -> tuple[tuple[RouteDefinition, ...], tuple[ConsumerDefinition, ...]]:
-    return configuration.routes, configuration.consumers
-
-
 def _read_config_file(path: Path) -> str:
     try:
         return decode_text_file(path.read_bytes())
@@ -263,10 +257,10 @@ def _parse_configuration(text: str, report: ConfigReport) -> Configuration:
         host, port = value_types.split_address(cluster.peers[node.name])
         tcp = "tcp6" if ":" in host else "tcp"
         node = msgspec.structs.replace(node, peer=f"{tcp}:{port}")
-    json_keys_hash = b""
+    legacy_file_hash = b""
     if any(map(has_unquoted_record_keys, consumers)):
         older = tuple(map(with_quoted_record_keys, consumers))
-        json_keys_hash = _hash_definitions(routes, older, idempotency, policies, pass_through)
+        legacy_file_hash = _hash_definitions(routes, older, idempotency, policies, pass_through)
     return Configuration(
         node=node,
         cluster=cluster,
@@ -275,7 +269,7 @@ def _parse_configuration(text: str, report: ConfigReport) -> Configuration:
         consumers=consumers,
         idempotency=idempotency,
         file_hash=_hash_definitions(routes, consumers, idempotency, policies, pass_through),
-        json_keys_hash=json_keys_hash,
+        legacy_file_hash=legacy_file_hash,
         policies=policies,
         notify=notify,
         pass_through=pass_through,
@@ -284,7 +278,7 @@ def _parse_configuration(text: str, report: ConfigReport) -> Configuration:
 
 def _read_routes(
     root: TableReader, body_bytes: int, key_limits: IdempotencyKeyLimits
-) -> tuple[tuple[RouteDefinition, ...], tuple[RouteDefinition, ...], tuple[Policy, ...]]:
+) -> tuple[tuple[RouteDefinition, ...], tuple[RouteDefinition, ...], tuple[AdmissionPolicy, ...]]:
     """Return the stored routes, the pass-through routes, and the policies that are not empty."""
     if not root.has("route"):
         rest = RouteDefinition(CATCH_ALL_PATH, tuple(options.METHODS_DEFAULT), "refuse", None)
@@ -309,7 +303,7 @@ def _read_routes(
                 "Set store = false and upstream on this route, and add a [[route]] for each path to store"
             )
         responds = policy.wait_s or policy.reply or policy.handshake
-        if not policy.has_no_checks or responds or policy.options:
+        if not policy.admits_every_request or responds or policy.options:
             policies.append(policy)
         table.check_unknown_keys()
     _report_duplicate_definitions(
@@ -322,13 +316,13 @@ def _report_duplicate_definitions(
     report: ConfigReport, table: str, key: str, values: list[str]
 ) -> None:
     for value in sorted({value for value in values if value and values.count(value) > 1}):
-        report.add_problem(f"{table}.{key}", f"{format_value(value)} twice", f"a unique {key}")
+        report.add_problem(f"{table}.{key}", f"{format_for_error(value)} twice", f"a unique {key}")
 
 
 def _check_upstream_response_consumers(
     report: ConfigReport,
     routes: tuple[RouteDefinition, ...],
-    policies: tuple[Policy, ...],
+    policies: tuple[AdmissionPolicy, ...],
     consumers: tuple[ConsumerDefinition, ...],
 ) -> None:
     """Check that each route with ``answer = "upstream"`` has a suitable responding consumer.
@@ -340,7 +334,7 @@ def _check_upstream_response_consumers(
     for path in (policy.path for policy in policies if policy.answer == "upstream"):
         candidates = [each for each in consumers if not each.routes or path in each.routes]
         upstream = [each.name for each in candidates if each.url == upstreams[path]]
-        key, route = f"route[{path}].answer", format_value(path)
+        key, route = f"route[{path}].answer", format_for_error(path)
         if not candidates:
             if consumers:
                 report.add_problem(
@@ -348,13 +342,13 @@ def _check_upstream_response_consumers(
                 )
             continue
         first = candidates[0]
-        found = f"consumer {format_value(first.name)}"
+        found = f"consumer {format_for_error(first.name)}"
         if first.batch is not None or first.form != "request" or destination_of(first.url):
             found += ", which does not receive the original request"
             expected = f'the first consumer of {route} to use HTTP, form = "request" and no batch'
             report.add_problem(key, found, expected)
         elif upstream and first.name not in upstream:
-            found += f" before {format_value(upstream[0])}, whose url is the route's upstream"
+            found += f" before {format_for_error(upstream[0])}, whose url is the route's upstream"
             report.add_problem(
                 key, found, f"the consumer whose response is returned on {route} to be listed first"
             )
@@ -375,7 +369,7 @@ def _hash_definitions(
     routes: tuple[RouteDefinition, ...],
     consumers: tuple[ConsumerDefinition, ...],
     idempotency: IdempotencyKeyLimits,
-    policies: tuple[Policy, ...],
+    policies: tuple[AdmissionPolicy, ...],
     pass_through: tuple[RouteDefinition, ...],
 ) -> bytes:
     defined = [[definition_as_cbor_values(each) for each in part] for part in (routes, consumers)]

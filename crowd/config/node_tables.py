@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from crowd.config import options, value_types
-from crowd.config.table_reader import TableReader, format_value
+from crowd.config.table_reader import TableReader, format_for_error
 from crowd.model.definition import IdempotencyKeyLimits
 
 
@@ -103,7 +103,7 @@ def read_cluster(table: TableReader, node: NodeSettings) -> ClusterSettings:
     """Read the ``[cluster]`` table, which must list `node` as a member."""
     cluster = ClusterSettings(**options.CLUSTER.read(table))
     if cluster.peers and node.name and node.name not in cluster.peers:
-        table.add_problem("peers", f"an entry for this node, {format_value(node.name)}")
+        table.add_problem("peers", f"an entry for this node, {format_for_error(node.name)}")
     table.check_unknown_keys()
     return cluster
 

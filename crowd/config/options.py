@@ -1,6 +1,6 @@
 """Every configuration key, declared once with its type, default and description.
 
-To add one, call `add` on its table, read it with `Option.value_in`, and regenerate the reference
+To add one, call `add_option` on its table, read it with `Option.value_in`, and regenerate the reference
 page: see "Add an option" in docs/internals/architecture.md. Keys are read and listed in the order of
 declaration. `crowd.config.destinations` adds the keys of queues and databases to `CONSUMER`. Checks
 that involve several keys are in `node_tables`, `definition_tables` and `policy_tables`.
@@ -38,35 +38,35 @@ class CredentialOptions:
 
     def __init__(self, table: Table, prefix: str = "") -> None:
         self.auth = prefix + "auth"
-        self.user = table.add(f"{self.auth}.user", value_types.USER, None, """
+        self.user = table.add_option(f"{self.auth}.user", value_types.USER, None, """
             User name for [HTTP Basic authentication](../deliver.md#authenticate-to-your-service). Use a secret reference if the
-            name itself is confidential, such as an API key.""", since=2)
-        self.password = table.add(f"{self.auth}.password", SECRET, None, """
-            Reference to the password, which must be a single line of text.""", since=2)
-        self.bearer = table.add(f"{self.auth}.bearer", SECRET, None, """
-            Reference to a token that is sent as `Authorization: Bearer`, instead of `user` and `password`.""", since=2)
-        self.headers = table.add(prefix + "headers", value_types.CUSTOM_HEADERS, {}, """
+            name itself is confidential, such as an API key.""", since_format=2)
+        self.password = table.add_option(f"{self.auth}.password", SECRET, None, """
+            Reference to the password, which must be a single line of text.""", since_format=2)
+        self.bearer = table.add_option(f"{self.auth}.bearer", SECRET, None, """
+            Reference to a token that is sent as `Authorization: Bearer`, instead of `user` and `password`.""", since_format=2)
+        self.headers = table.add_option(prefix + "headers", value_types.CUSTOM_HEADERS, {}, """
             Authentication headers to send, each with a [reference to its value](../deliver.md#authenticate-to-your-service).
-            Without TLS, these headers are sent in clear text.""", since=2)
+            Without TLS, these headers are sent in clear text.""", since_format=2)
 
 
 class OAuth2Options:
     """Declares the OAuth 2.0 client with which crowd gets access tokens for a consumer."""
 
     def __init__(self, table: Table) -> None:
-        self.token_url = table.add("auth.oauth2.token_url", value_types.WEBHOOK_URL, None, """
+        self.token_url = table.add_option("auth.oauth2.token_url", value_types.WEBHOOK_URL, None, """
             Token endpoint for the [OAuth 2.0 client credentials grant](../deliver.md#oauth-20). The consumer's `tls` and
-            `reach` also apply to it.""", since=3)
-        self.client_id = table.add("auth.oauth2.client_id", value_types.TEXT, None, """
-            Client identifier. Required with `token_url`.""", since=3)
-        self.client_secret = table.add("auth.oauth2.client_secret", SECRET, None, """
-            Reference to the client secret. Required with `token_url`.""", since=3)
-        self.client_auth = table.add("auth.oauth2.client_auth", one_of("basic", "body"), "basic", """
-            How the client identifier and secret are sent: with HTTP Basic authentication, or in the request body.""", since=3)
-        self.scopes = table.add("auth.oauth2.scopes", value_types.SCOPES, [], """
-            Scopes to request.""", since=3)
-        self.audience = table.add("auth.oauth2.audience", value_types.TEXT, None, """
-            The `audience` parameter, which some providers require to identify the API.""", since=3)
+            `reach` also apply to it.""", since_format=3)
+        self.client_id = table.add_option("auth.oauth2.client_id", value_types.TEXT, None, """
+            Client identifier. Required with `token_url`.""", since_format=3)
+        self.client_secret = table.add_option("auth.oauth2.client_secret", SECRET, None, """
+            Reference to the client secret. Required with `token_url`.""", since_format=3)
+        self.client_auth = table.add_option("auth.oauth2.client_auth", one_of("basic", "body"), "basic", """
+            How the client identifier and secret are sent: with HTTP Basic authentication, or in the request body.""", since_format=3)
+        self.scopes = table.add_option("auth.oauth2.scopes", value_types.SCOPES, [], """
+            Scopes to request.""", since_format=3)
+        self.audience = table.add_option("auth.oauth2.audience", value_types.TEXT, None, """
+            The `audience` parameter, which some providers require to identify the API.""", since_format=3)
 
     def is_configured(self, table: TableReader, consumer: definition.ConsumerDefinition) -> bool:
         """Return whether a consumer uses OAuth 2.0. Defaults from ``crowd check`` do not count."""
@@ -157,9 +157,9 @@ _LISTENER_TLS.add_field("client_certificate", one_of("require", "ask"), "require
 NODE.add_field("workers", value_types.WORKERS, 0, """
     Number of worker processes that serve producers. With `0`, the main process serves them. Workers
     [increase throughput](../internals/speed.md#more-cores) only with three or more cores.""")
-LOG_LEVEL: Final = NODE.add("log_level", one_of("debug", "info", "warn", "error"), "info", """
+LOG_LEVEL: Final = NODE.add_option("log_level", one_of("debug", "info", "warn", "error"), "info", """
     Minimum level of log messages. Changing it requires a restart.""")
-RETAIN: Final = NODE.add("retain", SIZE, None, """
+RETAIN: Final = NODE.add_option("retain", SIZE, None, """
     Maximum size of delivered messages that this node retains, regardless of their age. Retained messages can use up to
     twice this much disk space, in addition to `limits.backlog`. This option changes the default of
     [`limits.retention`](#limitsretention) to `"24 h"`. `crowd init` sets this option.""")
@@ -216,14 +216,14 @@ LIMITS.add_field("reads", value_types.CONCURRENCY, 256, """
 LIMITS.add_field("idle", seconds_range("10 s", "24 h"), "75 s", """
     Idle timeout of producer connections. Set it above your load balancer's idle timeout, so the balancer closes
     connections first.""", "idle_s")
-DELIVERY_MEMORY: Final = LIMITS.add("delivery_memory", SIZE, "64 MiB", """
+DELIVERY_MEMORY: Final = LIMITS.add_option("delivery_memory", SIZE, "64 MiB", """
     Maximum total size of in-flight deliveries to all consumers. Further deliveries wait. Each
     consumer can always have one request in flight.""")
 # The two maxima leave at least 5,000 of a node's 20,000 connections to stored routes.
-PASS_THROUGH: Final = LIMITS.add("pass_through", integer_range(1, 5_000), 1_024, """
+PASS_THROUGH: Final = LIMITS.add_option("pass_through", integer_range(1, 5_000), 1_024, """
     Maximum number of requests in flight on this node's [pass-through routes](../how-to/reverse-proxy.md#limits).
     Further requests get 503. WebSockets and event streams count against `limits.streams` instead.""")
-STREAMS: Final = LIMITS.add("streams", integer_range(1, 10_000), 1_024, """
+STREAMS: Final = LIMITS.add_option("streams", integer_range(1, 10_000), 1_024, """
     Maximum number of open WebSockets and event streams on this node's
     [pass-through routes](../how-to/reverse-proxy.md#limits). Further requests get 503.""")
 
@@ -272,12 +272,12 @@ ROUTE.add_field("timeout", value_types.TIMEOUT, "60 s", """
 _KEEP_HOST: Final = """
     Whether to send the request's original `Host` header instead of the URL's, for example to a multi-tenant API. The
     URL's host is still used for DNS and certificate verification. Cannot be combined with `batch`."""
-UPSTREAM_KEEP_HOST: Final = ROUTE.add("keep_host", FLAG, False, _KEEP_HOST, since=2)
+UPSTREAM_KEEP_HOST: Final = ROUTE.add_option("keep_host", FLAG, False, _KEEP_HOST, since_format=2)
 UPSTREAM_LOGIN: Final = CredentialOptions(ROUTE, "upstream_")
 """Credentials sent to a route's upstream; prefixed, unlike those that authenticate producers."""
 _add_tls_and_egress_keys(ROUTE)
 
-# --- [[route]]: the node-local admission policy (`crowd.config.policy.Policy`) ---
+# --- [[route]]: the node-local admission policy (`crowd.config.policy.AdmissionPolicy`) ---
 
 ADMISSION: Final = Table()
 ADMISSION.add_field("answer", one_of("crowd", "upstream"), "crowd", """
@@ -398,13 +398,13 @@ ADMISSION.add_field("idempotency", policy_types.IDEMPOTENCY_SOURCE, "header", ""
     Source of the deduplication key. `"header"` uses `Idempotency-Key`. `"event"` falls back to a
     [CloudEvent's `source` and `id`](../post.md#deduplicate-cloudevents) if that header is absent. A selector, such as
     `"json:/id"`, uses [the provider's own ID](../post.md#deduplicate-by-the-providers-id), and needs log format 3.""")
-PROVIDER_ID: Final = ROUTE.add_internal_option("idempotency", policy_types.IDEMPOTENCY_SOURCE, since=3)
+PROVIDER_ID: Final = ROUTE.add_internal_option("idempotency", policy_types.IDEMPOTENCY_SOURCE, since_format=3)
 """A replicated copy of the ``idempotency`` selectors: an older member would store duplicates."""
-THANKS: Final = ADMISSION.add("thanks", value_types.PAGE, None, """
+THANKS: Final = ADMISSION.add_option("thanks", value_types.PAGE, None, """
     Page to which browsers are redirected (303) after [a form submission](../post.md#browsers-and-cors) is stored.
     Other clients get the usual response. If you give only a path, it must be proxied by a route with `reads`,
     because crowd serves no pages.""")
-SORRY: Final = ADMISSION.add("sorry", value_types.PAGE, None, """
+SORRY: Final = ADMISSION.add_option("sorry", value_types.PAGE, None, """
     Error page to which browsers are redirected if [a form submission](../post.md#browsers-and-cors) is not
     stored.""")
 
@@ -421,7 +421,7 @@ _REPLY.add_field("body", policy_types.REPLY_BODY, None, """
 _REPLY.add_field("file", LOCAL_PATH, None, """
     File that contains the response body, instead of `body`. SIGHUP reloads the file.""")
 
-_HANDSHAKE: Final = ADMISSION.add_table("handshake", policy.HandshakePolicy, """
+_HANDSHAKE: Final = ADMISSION.add_table("handshake", policy.WebhookHandshakePolicy, """
     Responds to a webhook provider's [verification handshake](../post.md#verification-handshakes).""", is_optional=True)
 _HANDSHAKE.add_field("form", one_of("get", "meta", "linkedin", "slack", "microsoft-graph", "ebay"), REQUIRED, """
     The provider, or `"get"` for a plain 200 to GET and HEAD.""")
@@ -458,12 +458,12 @@ CONSUMER.add_field("path", value_types.REQUEST_PATH, None, """
     message's query string is appended unless `path` includes one.""")
 CONSUMER.add_field("routes", value_types.ROUTE_PATTERNS, [], """
     Paths of the routes whose messages this consumer receives; `[]` means all routes.""")
-ONLY: Final = CONSUMER.add("only", value_types.FILTER, None, """
+ONLY: Final = CONSUMER.add_option("only", value_types.FILTER, None, """
     [Filter](../deliver.md#filter-messages): the consumer receives only messages that meet all of these conditions. With an
-    array of tables, one table must match.""", since=3)
-UNLESS: Final = CONSUMER.add("unless", value_types.FILTER, None, """
+    array of tables, one table must match.""", since_format=3)
+UNLESS: Final = CONSUMER.add_option("unless", value_types.FILTER, None, """
     [Filter](../deliver.md#filter-messages): the consumer does not receive messages that meet all of these conditions, even
-    if they match `only`.""", since=3)
+    if they match `only`.""", since_format=3)
 CONSUMER.add_field("concurrency", value_types.CONCURRENCY, 32, """
     Maximum number of concurrent delivery requests to this consumer.""")
 CONSUMER.add_field("rate", value_types.RATE, None, """
@@ -476,20 +476,20 @@ CONSUMER.add_field("from", value_types.START_POSITION, "now", """
     [Starting point](../deliver.md#start-position-of-a-new-consumer) in the log for a new consumer.""", "from_")
 LOGIN: Final = CredentialOptions(CONSUMER)
 OAUTH2: Final = OAuth2Options(CONSUMER)
-KEEP_HOST: Final = CONSUMER.add("keep_host", FLAG, False, _KEEP_HOST, since=2)
-PASS_HEADERS: Final = CONSUMER.add("pass_headers", value_types.HEADER_NAMES, ["Content-Type"], """
+KEEP_HOST: Final = CONSUMER.add_option("keep_host", FLAG, False, _KEEP_HOST, since_format=2)
+PASS_HEADERS: Final = CONSUMER.add_option("pass_headers", value_types.HEADER_NAMES, ["Content-Type"], """
     Request headers that are [forwarded](../deliver.md#withhold-request-headers). With the default value, queues and tables
-    receive only `Content-Type`, but HTTP consumers receive all headers: use `[]` to withhold them.""", since=2)
-BODY_CONVERSION: Final = CONSUMER.add("body", body_template.BODY_CONVERSION, "original", """
+    receive only `Content-Type`, but HTTP consumers receive all headers: use `[]` to withhold them.""", since_format=2)
+BODY_CONVERSION: Final = CONSUMER.add_option("body", body_template.BODY_CONVERSION, "original", """
     [Body conversion](../deliver.md#convert-the-body-to-json). `"json"` converts forms, compressed bodies and other character
-    sets to plain JSON. A table builds a JSON object from the selected values.""", since=3)
-KEY_FORMAT: Final = CONSUMER.add("key_format", one_of("text", "json"), "text", """
+    sets to plain JSON. A table builds a JSON object from the selected values.""", since_format=3)
+KEY_FORMAT: Final = CONSUMER.add_option("key_format", one_of("text", "json"), "text", """
     How a string that `order = "json:..."` selects becomes the [key in a queue or table](../deliver.md#queues-and-tables).
-    `"json"` keeps its quotes and escapes, as crowd 0.2.0 did.""", since=3)
-IDEMPOTENT: Final = CONSUMER.add("idempotent", FLAG, True, """
+    `"json"` keeps its quotes and escapes, as crowd 0.2.0 did.""", since_format=3)
+IDEMPOTENT: Final = CONSUMER.add_option("idempotent", FLAG, True, """
     Whether the consumer may receive a POST or PATCH twice. With `false`, a possibly processed request (a 500
     or 504, a timeout, a connection lost after sending) becomes a dead letter and is not retried. HTTP consumers
-    only.""", since=3)
+    only.""", since_format=3)
 
 _RETRY: Final = CONSUMER.add_table("retry", definition.Retry)
 _RETRY.add_field("first", DELAY, "1 s", """
@@ -532,9 +532,9 @@ _STATUS_RULES.add_field("hold", STATUSES, [], """
     Response statuses that open the circuit breaker immediately.""")
 _STATUS_RULES.add_field("dead", STATUSES, [], """
     Response statuses that move the message to the dead-letter queue immediately.""")
-DONE: Final = CONSUMER.add("answers.done", STATUSES, [], """
+DONE: Final = CONSUMER.add_option("answers.done", STATUSES, [], """
     Response statuses that count as delivered, in addition to 2xx. In [bulk](forms.md#batches) responses, each item's
-    status is checked. Listing 404 is risky: a 404 from an intermediate proxy would lose the message.""", since=2)
+    status is checked. Listing 404 is risky: a 404 from an intermediate proxy would lose the message.""", since_format=2)
 
 _BREAKER: Final = CONSUMER.add_table("breaker", definition.BreakerSettings)
 _BREAKER.add_field("failures", integer_range(1, 10_000), 10, """
@@ -578,13 +578,13 @@ _DEAD_LETTERS.add_field("bytes", SIZE, "1 GiB", """
 
 # fmt: on
 
-REPLAY_OF: Final = CONSUMER.add_internal_option("replay.of", NAME, since=2)
+REPLAY_OF: Final = CONSUMER.add_internal_option("replay.of", NAME, since_format=2)
 """The consumer that a replay delivers for (`crowd.config.replays`)."""
 REPLAY_THROUGH: Final = CONSUMER.add_internal_option(
-    "replay.through", value_types.POSITION, since=2
+    "replay.through", value_types.POSITION, since_format=2
 )
 """The position of a replay's last message."""
-REPLAY_TEXT: Final = CONSUMER.add_internal_option("replay.text", value_types.TEXT, since=2)
+REPLAY_TEXT: Final = CONSUMER.add_internal_option("replay.text", value_types.TEXT, since_format=2)
 """Text that a message's body must contain to be replayed (`crowd.model.body_search`)."""
 
 

@@ -157,7 +157,7 @@ class RateLimitPolicy(msgspec.Struct, frozen=True):
     by: Literal["credential", "address"]
 
 
-class ReplyPolicy(msgspec.Struct, frozen=True):
+class CustomReply(msgspec.Struct, frozen=True):
     """The response that acknowledges a stored message. ``body`` may have been read from a file."""
 
     status: int
@@ -165,7 +165,7 @@ class ReplyPolicy(msgspec.Struct, frozen=True):
     body: bytes
 
 
-class HandshakePolicy(msgspec.Struct, frozen=True):
+class WebhookHandshakePolicy(msgspec.Struct, frozen=True):
     """Settings for a webhook provider's URL verification request. ``secret`` names a secret."""
 
     form: str
@@ -173,7 +173,7 @@ class HandshakePolicy(msgspec.Struct, frozen=True):
     url: str = ""
 
 
-class Policy(msgspec.Struct, frozen=True):
+class AdmissionPolicy(msgspec.Struct, frozen=True):
     """The admission policy of the route at `path`. An empty or None field disables its check.
 
     - ``key_from``: where an API key is accepted: ``bearer``, ``basic`` or a selector.
@@ -201,8 +201,8 @@ class Policy(msgspec.Struct, frozen=True):
     decoded_bytes_max: int = 1024 * 1024
     answer: Literal["crowd", "upstream"] = "crowd"
     options: tuple[tuple[str, str], ...] = ()
-    reply: ReplyPolicy | None = None
-    handshake: HandshakePolicy | None = None
+    reply: CustomReply | None = None
+    handshake: WebhookHandshakePolicy | None = None
 
     @property
     def id_selectors(self) -> tuple[str, ...]:
@@ -213,9 +213,9 @@ class Policy(msgspec.Struct, frozen=True):
         return bool(self.keys or self.signature or self.certificates)
 
     @property
-    def has_no_checks(self) -> bool:
+    def admits_every_request(self) -> bool:
         """Whether the route admits every request unchanged, without any check."""
-        without_checks = Policy(
+        without_checks = AdmissionPolicy(
             self.path,
             self.methods,
             self.require,

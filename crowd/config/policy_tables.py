@@ -1,4 +1,4 @@
-"""Builds a route's admission `Policy` from its ``[[route]]`` table, and cross-checks its keys."""
+"""Builds a route's admission `AdmissionPolicy` from its ``[[route]]`` table, and cross-checks its keys."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from crowd.config.json_schema import compile_schema
 from crowd.config.policy import (
     RETRY_HOURS,
     SIGNATURE_SCHEMES,
+    AdmissionPolicy,
     ContentPolicy,
     CorsPolicy,
-    Policy,
     SignaturePolicy,
     SignatureScheme,
 )
-from crowd.config.table_reader import format_value
+from crowd.config.table_reader import format_for_error
 from crowd.model.selector import route_regex
 
 if TYPE_CHECKING:
@@ -38,7 +38,9 @@ _HOUR_US: Final = 3_600_000_000
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 
 
-def read_policy(route: TableReader, path: str, methods: tuple[str, ...], body_bytes: int) -> Policy:
+def read_policy(
+    route: TableReader, path: str, methods: tuple[str, ...], body_bytes: int
+) -> AdmissionPolicy:
     """Read the admission policy of the route at `path`. `body_bytes` is ``limits.body``."""
     fields = options.ADMISSION.read(route)
     decoded_bytes_max = body_bytes
@@ -53,7 +55,7 @@ def read_policy(route: TableReader, path: str, methods: tuple[str, ...], body_by
         decoded_bytes_max = min(body_bytes, fields["content"].decoded_bytes_max)
     if fields["reply"] is not None:
         fields["reply"] = build_reply_policy(route.subtable("reply"), **fields["reply"])
-    policy = Policy(path, methods, decoded_bytes_max=decoded_bytes_max, **fields)
+    policy = AdmissionPolicy(path, methods, decoded_bytes_max=decoded_bytes_max, **fields)
     _check_producer_credentials(route, policy)
     if policy.cors is not None:
         _check_cors(route.subtable("cors"), policy.cors)
@@ -63,7 +65,7 @@ def read_policy(route: TableReader, path: str, methods: tuple[str, ...], body_by
     return policy
 
 
-def drop_settings_that_need_storage(route: TableReader, policy: Policy) -> Policy:
+def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy) -> AdmissionPolicy:
     """Return `policy` without the settings that cannot apply with ``store = false``.
 
     A check that would be skipped is an error. A key that only affects stored messages is a warning.
@@ -89,7 +91,10 @@ def drop_settings_that_need_storage(route: TableReader, policy: Policy) -> Polic
 
 
 def with_event_id_selectors(
-    table: TableReader, route: RouteDefinition, policy: Policy, limits: IdempotencyKeyLimits
+    table: TableReader,
+    route: RouteDefinition,
+    policy: AdmissionPolicy,
+    limits: IdempotencyKeyLimits,
 ) -> RouteDefinition:
     """Check the ``idempotency`` selectors of a webhook's event id; add them to `route`."""
     if not policy.id_selectors:
@@ -97,7 +102,7 @@ def with_event_id_selectors(
     for each in policy.id_selectors:
         if each.startswith("path:") and each[5:] not in route_regex(route.path).groupindex:
             table.add_problem(
-                "idempotency", f"a variable of the path {route.path}", found=format_value(each)
+                "idempotency", f"a variable of the path {route.path}", found=format_for_error(each)
             )
     form = policy.signature.form if policy.signature else ""
     hours = RETRY_HOURS.get(form, 1)
@@ -117,7 +122,7 @@ def with_event_id_selectors(
     return msgspec.structs.replace(route, options=tuple(sorted((*route.options, option))))
 
 
-def _check_producer_credentials(route: TableReader, policy: Policy) -> None:
+def _check_producer_credentials(route: TableReader, policy: AdmissionPolicy) -> None:
     """Report too many API keys, and API keys or certificate names that are ambiguous."""
     if not policy.keys:
         route.warn_no_effect("key_from", "the route has no [[route.key]]")
@@ -125,7 +130,7 @@ def _check_producer_credentials(route: TableReader, policy: Policy) -> None:
         route.add_problem("key", f"at most {KEYS_MAX:,}", found=f"{len(policy.keys):,} tables")
     names = [key.name for key in policy.keys]
     for name in sorted({name for name in names if name and names.count(name) > 1}):
-        route.add_problem("key", "unique names", found=f"{format_value(name)} twice")
+        route.add_problem("key", "unique names", found=f"{format_for_error(name)} twice")
     hashes = [each for key in policy.keys for each in key.sha256]
     if len(set(hashes)) != len(hashes):
         route.add_problem("key", "unique API keys", found="the same API key under two names")
@@ -174,7 +179,7 @@ def _check_cors(table: TableReader, cors: CorsPolicy) -> None:
         default_port = _DEFAULT_PORTS.get(origin.partition("://")[0])
         if default_port is not None and origin.endswith(default_port):
             expected = "the origin without its default port, which browsers omit"
-            table.add_problem("origins", expected, found=format_value(origin))
+            table.add_problem("origins", expected, found=format_for_error(origin))
 
 
 def _build_content_policy(

@@ -30,12 +30,12 @@ _ERASED_TEXT: Final = '"^" '
 """An erased search text, as JSON padded with spaces to the original length. No encoder writes the padding."""
 
 
-def has_erased_search_text(definition: ConsumerDefinition) -> bool:
+def is_replay_text_filter_erased(definition: ConsumerDefinition) -> bool:
     """Return whether `crowd erase` has removed the text filter from a replay's definition."""
     return dict(definition.options).get(options.REPLAY_TEXT.name, "").startswith(_ERASED_TEXT)
 
 
-def erase_search_text(definition: ConsumerDefinition) -> ConsumerDefinition:
+def erase_replay_text_filter(definition: ConsumerDefinition) -> ConsumerDefinition:
     """Return a replay's definition with its text filter overwritten, at the same encoded length.
 
     A one-byte text is too short for the marker and is left unchanged.
@@ -70,10 +70,10 @@ def build_replay_consumer(
     replay = msgspec.structs.replace(
         original, name=name, routes=routes, rate=rate, from_=f"position:{first}", options=encoded
     )
-    return sync_replay_settings(replay, original)
+    return inherit_consumer_settings(replay, original)
 
 
-def sync_replay_settings(
+def inherit_consumer_settings(
     replay: ConsumerDefinition, original: ConsumerDefinition
 ) -> ConsumerDefinition:
     """Return `replay` updated to the current settings of its consumer `original`.

@@ -5,7 +5,7 @@ reference page are all derived from it. A value is stored in one of two ways:
 
 - in a dedicated struct field (`Table.add_field`). The set of such fields is frozen, because they
   are part of the log format and of the file hash;
-- as an extension (`Table.add`): a pair of name and JSON text in the struct's ``options`` field.
+- as an extension (`Table.add_option`): a pair of name and JSON text in the struct's ``options`` field.
   Extensions at their default are omitted, so adding one changes no log entry or file hash.
   ``crowd.replica.format_version`` rejects a replicated extension until every member supports it.
 """
@@ -49,7 +49,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     - ``default``: a TOML value, None (optional), `REQUIRED`, or a function of the `Context`.
     - ``description``: Markdown for the reference page.
     - ``field``: the struct field that holds the value, or "" for an extension.
-    - ``since``: the log format version that introduced an extension; 0 if it is not replicated.
+    - ``since_format``: the log format version that introduced an extension; 0 if it is not replicated.
     - ``only_if``: unless it returns true, the key is reported as unknown.
     - ``type_for``: chooses a stricter ``type`` from the context.
     """
@@ -59,7 +59,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     default: Any
     description: str
     field: str = ""
-    since: int = 0
+    since_format: int = 0
     only_if: Callable[[Context], object] | None = None
     type_for: Callable[[Context], ValueType[T]] | None = None
 
@@ -108,26 +108,40 @@ class Table:
         self.known: dict[str, Option[Any] | Subtable] = {}
 
     @overload
-    def add(
-        self, name: str, type_: ValueType[T], default: None, description: str, *, since: int = 0
+    def add_option(
+        self,
+        name: str,
+        type_: ValueType[T],
+        default: None,
+        description: str,
+        *,
+        since_format: int = 0,
     ) -> Option[T | None]: ...
     @overload
-    def add(
-        self, name: str, type_: ValueType[T], default: TomlValue, description: str, *, since: int = 0
+    def add_option(
+        self, name: str, type_: ValueType[T], default: TomlValue, description: str, *, since_format: int = 0
     ) -> Option[T]: ...  # fmt: skip
-    def add(
-        self, name: str, type_: ValueType[T], default: Any, description: str, *, since: int = 0
+    def add_option(
+        self,
+        name: str,
+        type_: ValueType[T],
+        default: Any,
+        description: str,
+        *,
+        since_format: int = 0,
     ) -> Option[Any]:
         """Declare a key stored in the struct's ``options``. A dot in `name` denotes a subtable."""
-        option = Option(name, type_, default, description, since=since)
+        option = Option(name, type_, default, description, since_format=since_format)
         self._register(option)
         return option
 
     def add_internal_option(
-        self, name: str, type_: ValueType[T], *, since: int
+        self, name: str, type_: ValueType[T], *, since_format: int
     ) -> Option[T | None]:
         """Declare an option that only an admin API request can set, never a configuration file."""
-        option: Option[Any] = Option(name, type_, None, "", since=since, only_if=lambda _: False)
+        option: Option[Any] = Option(
+            name, type_, None, "", since_format=since_format, only_if=lambda _: False
+        )
         self._register(option)
         return option
 
@@ -175,10 +189,10 @@ class Table:
         entry = self.known.get(name)
         return entry if isinstance(entry, Option) and not entry.field else None
 
-    def required_format_versions(self, definition: _HasOptions) -> dict[str, int]:
+    def log_format_by_option(self, definition: _HasOptions) -> dict[str, int]:
         """Return, for each key in `definition.options`, the log format version that it requires."""
         return {
-            name: option.since
+            name: option.since_format
             if (option := self.find_option_declaration(name))
             else FORMAT_WITH_OPTIONS
             for name, _ in definition.options

@@ -99,7 +99,7 @@ class TableReader:
             self.record_computed_default(name, expected=type_.expected, description=description)
             return None
         self._read_keys.append(name)
-        self._formatters[name] = type_.format_invalid or format_value
+        self._formatters[name] = type_.format_invalid or format_for_error
         if is_default and default is REQUIRED:
             self.add_problem(name, type_.expected)
             return type_.placeholder
@@ -109,7 +109,7 @@ class TableReader:
         except (ValueError, TypeError) as error:
             found = None
             if isinstance(error, InvalidItemError) and not type_.format_invalid and len(value) > 1:
-                found = f"[…, {format_value(error.item)}, …]"
+                found = f"[…, {format_for_error(error.item)}, …]"
             self.add_problem(name, type_.expected, found=found)
             return type_.placeholder
         key = self.qualified_key(name)
@@ -153,7 +153,7 @@ class TableReader:
     def add_problem(self, name: str, expected: str, *, found: str | None = None) -> None:
         """Record a problem with a key. `found` defaults to the key's formatted value."""
         if found is None:
-            formatter = self._formatters.get(name, format_value)
+            formatter = self._formatters.get(name, format_for_error)
             found = formatter(self._content[name]) if name in self._content else "nothing"
         self.report.add_problem(self.qualified_key(name), found, expected)
 
@@ -187,7 +187,7 @@ class TableReader:
             table.check_unknown_keys()
 
 
-def format_value(value: object) -> str:
+def format_for_error(value: object) -> str:
     """Format a value as TOML, on one line of limited length."""
     return _truncate(format_toml(value))
 
@@ -216,7 +216,7 @@ def format_url_redacted(value: object) -> str:
         return format_redacted(value)
     if "@" in str(value):  # the end of an embedded password is ambiguous
         host = "…@…"
-    return format_value(scheme + host + ("/…" if rest.strip("/") else rest))
+    return format_for_error(scheme + host + ("/…" if rest.strip("/") else rest))
 
 
 def _truncate(text: str) -> str:

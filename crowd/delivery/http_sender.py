@@ -114,7 +114,7 @@ class HTTPSender:
         return self._auth.send(encode_and_send).addCallbacks(on_response, on_failure)
 
     def _send(self, request: EncodedRequest, metadata: DeliveryMetadata) -> Deferred[Any]:
-        exchange = BufferedExchange(request.head, request.body, request.answer_bytes_max)
+        exchange = BufferedExchange(request.head, request.body, request.response_bytes_max)
         exchange.no_retry = not metadata.repeatable
         return self._client.send_request(exchange)
 

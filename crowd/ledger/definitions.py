@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from crowd.config import options
-from crowd.config.replays import sync_replay_settings
+from crowd.config.replays import inherit_consumer_settings
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
 from crowd.ledger.snapshot_header import RemovedConsumer, require_consistent_snapshot
 from crowd.model.command import NO_FILE_HASH, Index
@@ -191,7 +191,7 @@ class Definitions:
                 )
             elif consumer.replay_of in self.consumer_ids:
                 target = self.consumers[self.consumer_ids[consumer.replay_of]]
-                updated = sync_replay_settings(consumer.definition, target.definition)
+                updated = inherit_consumer_settings(consumer.definition, target.definition)
                 if updated != consumer.definition:
                     consumer.set_definition(updated)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from crowd.config.loader import routes_and_consumers
 from crowd.config.options import KEY_FORMAT
 from crowd.ledger.route_warnings import ConfigWarning, abbreviate_names, config_warnings
 from crowd.model.command import Define
@@ -141,7 +140,7 @@ def _is_configuration_committed(local_config: Configuration, ledger: Ledger) -> 
 
 
 def _build_config_log_command(local_config: Configuration) -> Define:
-    routes, consumers = routes_and_consumers(local_config)
+    routes, consumers = local_config.routes, local_config.consumers
     return Define(
         local_config.node.name, local_config.file_hash, routes, consumers, local_config.idempotency
     )
@@ -174,8 +173,8 @@ def describe_config_drift(local_config: Configuration, ledger: Ledger) -> str:
 def config_mismatch_warnings(local_config: Configuration, ledger: Ledger) -> list[ConfigWarning]:
     """Return a warning that groups the members by configuration, or [] if all agree."""
     own_hash = local_config.file_hash
-    if local_config.json_keys_hash and ledger.format < KEY_FORMAT.since:
-        own_hash = local_config.json_keys_hash  # during an upgrade, the log has only such hashes
+    if local_config.legacy_file_hash and ledger.format < KEY_FORMAT.since_format:
+        own_hash = local_config.legacy_file_hash  # during an upgrade, the log has only such hashes
     hashes = {**ledger.config_file_hashes, local_config.node.name: own_hash}
     alike: dict[bytes, list[str]] = {}
     for name, file in sorted(hashes.items()):

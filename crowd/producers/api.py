@@ -400,7 +400,7 @@ class ProducerAPI:
         """
         if admission is None or not admission.check.settings.id_selectors:
             return verdict
-        if self._message_log.log_format < PROVIDER_ID.since:
+        if self._message_log.log_format < PROVIDER_ID.since_format:
             return replace(verdict, events=())
         self._admissions.count_missing_provider_ids(path, verdict.events)
         return verdict

@@ -30,7 +30,7 @@ from crowd.producers.replies import NO_STORE
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from crowd.config.policy import HandshakePolicy, Policy
+    from crowd.config.policy import AdmissionPolicy, WebhookHandshakePolicy
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
 
@@ -80,7 +80,7 @@ class Handshake:
     parameter = ""
     uses_get = True
 
-    def __init__(self, policy: HandshakePolicy, keyring: Keyring[Secret]) -> None:
+    def __init__(self, policy: WebhookHandshakePolicy, keyring: Keyring[Secret]) -> None:
         self.keyring = keyring
         self._url = policy.url.encode("ascii")
 
@@ -223,7 +223,7 @@ _HANDSHAKES: Final = {
 
 
 def handshakes_by_route(
-    policies: Iterable[Policy],
+    policies: Iterable[AdmissionPolicy],
     seconds: Callable[[], float],
     report: Callable[[SecretUnreadableError], None] = lambda _: None,
 ) -> dict[str, Handshake]:

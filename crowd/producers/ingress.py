@@ -12,7 +12,6 @@ from twisted.application.service import Service
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.config.loader import routes_and_consumers
 from crowd.config.value_types import parse_listener
 from crowd.delivery.secrets import Keyring
 from crowd.http.server.limits import WebLimits
@@ -172,8 +171,7 @@ class RouterBuilder:
 
     def build_router(self, configuration: Configuration) -> Router:
         """Build a router for `configuration`. Raises ConfigurationError for an invalid route."""
-        routes, _ = routes_and_consumers(configuration)
-        node = configuration.node
+        routes, node = configuration.routes, configuration.node
         keyrings = build_signature_keyrings(
             configuration, self._reactor.seconds, self._on_secret_unreadable
         )
@@ -189,7 +187,7 @@ class RouterBuilder:
             by_route = {
                 policy.path: RouteAdmission(policy, keyrings.get(policy.path))
                 for policy in configuration.policies
-                if not policy.has_no_checks
+                if not policy.admits_every_request
             }
             networks = node.trusted_proxies
             proxies = TrustedProxies(networks, node.proxy_field) if networks else None

@@ -16,7 +16,7 @@ from crowd.http.server.response import Reply, make_reply
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from crowd.config.policy import Policy, ReplyPolicy
+    from crowd.config.policy import AdmissionPolicy, CustomReply
     from crowd.http.server.headers import ClassifiedHeaders, Header
     from crowd.model.definition import RouteDefinition
 
@@ -65,7 +65,7 @@ DEFAULT_REPLIES: Final = RouteReplies()
 
 
 def replies_by_route(
-    routes: Iterable[RouteDefinition], policies: Iterable[Policy]
+    routes: Iterable[RouteDefinition], policies: Iterable[AdmissionPolicy]
 ) -> dict[str, RouteReplies]:
     """Return the responses of the routes that do not use only the defaults, by path."""
     found = {
@@ -95,7 +95,7 @@ def without_cache_headers(fields: ClassifiedHeaders) -> ClassifiedHeaders:
     return msgspec.structs.replace(fields, forwarded=kept, conditional=False)
 
 
-def _build_reply(policy: ReplyPolicy) -> Reply:
+def _build_reply(policy: CustomReply) -> Reply:
     headers = tuple((name.encode("ascii"), value.encode("ascii")) for name, value in policy.headers)
     return make_reply(policy.status, headers, policy.body)
 

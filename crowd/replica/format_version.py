@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.config.destinations import format_3_feature
+from crowd.config.destinations import feature_needing_log_format_3
 from crowd.model.command import (
     ERASE_SINCE,
     FILTER_SINCE,
@@ -65,7 +65,7 @@ def _features_needing_newer_format(command: Define) -> Iterator[tuple[int, str]]
     for route in command.routes:
         if "GET" in route.methods:
             yield STORED_GET_SINCE, f"method GET of route {route.path}"
-        for name, since in options.ROUTE.required_format_versions(route).items():
+        for name, since in options.ROUTE.log_format_by_option(route).items():
             yield since, f"option {name} of route {route.path}"
     for consumer in command.consumers:
         if not consumer.url.startswith(("http://", "https://")):
@@ -73,11 +73,11 @@ def _features_needing_newer_format(command: Define) -> Iterator[tuple[int, str]]
         elif options.PASS_HEADERS.name in dict(consumer.options):
             # 0.2.0 knows this option, but would still send every header to an HTTP consumer.
             yield 3, f"option pass_headers of consumer {consumer.name}"
-        if feature := format_3_feature(consumer):
+        if feature := feature_needing_log_format_3(consumer):
             yield 3, f"{feature} of consumer {consumer.name}"
         if consumer.order.startswith(("query:", "form:", "path:", "producer")):
             yield FILTER_SINCE, f'order = "{consumer.order}" of consumer {consumer.name}'
-        for name, since in options.CONSUMER.required_format_versions(consumer).items():
+        for name, since in options.CONSUMER.log_format_by_option(consumer).items():
             # The operator may never have written this option.
             note = _KEY_FORMAT_NOTE if name == options.KEY_FORMAT.name else ""
             yield since, f"option {name}{note} of consumer {consumer.name}"

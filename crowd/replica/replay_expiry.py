@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from twisted.logger import Logger
 
-from crowd.config.replays import has_erased_search_text
+from crowd.config.replays import is_replay_text_filter_erased
 from crowd.model.command import RemoveConsumer
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def replay_removal_commands(ledger: Ledger, *, is_disk_nearly_full: bool) -> lis
             continue
         if not replay.backlog and not _has_dead_letters(ledger, replay):
             commands.append(RemoveConsumer(consumer=replay.id, backlog="refuse"))
-        elif has_erased_search_text(replay.definition):
+        elif is_replay_text_filter_erased(replay.definition):
             # Only in a restored backup that has the erased definition but not the entry that ended the replay.
             _log.warn(
                 "cancelling replay {name}: its search text was erased", name=replay.definition.name

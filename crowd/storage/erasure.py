@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from twisted.logger import Logger
 
-from crowd.config.replays import erase_search_text
+from crowd.config.replays import erase_replay_text_filter
 from crowd.model.command import (
     Accept,
     CreateDeadLetters,
@@ -95,7 +95,7 @@ class _LogErasurePass:
             )
         elif isinstance(value, OperatorRequest) and isinstance(value.command, Define):
             consumers = tuple(
-                erase_search_text(each) if ledger.consumer_id(each.name) is None else each
+                erase_replay_text_filter(each) if ledger.consumer_id(each.name) is None else each
                 for each in value.command.consumers
             )
             value = OperatorRequest(

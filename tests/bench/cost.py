@@ -25,7 +25,7 @@ from twisted.internet.address import IPv4Address
 from twisted.internet.interfaces import ITCPTransport
 from zope.interface import implementer
 
-from crowd.config.loader import from_text, routes_and_consumers
+from crowd.config.loader import from_text
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import make_sender
 from crowd.http.server.listener import ProducerFactory
@@ -136,7 +136,7 @@ class Workload:
         configuration = from_text(CONFIGURATION.format(route_options=scenario.route_options), "/")
         cluster = Cluster(segment_bytes=1 << 20)
         cluster.cache_bytes = 4 << 20  # as on a real node, recent entries are not read from disk
-        cluster.definitions = routes_and_consumers(configuration)
+        cluster.definitions = configuration.routes, configuration.consumers
         self._clock = cluster.clock
         self._api = FakeAPI(self._clock)
         self._clock.connectTCP = self._api.connect

@@ -24,7 +24,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import TCP4ServerEndpoint
 
-from crowd.config.policy import ApiKeyPolicy, Policy
+from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy
 from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory, ProducerListener
 from crowd.model.definition import RouteDefinition
@@ -107,7 +107,7 @@ def serve(candidate, seconds):
     admission_by_path = {}
     if candidate in ("key", "both"):
         admission_by_path[PATH] = RouteAdmission(
-            Policy(PATH, ("POST",), keys=KEYS, key_from=("bearer",))
+            AdmissionPolicy(PATH, ("POST",), keys=KEYS, key_from=("bearer",))
         )
     admissions = AdmissionRegistry(
         admission_by_path, lambda: time.time_ns() // 1000, time.monotonic

@@ -30,7 +30,7 @@ from tests.released import RELEASED_0_2, lack, unpack
 ROOT = Path(__file__).parents[2]
 OPTION = """
 from crowd.config import options, value_types
-options.CONSUMER.add("tested", value_types.FLAG, False, "", since={since})
+options.CONSUMER.add_option("tested", value_types.FLAG, False, "", since_format={since})
 """
 """Source that defines a new option, loaded only by this test's upgraded nodes."""
 CONSUMER = """
@@ -157,8 +157,8 @@ def cluster(tmp_path):
     limits = {"limits": {"acknowledge_within": "30 s"}}  # tolerate a busy machine
     nodes = Mixed(tmp_path, upstream=f"http://127.0.0.1:{port}", extra=limits)
     nodes.sink(port)
-    options.CONSUMER.add(
-        "tested", value_types.FLAG, False, "", since=FORMAT
+    options.CONSUMER.add_option(
+        "tested", value_types.FLAG, False, "", since_format=FORMAT
     )  # this process also parses the nodes' files
     yield nodes
     nodes.close()

@@ -6,7 +6,7 @@ idempotency key, and in letters.
 
 from __future__ import annotations
 
-from crowd.config.replays import erase_search_text
+from crowd.config.replays import erase_replay_text_filter
 from crowd.model.command import (
     Accept,
     CreateDeadLetters,
@@ -34,7 +34,7 @@ def same_entry(one, other):
         return False
     if not isinstance(first, Accept | CreateDeadLetters | Relocate):
         ours, theirs = _definitions(first), _definitions(second)
-        is_same = [*map(erase_search_text, ours)] == [*map(erase_search_text, theirs)]
+        is_same = [*map(erase_replay_text_filter, ours)] == [*map(erase_replay_text_filter, theirs)]
         return ours != theirs and first.request_id == second.request_id and is_same
     return all(
         ours == theirs or is_tombstone(ours) or is_tombstone(theirs)
@@ -97,9 +97,9 @@ class ErasedIsGone(Check):
     def _check_entry(self, process, index, value):
         story = self.truth.story
         for each in _definitions(value):
-            if process.engine.ledger.consumer_id(each.name) is None and each != erase_search_text(
-                each
-            ):
+            if process.engine.ledger.consumer_id(
+                each.name
+            ) is None and each != erase_replay_text_filter(each):
                 self.fail(
                     f"{process.name} still has the search text of {each.name} in entry {index}"
                 )

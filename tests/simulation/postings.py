@@ -15,7 +15,7 @@ import hashlib
 import msgspec
 
 from crowd.config import options
-from crowd.config.policy import ApiKeyPolicy, Policy
+from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.route_admission import AdmissionRegistry
 from tests.simulation.front import ROUTE
@@ -44,10 +44,12 @@ API_KEYS = tuple(
     ApiKeyPolicy(name, (hashlib.sha256(name.encode()).hexdigest(),)) for name in CREDENTIALS
 )
 POLICIES = (
-    Policy(SHOP, methods=("POST",), keys=API_KEYS, key_from=("bearer",), many=True),
-    Policy(BY_BODY, keys=API_KEYS, key_from=("bearer",), many=True, idempotency=("json:/id",)),
-    Policy(BY_HEADER, many=True, idempotency=("header:x-event-id",)),
-    Policy(EVENTS, methods=("POST",), many=True, idempotency="event"),
+    AdmissionPolicy(SHOP, methods=("POST",), keys=API_KEYS, key_from=("bearer",), many=True),
+    AdmissionPolicy(
+        BY_BODY, keys=API_KEYS, key_from=("bearer",), many=True, idempotency=("json:/id",)
+    ),
+    AdmissionPolicy(BY_HEADER, many=True, idempotency=("header:x-event-id",)),
+    AdmissionPolicy(EVENTS, methods=("POST",), many=True, idempotency="event"),
 )
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import json
 
-from crowd.config.replays import sync_replay_settings
+from crowd.config.replays import inherit_consumer_settings
 from crowd.model.command import (
     NO_FILE_HASH,
     Accept,
@@ -179,7 +179,7 @@ class Story:
         for consumer in self.living():
             if consumer.replay_of in self.names:
                 of = self.consumers[self.names[consumer.replay_of]].definition
-                wanted = sync_replay_settings(consumer.definition, of)
+                wanted = inherit_consumer_settings(consumer.definition, of)
                 if wanted != consumer.definition:
                     consumer.replaced.append((self.last_position, consumer.definition))
                     consumer.definition = wanted

@@ -43,7 +43,7 @@ ASKED = 6
 def declare():
     """Register the test-only option, as `crowd.config.options` would."""
     if OPTION not in options.CONSUMER.known:
-        options.CONSUMER.add(OPTION, value_types.FLAG, False, "", since=FORMAT)
+        options.CONSUMER.add_option(OPTION, value_types.FLAG, False, "", since_format=FORMAT)
 
 
 def put_back():

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.cli.arguments import add_json_option, set_command_description
 from crowd.cli.output import CommandOutput, print_output
 from crowd.config import value_types
-from crowd.config.table_reader import format_value
+from crowd.config.table_reader import format_for_error
 
 if TYPE_CHECKING:
     import argparse
@@ -51,12 +51,12 @@ def format_key_and_config(name: str, key: str) -> list[str]:
         value_types.NAME.parse(name)
     except ValueError:
         raise ValueError(
-            f"found {format_value(name)}; expected {value_types.NAME.expected}"
+            f"found {format_for_error(name)}; expected {value_types.NAME.expected}"
         ) from None
     return [
         key,
         "",
         "[[route.key]]",
-        f"name = {format_value(name)}",
-        f"sha256 = [{format_value(sha256(key.encode('ascii')).hexdigest())}]",
+        f"name = {format_for_error(name)}",
+        f"sha256 = [{format_for_error(sha256(key.encode('ascii')).hexdigest())}]",
     ]

@@ -73,10 +73,10 @@ def missing_library_error(consumer: ConsumerDefinition) -> str:
     return destination.missing_library_error
 
 
-def format_3_feature(consumer: ConsumerDefinition) -> str:
+def feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
     """Name the destination feature for which a consumer needs log format version 3, or ""."""
     destination = destination_of(consumer.url)
-    return "" if destination is None else destination.format_3_feature(consumer)
+    return "" if destination is None else destination.feature_needing_log_format_3(consumer)
 
 
 def sqs_over_http_warning(consumer: ConsumerDefinition) -> tuple[str, str] | None:

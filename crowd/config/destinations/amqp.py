@@ -61,7 +61,7 @@ def _normalize_url(text: str) -> str:
     return text.removesuffix("/")
 
 
-def _format_3_feature(consumer: ConsumerDefinition) -> str:
+def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
     return "the list of hosts" if "," in urlsplit(consumer.url).netloc else ""
 
 
@@ -85,15 +85,15 @@ _NAME: Final = ValueType(
     f'a name such as "leads", of at most {_NAME_BYTES_MAX} bytes', "", _parse_amqp_name
 )
 
-QUEUE: Final = options.CONSUMER.add("amqp.queue", _NAME, None, """
-    [RabbitMQ queue](../how-to/rabbitmq.md) to publish to. It must already exist.""", since=2)  # fmt: skip
-EXCHANGE: Final = options.CONSUMER.add("amqp.exchange", _NAME, None, """
-    [RabbitMQ exchange](../how-to/rabbitmq.md) to publish to, instead of a queue.""", since=2)  # fmt: skip
-ROUTING_KEY: Final = options.CONSUMER.add("amqp.routing_key", _NAME, None, """
-    Routing key of the messages published to `exchange`. Empty by default.""", since=2)  # fmt: skip
+QUEUE: Final = options.CONSUMER.add_option("amqp.queue", _NAME, None, """
+    [RabbitMQ queue](../how-to/rabbitmq.md) to publish to. It must already exist.""", since_format=2)  # fmt: skip
+EXCHANGE: Final = options.CONSUMER.add_option("amqp.exchange", _NAME, None, """
+    [RabbitMQ exchange](../how-to/rabbitmq.md) to publish to, instead of a queue.""", since_format=2)  # fmt: skip
+ROUTING_KEY: Final = options.CONSUMER.add_option("amqp.routing_key", _NAME, None, """
+    Routing key of the messages published to `exchange`. Empty by default.""", since_format=2)  # fmt: skip
 
 AMQP: Final = Destination(
     "RabbitMQ", ("amqp", "amqps"), "amqp://rabbit.internal:5672", _normalize_url,
     (QUEUE, EXCHANGE, ROUTING_KEY), _check_amqp_settings, "pika", "amqp",
-    format_3_feature=_format_3_feature,
+    feature_needing_log_format_3=_feature_needing_log_format_3,
 )  # fmt: skip

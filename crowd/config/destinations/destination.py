@@ -26,7 +26,7 @@ class Destination(msgspec.Struct, frozen=True):
     ValueError. ``options`` apply only to this type, and ``check`` records inconsistent settings in
     a consumer's table. ``library`` is the client module that its sender imports, and ``extra`` is
     the package extra that installs it; both are empty if none is needed. ``needs_library`` exempts
-    some consumers from that. ``format_3_feature`` names what a consumer uses, other than an option,
+    some consumers from that. ``feature_needing_log_format_3`` names what a consumer uses, other than an option,
     that requires log format 3, or returns "".
     """
 
@@ -39,7 +39,7 @@ class Destination(msgspec.Struct, frozen=True):
     library: str = ""
     extra: str = ""
     needs_library: Callable[[ConsumerDefinition], bool] = lambda _: True
-    format_3_feature: Callable[[ConsumerDefinition], str] = lambda _: ""
+    feature_needing_log_format_3: Callable[[ConsumerDefinition], str] = lambda _: ""
 
     @property
     def missing_library_error(self) -> str:

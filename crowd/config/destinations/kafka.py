@@ -74,14 +74,14 @@ _TOPIC: Final = ValueType(
     regex_parser(re.compile(r"(?!\.{1,2}\Z)[a-zA-Z0-9._-]{1,249}\Z")),
 )
 
-TOPIC: Final = options.CONSUMER.add("kafka.topic", _TOPIC, None, """
-    [Kafka topic](../how-to/kafka.md) to produce to. It must already exist.""", since=2)  # fmt: skip
-MECHANISM: Final = options.CONSUMER.add(
+TOPIC: Final = options.CONSUMER.add_option("kafka.topic", _TOPIC, None, """
+    [Kafka topic](../how-to/kafka.md) to produce to. It must already exist.""", since_format=2)  # fmt: skip
+MECHANISM: Final = options.CONSUMER.add_option(
     "kafka.mechanism", one_of("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", OAUTHBEARER), "PLAIN", """
     SASL mechanism for authenticating to Kafka as [`auth.user`](#consumerauthuser). `"PLAIN"` sends the password in
-    clear text, so use it only with TLS. [`auth.oauth2`](../how-to/kafka.md#oauth-20) implies `"OAUTHBEARER"`.""", since=2)  # fmt: skip
-EXTENSIONS: Final = options.CONSUMER.add("kafka.oauth2_extensions", _EXTENSIONS, {}, """
-    SASL extensions that are sent with the OAuth 2.0 token, as Confluent Cloud requires.""", since=3)  # fmt: skip
+    clear text, so use it only with TLS. [`auth.oauth2`](../how-to/kafka.md#oauth-20) implies `"OAUTHBEARER"`.""", since_format=2)  # fmt: skip
+EXTENSIONS: Final = options.CONSUMER.add_option("kafka.oauth2_extensions", _EXTENSIONS, {}, """
+    SASL extensions that are sent with the OAuth 2.0 token, as Confluent Cloud requires.""", since_format=3)  # fmt: skip
 
 KAFKA: Final = Destination(
     "Kafka", ("kafka", TLS_SCHEME), "kafka://k1:9092,k2:9092", _normalize_url,

@@ -25,13 +25,13 @@ _TABLE: Final = ValueType(
     regex_parser(re.compile(r'[^."\x00-\x1f]{1,63}(\.[^."\x00-\x1f]{1,63})?\Z')),
 )
 
-TABLE: Final = CONSUMER.add("postgresql.table", _TABLE, None, """
+TABLE: Final = CONSUMER.add_option("postgresql.table", _TABLE, None, """
     [PostgreSQL table](../how-to/postgresql.md) to insert into. Include the schema unless it is in the
-    user's `search_path`. The name is case-sensitive.""", since=2)  # fmt: skip
-TLS: Final = CONSUMER.add("postgresql.tls", value_types.FLAG, False, """
+    user's `search_path`. The name is case-sensitive.""", since_format=2)  # fmt: skip
+TLS: Final = CONSUMER.add_option("postgresql.tls", value_types.FLAG, False, """
     Whether to require TLS and verify the server, like `?sslmode=verify-full` in `url`. This is implied if any
     [`tls`](#consumertlsauthority) file is set and `url` has no [`sslmode`](../how-to/postgresql.md#tls).""",
-    since=2)  # fmt: skip
+    since_format=2)  # fmt: skip
 
 _SSL_MODE: Final = re.compile("sslmode=(disable|allow|prefer|require|verify-ca|verify-full)")
 
@@ -78,5 +78,5 @@ def _check_postgresql_settings(table: TableReader, consumer: ConsumerDefinition)
 POSTGRESQL: Final = Destination(
     "PostgreSQL", ("postgresql", "postgres"), "postgresql://db.example:5432/shop", _normalize_url,
     (TABLE, TLS), _check_postgresql_settings, "asyncpg", "postgresql",
-    format_3_feature=lambda consumer: "the sslmode" if "?" in consumer.url else "",
+    feature_needing_log_format_3=lambda consumer: "the sslmode" if "?" in consumer.url else "",
 )  # fmt: skip

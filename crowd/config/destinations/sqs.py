@@ -50,7 +50,7 @@ def uses_credential_chain(consumer: ConsumerDefinition) -> bool:
     return options.LOGIN.password.value_in(consumer) is None
 
 
-def _format_3_feature(consumer: ConsumerDefinition) -> str:
+def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
     return "the AWS credential chain" if uses_credential_chain(consumer) else ""
 
 
@@ -76,14 +76,14 @@ def _check_sqs_settings(table: TableReader, consumer: ConsumerDefinition) -> Non
         table.subtable("sqs").add_problem("endpoint", "an https:// URL, because tls is set")
 
 
-ENDPOINT: Final = options.CONSUMER.add("sqs.endpoint", value_types.URL, None, """
+ENDPOINT: Final = options.CONSUMER.add_option("sqs.endpoint", value_types.URL, None, """
     [SQS](../how-to/sqs.md) endpoint to use instead of `https://sqs.REGION.amazonaws.com`, such as a VPC endpoint,
-    a China region or an SQS-compatible service.""", since=2)  # fmt: skip
-SESSION_TOKEN: Final = options.CONSUMER.add("sqs.session_token", value_types.SECRET, None, """
-    Reference to the session token of temporary AWS credentials.""", since=2)  # fmt: skip
+    a China region or an SQS-compatible service.""", since_format=2)  # fmt: skip
+SESSION_TOKEN: Final = options.CONSUMER.add_option("sqs.session_token", value_types.SECRET, None, """
+    Reference to the session token of temporary AWS credentials.""", since_format=2)  # fmt: skip
 
 SQS: Final = Destination(
     "Amazon SQS", ("sqs",), "sqs://eu-central-1/123456789012/leads.fifo", _validate_url,
     (ENDPOINT, SESSION_TOKEN), _check_sqs_settings, "botocore", "aws",
-    uses_credential_chain, _format_3_feature,
+    uses_credential_chain, _feature_needing_log_format_3,
 )  # fmt: skip

@@ -45,12 +45,12 @@ Without its precondition, a conditional write would overwrite a newer version an
 class EncodedRequest(msgspec.Struct, frozen=True, gc=False):
     """A serialized HTTP request to a consumer. ``head`` ends with the empty line after the headers.
 
-    ``answer_bytes_max`` is the number of bytes of the response body to keep.
+    ``response_bytes_max`` is the number of bytes of the response body to keep.
     """
 
     head: bytes
     body: bytes
-    answer_bytes_max: int = 0
+    response_bytes_max: int = 0
 
 
 class RequestEncoder:

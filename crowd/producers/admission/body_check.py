@@ -26,7 +26,7 @@ from crowd.producers.admission.verdict import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.config.policy import Policy
+    from crowd.config.policy import AdmissionPolicy
 
 SMALL_BYTES: Final = 16 * 1024
 """Largest decoded body checked in the reactor: 0.1 ms for typical JSON, 4 ms at worst."""
@@ -54,7 +54,7 @@ class CheckedBody(msgspec.Struct, frozen=True, gc=False):
     events: Sequence[tuple[bytes, bytes]] = ()
 
 
-def body_check_settings(policy: Policy) -> BodyCheckSettings:
+def body_check_settings(policy: AdmissionPolicy) -> BodyCheckSettings:
     by_event = policy.idempotency == "event"
     return BodyCheckSettings(
         policy.content, policy.many, by_event, policy.decoded_bytes_max, policy.id_selectors,

@@ -25,7 +25,7 @@ from crowd.producers.admission.verdict import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.config.policy import Policy
+    from crowd.config.policy import AdmissionPolicy
     from crowd.producers.admission.body_check import CheckedBody
     from crowd.producers.admission.signatures import VerifierSource
     from crowd.producers.admission.verdict import Header, Verdict
@@ -58,7 +58,7 @@ class RouteAdmission:
     The constructor raises ValueError for an invalid policy.
     """
 
-    def __init__(self, policy: Policy, secrets: VerifierSource | None = None) -> None:
+    def __init__(self, policy: AdmissionPolicy, secrets: VerifierSource | None = None) -> None:
         self._requires_any = policy.require == "any"
         self._keys = ApiKeyAuthenticator(policy.keys, policy.key_from) if policy.keys else None
         self.query_key_names = frozenset() if self._keys is None else self._keys.query_names

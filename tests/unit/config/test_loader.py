@@ -15,7 +15,6 @@ from crowd.config.loader import (
     from_text,
     load_file,
     load_with_settings_report,
-    routes_and_consumers,
     single_node_config,
 )
 from crowd.config.node_tables import ProducerPortTLS
@@ -548,7 +547,7 @@ def test_file_hash_covers_schema_contents(tmp_path):
 
 def test_definitions_round_trip_through_the_command_encoding():
     configuration = from_text(COMPLETE_FILE, "node.toml")
-    routes, consumers = routes_and_consumers(configuration)
+    routes, consumers = configuration.routes, configuration.consumers
     command = Define("a", configuration.file_hash, routes, consumers)
     assert decode_command(encode_command(command)) == command
 
@@ -582,7 +581,7 @@ def test_wait_creates_a_policy_without_admission_checks():
         from_text(f"[[route]]\npath = '/a'\n{wait}", "a") for wait in ("", "wait = '30 s'")
     ]
     assert [[each.wait_s for each in one.policies] for one in configurations] == [[], [30.0]]
-    assert configurations[1].policies[0].has_no_checks
+    assert configurations[1].policies[0].admits_every_request
     assert configurations[0].file_hash != configurations[1].file_hash
 
 

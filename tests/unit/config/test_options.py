@@ -9,7 +9,7 @@ import pytest
 
 from crowd.admin.ops.consumers import definition_to_json
 from crowd.config import options, value_types
-from crowd.config.loader import from_text, load_with_settings_report, routes_and_consumers
+from crowd.config.loader import from_text, load_with_settings_report
 from crowd.ledger import Ledger
 from crowd.model.codec import pack, unpack
 from crowd.model.command import (
@@ -54,7 +54,7 @@ def declare():
             del table.known[name]
 
     def declare(table, name, type_, default, since=2):
-        return table.add(name, type_, default, "What it is for.", since=since)
+        return table.add_option(name, type_, default, "What it is for.", since_format=since)
 
     yield declare
     for table, known in zip(tables, before, strict=True):
@@ -67,7 +67,8 @@ def file_of(text):
     return Define(
         "a",
         configuration.file_hash,
-        *routes_and_consumers(configuration),
+        configuration.routes,
+        configuration.consumers,
         configuration.idempotency,
     )
 
@@ -155,12 +156,12 @@ def test_node_local_option_is_never_written_to_the_log(declare):
     assert (cores.value_in(used.node), letters.value_in(used.limits)) == (2, 2**20)
     assert [greets.value_in(policy) for policy in used.policies] == [True]
     assert (cores.value_in(before.node), letters.value_in(before.limits)) == (1, None)
-    assert routes_and_consumers(used) == routes_and_consumers(before)
+    assert (used.routes, used.consumers) == (before.routes, before.consumers)
     assert used.file_hash != before.file_hash, "differing policies must be detected"
 
 
 def test_replicated_options_declare_their_minimum_log_format():
-    """A cluster uses `since` to reject options that some member does not support."""
+    """A cluster uses `since_format` to reject options that some member does not support."""
     tables = (options.CONSUMER, options.ROUTE)
     known = [
         option
@@ -169,7 +170,7 @@ def test_replicated_options_declare_their_minimum_log_format():
         if option
     ]
     assert known
-    assert {option.name for option in known if not 2 <= option.since <= FORMAT} == set()
+    assert {option.name for option in known if not 2 <= option.since_format <= FORMAT} == set()
 
 
 def test_only_options_in_use_are_shown(declare):

@@ -7,7 +7,6 @@ from crowd.config import options
 from crowd.config.loader import (
     from_text,
     load_with_settings_report,
-    routes_and_consumers,
     single_node_config,
 )
 from crowd.ledger.route_warnings import routes_without_consumer
@@ -31,7 +30,7 @@ def warnings(tmp_path):
 
 def test_route_stays_out_of_the_log_and_needs_no_consumer(warnings):
     configuration = from_text(PASSED, "test")
-    assert routes_and_consumers(configuration) == ((), ())
+    assert (configuration.routes, configuration.consumers) == ((), ())
     assert [route.path for route in configuration.pass_through] == ["/<path:rest>"]
     assert (routes_without_consumer(configuration.routes, ()), warnings(PASSED)) == ([], ())
 

@@ -33,7 +33,7 @@ from tests.unit.http.client.rig import Endpoint
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.config.policy import Policy
+    from crowd.config.policy import AdmissionPolicy
     from crowd.http.server.channel import Channel
     from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.idempotency import BulkRequestResult
@@ -238,7 +238,7 @@ class InMemoryServer:
     def __init__(
         self,
         limits: WebLimits,
-        policies: Sequence[Policy] = (),
+        policies: Sequence[AdmissionPolicy] = (),
         routes: Sequence[tuple[str, tuple[str, ...]]] = (),
         proxies: TrustedProxies | None = None,
     ) -> None:
@@ -251,7 +251,9 @@ class InMemoryServer:
         through = ReadProxy(self.upstreams, b"thisnode")
         self.counters = RejectionCounters()
         admission_checks = {
-            policy.path: RouteAdmission(policy) for policy in policies if not policy.has_no_checks
+            policy.path: RouteAdmission(policy)
+            for policy in policies
+            if not policy.admits_every_request
         }
         self.admissions = AdmissionRegistry(
             admission_checks, self.wall_us, self.clock.seconds, self.counters, proxies

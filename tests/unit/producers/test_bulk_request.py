@@ -7,16 +7,16 @@ import json
 
 import pytest
 
-from crowd.config.policy import Policy
+from crowd.config.policy import AdmissionPolicy
 from crowd.model.errors import KeyReusedError, OutcomeUnknownError
 from crowd.model.idempotency import BulkRequestResult, are_valid_key_records, unpack_key_records
 from crowd.model.message import Position
 from crowd.producers.admission.bulk_split import ELEMENTS_MAX
 from crowd.producers.idempotency import cloudevent_digests, key_and_request_digests
 
-MANY = Policy("/leads", ("POST",), many=True)
-EVENTS = Policy("/leads", ("POST",), many=True, idempotency="event")
-ONE_EVENT = Policy("/leads", ("POST",), idempotency="event")
+MANY = AdmissionPolicy("/leads", ("POST",), many=True)
+EVENTS = AdmissionPolicy("/leads", ("POST",), many=True, idempotency="event")
+ONE_EVENT = AdmissionPolicy("/leads", ("POST",), idempotency="event")
 LINES = b"application/x-ndjson"
 BATCH = b"application/cloudevents-batch+json"
 

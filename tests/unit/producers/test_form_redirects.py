@@ -7,7 +7,7 @@ import json
 import pytest
 
 from crowd.config import value_types
-from crowd.config.policy import Policy, RateLimitPolicy
+from crowd.config.policy import AdmissionPolicy, RateLimitPolicy
 from crowd.delivery.response_waiters import WaitResult
 from crowd.model.errors import BacklogFullError
 from crowd.model.idempotency import DuplicateResult
@@ -21,8 +21,8 @@ BROWSER = b"Accept: text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=
 
 @pytest.fixture
 def server(make_server):
-    policy = Policy("/leads", wait_s=30.0, options=(("thanks", json.dumps(PAGE)),))
-    assert policy.has_no_checks
+    policy = AdmissionPolicy("/leads", wait_s=30.0, options=(("thanks", json.dumps(PAGE)),))
+    assert policy.admits_every_request
     return make_server(policies=[policy])
 
 
@@ -75,7 +75,7 @@ def test_rejected_form_is_redirected_to_sorry_page(make_server, post):
         (texts, (), (503, None)),
     ):
         rate = RateLimitPolicy(per_s=0.1, burst=1, by="address")
-        server = make_server(policies=[Policy("/leads", rate=rate, options=options)])
+        server = make_server(policies=[AdmissionPolicy("/leads", rate=rate, options=options)])
         first, second = server.connect(), server.connect()
         first.send(post(b"/leads", b"a=b", *headers))
         server.message_log.offered[-1][-1].errback(BacklogFullError("full"))
@@ -135,7 +135,7 @@ def test_only_browser_navigation_is_redirected(server, ask, headers, is_page):
 
 def test_early_rejection_is_redirected_to_sorry_page(make_server, post):
     """Covers an oversized body, and a route that is not in the log yet."""
-    policy = Policy("/leads", options=(("sorry", json.dumps(OTHER)),))
+    policy = AdmissionPolicy("/leads", options=(("sorry", json.dumps(OTHER)),))
     server = make_server(policies=[policy], body_bytes_max=50_000)
     large = b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 50001\r\n%s\r\n\r\n"
     for headers, expected in ((BROWSER, 303), (b"Accept: */*", 413)):
@@ -151,7 +151,7 @@ def test_early_rejection_is_redirected_to_sorry_page(make_server, post):
 
 def test_redirected_rejection_is_counted(make_server, post):
     rate = RateLimitPolicy(per_s=0.1, burst=1, by="address")
-    policy = Policy("/leads", rate=rate, options=(("sorry", json.dumps(OTHER)),))
+    policy = AdmissionPolicy("/leads", rate=rate, options=(("sorry", json.dumps(OTHER)),))
     server = make_server(policies=[policy])
     for _ in range(3):
         server.connect().send(post(b"/leads", b"a=b", BROWSER))

@@ -6,16 +6,16 @@ from hashlib import sha256
 
 import pytest
 
-from crowd.config.policy import ApiKeyPolicy, Policy
+from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy
 
 ADA, BOB = b"Authorization: Bearer ada", b"Authorization: Bearer bob"
 PRODUCER = (ApiKeyPolicy("shop", (sha256(b"secret").hexdigest(),)),)
 AS_PRODUCER = b"X-Producer: secret"
 POLICIES = {
-    "acknowledges": Policy("/leads"),
-    "may wait": Policy("/leads", wait_s=10.0),
-    "responds": Policy("/leads", wait_s=10.0, answer="upstream"),
-    "many": Policy("/leads", many=True),
+    "acknowledges": AdmissionPolicy("/leads"),
+    "may wait": AdmissionPolicy("/leads", wait_s=10.0),
+    "responds": AdmissionPolicy("/leads", wait_s=10.0, answer="upstream"),
+    "many": AdmissionPolicy("/leads", many=True),
 }
 
 
@@ -55,6 +55,8 @@ def test_cookies_count_for_a_conditional_write(server, post):
 def test_authenticated_producer_shares_its_keys_unless_responses_are_returned(
     make_server, post, wait_s, count
 ):
-    policy = Policy("/leads", keys=PRODUCER, key_from=("header:x-producer",), wait_s=wait_s)
+    policy = AdmissionPolicy(
+        "/leads", keys=PRODUCER, key_from=("header:x-producer",), wait_s=wait_s
+    )
     server = make_server(policies=[policy])
     assert keys(server, post, [AS_PRODUCER, ADA], [AS_PRODUCER, BOB]) == count

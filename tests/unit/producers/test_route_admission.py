@@ -9,14 +9,20 @@ from hashlib import sha256
 import msgspec
 import pytest
 
-from crowd.config.policy import ApiKeyPolicy, ContentPolicy, CorsPolicy, Policy, RateLimitPolicy
+from crowd.config.policy import (
+    AdmissionPolicy,
+    ApiKeyPolicy,
+    ContentPolicy,
+    CorsPolicy,
+    RateLimitPolicy,
+)
 from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.errors import BacklogFullError
 from crowd.model.message import Position, producer_name
 from crowd.producers.admission.verdict import RejectionReason
 
 KEY = b"crowd_one"
-KEYS = Policy(
+KEYS = AdmissionPolicy(
     "/leads", keys=(ApiKeyPolicy("shop-a", (sha256(KEY).hexdigest(),)),), key_from=("bearer",)
 )
 SHOWN = b"Authorization: Bearer " + KEY
@@ -182,7 +188,7 @@ def test_catch_all_policy_cannot_be_bypassed_by_path_spelling(make_server, post)
 
 SHOP = b"https://shop.example"
 PAGES = CorsPolicy((SHOP.decode(),), ("Content-Type",), ("Crowd-Message-Id",), False, 600)
-PAGED = Policy("/leads", ("POST", "PUT"), cors=PAGES)
+PAGED = AdmissionPolicy("/leads", ("POST", "PUT"), cors=PAGES)
 ORIGIN = b"Origin: " + SHOP
 ALLOWED = b"access-control-allow-origin"
 
@@ -231,7 +237,7 @@ def test_invalid_preflight_or_plain_options_grants_no_methods(paged, target, hea
 
 def test_catch_all_cors_policy_does_not_apply_to_other_route(make_server):
     below = make_server(
-        policies=[Policy("/any/<path:rest>", ("POST",), cors=PAGES)],
+        policies=[AdmissionPolicy("/any/<path:rest>", ("POST",), cors=PAGES)],
         routes=[("/any/own", ("POST",)), ("/any/<path:rest>", ("POST",))],
     )
     producer = below.connect()
@@ -315,7 +321,7 @@ JSON = b"Content-Type: application/json"
 
 @pytest.fixture
 def checked(make_server):
-    return make_server(policies=[Policy("/leads", ("POST",), content=CONTENT)])
+    return make_server(policies=[AdmissionPolicy("/leads", ("POST",), content=CONTENT)])
 
 
 def test_validated_body_is_stored_unchanged(checked, post):
@@ -394,7 +400,7 @@ def test_guesses_with_large_bodies_are_limited_by_forwarded_address(make_server,
 
 def test_address_from_trusted_proxy_is_stored_and_rate_limited(make_server, post):
     behind = make_server(
-        policies=[Policy("/leads", rate=RateLimitPolicy(1.0, 1, "address"))],
+        policies=[AdmissionPolicy("/leads", rate=RateLimitPolicy(1.0, 1, "address"))],
         proxies=TrustedProxies(("192.0.2.0/24",), "X-Forwarded-For"),
     )
     producer = behind.connect()

@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 
-from crowd.config.policy import ContentPolicy, Policy
+from crowd.config.policy import AdmissionPolicy, ContentPolicy
 from crowd.model.errors import RefusedError
 from crowd.producers.admission.body_check import (
     SMALL_BYTES,
@@ -205,10 +205,10 @@ def test_small_bodies_are_validated_inline():
     assert CHECK.is_cheap_enough_for_reactor(asked(b"none", coded))
     assert not CHECK.is_cheap_enough_for_reactor(asked(large))
     assert not CHECK.is_cheap_enough_for_reactor(asked(gzip.compress(large), coded))
-    many = BodyCheck(body_check_settings(Policy("/leads", many=True)))
+    many = BodyCheck(body_check_settings(AdmissionPolicy("/leads", many=True)))
     assert many.is_cheap_enough_for_reactor(asked(large, typed(b"text/plain")))
     assert not many.is_cheap_enough_for_reactor(asked(large, typed(b"application/json")))
-    assert BodyCheck(body_check_settings(Policy("/leads"))).is_cheap_enough_for_reactor(
+    assert BodyCheck(body_check_settings(AdmissionPolicy("/leads"))).is_cheap_enough_for_reactor(
         asked(large)
     )
 
@@ -226,7 +226,7 @@ class Later:
 
 def test_request_resumes_after_body_is_validated(make_server, post):
     """Other requests are served meanwhile, and the body is stored unchanged."""
-    server = make_server(policies=(Policy("/leads", content=JSON),))
+    server = make_server(policies=(AdmissionPolicy("/leads", content=JSON),))
     server.admissions._checks = later = Later()
     large, small, bad = (server.connect() for _ in range(3))
     body = b"[%s]" % b",".join([b"1"] * SMALL_BYTES)

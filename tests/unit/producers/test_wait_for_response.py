@@ -7,7 +7,13 @@ from hashlib import sha256
 
 import pytest
 
-from crowd.config.policy import ApiKeyPolicy, CertificatePolicy, CorsPolicy, Policy, RateLimitPolicy
+from crowd.config.policy import (
+    AdmissionPolicy,
+    ApiKeyPolicy,
+    CertificatePolicy,
+    CorsPolicy,
+    RateLimitPolicy,
+)
 from crowd.delivery.response_waiters import WaitResult
 from crowd.model.errors import NoQuorumError
 from crowd.model.idempotency import DuplicateResult
@@ -28,7 +34,7 @@ CREATED = WaitResult(
 @pytest.fixture
 def waiting(make_server):
     """Return a server whose ``/leads`` route allows waits of up to 30 seconds."""
-    return make_server(policies=[Policy("/leads", wait_s=30.0)])
+    return make_server(policies=[AdmissionPolicy("/leads", wait_s=30.0)])
 
 
 def accepted(server, post, *headers, target=b"/leads"):
@@ -206,7 +212,7 @@ def test_conditional_write_waits_for_route_limit_or_preferred_time(waiting, post
 
 def test_fractional_wait_limit_is_rounded_up(make_server, post):
     """Rounding down to 0 s would silently disable waiting."""
-    server = make_server(policies=[Policy("/leads", wait_s=0.5)])
+    server = make_server(policies=[AdmissionPolicy("/leads", wait_s=0.5)])
     producer = accepted(server, post, b"Prefer: wait=10")
     ((_, _, within_s, ended),) = server.waits.asked
     assert within_s == 1
@@ -306,7 +312,7 @@ def test_disconnect_after_response_cancels_nothing(waiting, post):
 
 
 def test_route_cors_headers_replace_consumer_cors_headers(make_server, post):
-    server = make_server(policies=[Policy("/leads", ("POST",), cors=CORS, wait_s=9.0)])
+    server = make_server(policies=[AdmissionPolicy("/leads", ("POST",), cors=CORS, wait_s=9.0)])
     producer = accepted(server, post, b"Prefer: wait=5", PAGE)
     headers = ((b"Access-Control-Allow-Origin", b"*"), (b"X-A", b"b"))
     server.waits.asked[0][3].callback(WaitResult("delivered", 200, headers, b""))
@@ -322,7 +328,7 @@ def test_route_cors_headers_replace_consumer_cors_headers(make_server, post):
 @pytest.fixture
 def fronted(make_server):
     """Return a server whose ``/leads`` route returns the upstream's response."""
-    return make_server(policies=[Policy("/leads", wait_s=10.0, answer="upstream")])
+    return make_server(policies=[AdmissionPolicy("/leads", wait_s=10.0, answer="upstream")])
 
 
 @pytest.mark.parametrize("ending", [CREATED, WaitResult("delivered", 422, ((b"A", b"b"),), b"no")])
@@ -405,7 +411,7 @@ def test_status_head_request_has_no_body(server):
 
 
 def test_status_on_keyed_route_requires_key_and_lists_consumers(make_server):
-    server = make_server(policies=[Policy("/leads", keys=(KEY,), key_from=("bearer",))])
+    server = make_server(policies=[AdmissionPolicy("/leads", keys=(KEY,), key_from=("bearer",))])
     assert kind(read(server, 3)) == (401, "no-credential")
     assert kind(read(server, 3, b"Authorization: Bearer no")) == (401, "unknown-credential")
     document = json.loads(read(server, 3, SHOWN).answers[0].body)
@@ -420,7 +426,7 @@ def test_status_on_route_with_waits_lists_consumers(waiting):
 
 
 def test_status_requires_route_client_certificate(make_server):
-    policy = Policy("/leads", certificates=(CertificatePolicy("shop", ("dns:shop",)),))
+    policy = AdmissionPolicy("/leads", certificates=(CertificatePolicy("shop", ("dns:shop",)),))
     assert kind(read(make_server(policies=[policy]), 3)) == (403, "wrong-certificate")
 
 
@@ -447,12 +453,14 @@ def test_status_of_message_on_unconfigured_route_is_404(server):
 
 
 def test_status_queries_count_toward_route_rate_limit(make_server):
-    server = make_server(policies=[Policy("/leads", rate=RateLimitPolicy(0.001, 2, "address"))])
+    server = make_server(
+        policies=[AdmissionPolicy("/leads", rate=RateLimitPolicy(0.001, 2, "address"))]
+    )
     assert [read(server, 3).statuses for _ in range(3)] == [[200], [200], [429]]
 
 
 def test_status_uses_route_cors_policy(make_server):
-    policy = Policy("/leads", ("POST",), keys=(KEY,), key_from=("bearer",), cors=CORS)
+    policy = AdmissionPolicy("/leads", ("POST",), keys=(KEY,), key_from=("bearer",), cors=CORS)
     server = make_server(policies=[policy])
     (answer,) = read(
         server, 3, PAGE, b"Access-Control-Request-Method: GET", method=b"OPTIONS"

@@ -5,7 +5,11 @@ from __future__ import annotations
 import pytest
 
 from crowd.config import options
-from crowd.config.replays import build_replay_consumer, erase_search_text, has_erased_search_text
+from crowd.config.replays import (
+    build_replay_consumer,
+    erase_replay_text_filter,
+    is_replay_text_filter_erased,
+)
 from crowd.model.command import (
     NO_FILE_HASH,
     Define,
@@ -96,7 +100,7 @@ def test_a_replay_whose_text_is_already_erased_is_ended():
     cluster = begin()
     cluster.fill(3)
     (replay,) = request().command.consumers
-    propose(cluster, Define("a", NO_FILE_HASH, (), (erase_search_text(replay),)))
+    propose(cluster, Define("a", NO_FILE_HASH, (), (erase_replay_text_filter(replay),)))
     for engine in cluster.engines.values():
         assert [each.name for each in engine.ledger.removed_consumers.values()] == [NAME]
         assert engine.ledger.can_compare_state_digest
@@ -105,10 +109,13 @@ def test_a_replay_whose_text_is_already_erased_is_ended():
 @pytest.mark.parametrize("text", ["ab", "^^", "^ ", '"^" ', "é", "李" * 100, TEXT])
 def test_an_erased_definition_has_the_same_length_and_still_filters(text):
     (replay,) = request(text).command.consumers
-    erased = erase_search_text(replay)
+    erased = erase_replay_text_filter(replay)
     sizes = {
         len(encode_command(Define("a", NO_FILE_HASH, (), (each,)))) for each in (replay, erased)
     }
     assert len(sizes) == 1
-    assert (has_erased_search_text(replay), has_erased_search_text(erased)) == (False, True)
+    assert (is_replay_text_filter_erased(replay), is_replay_text_filter_erased(erased)) == (
+        False,
+        True,
+    )
     assert options.REPLAY_TEXT.value_in(erased) == "^"

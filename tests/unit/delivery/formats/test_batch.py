@@ -108,7 +108,7 @@ def test_request_head_byte_for_byte():
         b"\r\n"
     )
     assert made.body == b"3\n2\n1\n"
-    assert made.answer_bytes_max == 0
+    assert made.response_bytes_max == 0
 
 
 def test_replayed_message_has_crowd_replay_header():
@@ -266,7 +266,7 @@ def test_bulk_response_size_limit_grows_with_batch_size_up_to_16_mib():
     assert response_bytes_max(1) == 67_584
     assert response_bytes_max(500) == 1_089_536
     assert response_bytes_max(10_000) == 16 << 20
-    assert form("bulk").encode_batch(items(b"{}")).answer_bytes_max == response_bytes_max(1)
+    assert form("bulk").encode_batch(items(b"{}")).response_bytes_max == response_bytes_max(1)
 
 
 # --- Any messages -----------------------------------------------------------------------------------

@@ -48,7 +48,7 @@ def test_i9_default_form_sends_the_original_request():
     made = form().encode_message(stored, METADATA)
     assert made.head == build_request_head(stored, DESTINATION, METADATA)
     assert made.body is stored.body
-    assert made.answer_bytes_max == 0
+    assert made.response_bytes_max == 0
 
 
 def test_producer_signature_still_verifies_when_consumer_has_no_secrets():

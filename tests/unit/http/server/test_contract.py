@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet import defer, endpoints, protocol, reactor, task
 from twisted.trial.unittest import TestCase
 
-from crowd.config.policy import ApiKeyPolicy, CertificatePolicy, CorsPolicy, Policy
+from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy, CertificatePolicy, CorsPolicy
 from crowd.delivery.response_waiters import WaitResult
 from crowd.http.server.limits import WebLimits
 from crowd.http.server.listener import ProducerFactory, ProducerListener
@@ -157,7 +157,7 @@ def _request(line: bytes, body: bytes = b"", *headers: bytes) -> bytes:
 KEY = b"Authorization: Bearer crowd_key"
 PAGE = b"Origin: https://shop.example"
 ASKS = b"Access-Control-Request-Method: POST"
-POLICY = Policy(
+POLICY = AdmissionPolicy(
     "/keyed",
     ("POST", "PUT"),
     keys=(ApiKeyPolicy("shop-a", (sha256(b"crowd_key").hexdigest(),)),),
@@ -165,7 +165,7 @@ POLICY = Policy(
     cors=CorsPolicy(("https://shop.example",), (), ("Crowd-Message-Id",), False, 600),
 )
 
-MANY = Policy("/many", ("POST", "PUT"), many=True, idempotency="event")
+MANY = AdmissionPolicy("/many", ("POST", "PUT"), many=True, idempotency="event")
 LINES = b"Content-Type: application/x-ndjson"
 
 REQUESTS = {
@@ -517,7 +517,7 @@ class TestListener(TestCase):
             authority, key = create_cluster_ca("leads")
             made = create_node_certificate(authority, key, "leads", "a", ["127.0.0.1"])
             context = _tls_options(*made, authority)
-            policy = Policy(
+            policy = AdmissionPolicy(
                 "/leads",
                 ("POST",),
                 certificates=(CertificatePolicy("shop", ("dns:shop.leads.crowd",)),),

@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.config.policy import (
+    AdmissionPolicy,
     ApiKeyPolicy,
     CertificatePolicy,
     ContentPolicy,
     CorsPolicy,
-    Policy,
     RateLimitPolicy,
     SignaturePolicy,
 )
@@ -142,12 +142,14 @@ def test_arbitrary_authorization_value_is_rejected(value, scheme):
 
 
 def test_route_without_authentication_admits_anonymously():
-    assert RouteAdmission(Policy("/leads")).admit(request_for()) == Admitted("", [(b"Host", b"h")])
+    assert RouteAdmission(AdmissionPolicy("/leads")).admit(request_for()) == Admitted(
+        "", [(b"Host", b"h")]
+    )
 
 
 def test_unauthenticated_large_body_is_rejected_before_reading():
     """This protects memory. A small body is read so that the connection can stay open."""
-    admission = RouteAdmission(Policy("/leads", keys=PRODUCERS, key_from=("bearer",)))
+    admission = RouteAdmission(AdmissionPolicy("/leads", keys=PRODUCERS, key_from=("bearer",)))
     stranger, producer = request_for(), request_for((b"Authorization", b"Bearer " + KEY))
     assert admission.check_before_body(stranger, EARLY_BYTES, expects_continue=False) is None
     for size, waits in ((EARLY_BYTES + 1, False), (1, True)):
@@ -169,7 +171,7 @@ def test_shortcut_for_routes_with_only_keys_agrees_with_the_full_checks():
     admitted = 0
     for _ in range(1000):
         key_from = tuple(rng.sample(sources, rng.randint(1, 4)))
-        admission = RouteAdmission(Policy("/leads", keys=PRODUCERS, key_from=key_from))
+        admission = RouteAdmission(AdmissionPolicy("/leads", keys=PRODUCERS, key_from=key_from))
         headers = [(rng.choice(names), rng.choice(values)) for _ in range(rng.randrange(4))]
         request = request_for(*headers)
         verdict = admission.admit(request)
@@ -195,7 +197,8 @@ def test_shortcut_for_routes_with_only_keys_agrees_with_the_full_checks():
 )
 def test_key_alone_does_not_admit_if_route_has_other_checks(policy):
     admission = RouteAdmission(
-        Policy("/leads", keys=PRODUCERS, key_from=("bearer",), **policy), secrets=lambda: [b"s"]
+        AdmissionPolicy("/leads", keys=PRODUCERS, key_from=("bearer",), **policy),
+        secrets=lambda: [b"s"],
     )
     first = request_for((b"Authorization", b"Bearer " + KEY), (b"Content-Type", b"text/plain"))
     assert admission.admit_by_header_key_alone(first.headers) is None

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from crowd.config.policy import ContentPolicy, Policy
+from crowd.config.policy import AdmissionPolicy, ContentPolicy
 from crowd.producers.admission.bulk_split import (
     BYTES_MAX,
     ELEMENTS_MAX,
@@ -180,7 +180,7 @@ CONTENT = ContentPolicy((), True, 8, True, None, None, 1 << 20, 1 << 20, 1 << 15
 
 
 def admit(body, media=LINES, *fields, content=None, idempotency="header", many=True, most=1 << 20):
-    policy = Policy(
+    policy = AdmissionPolicy(
         "/x", ("POST",), content=content, many=many, idempotency=idempotency, decoded_bytes_max=most
     )
     headers = [(b"Content-Type", media), *fields]

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.config.json_schema import compile_schema, format_json_pointer
-from crowd.config.policy import ContentPolicy, Policy
+from crowd.config.policy import AdmissionPolicy, ContentPolicy
 from crowd.model.content_encoding import TooLargeError, decode
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.admission.content import ContentValidator
@@ -31,7 +31,7 @@ ANYTHING = ContentPolicy(
 
 
 def verdict(body=b"{}", *headers, method=b"POST", **changes):
-    policy = Policy("/leads", content=msgspec.structs.replace(ANYTHING, **changes))
+    policy = AdmissionPolicy("/leads", content=msgspec.structs.replace(ANYTHING, **changes))
     return RouteAdmission(policy).admit(AdmissionRequest(method, [*headers], body, b"", 0.0, 0.0))
 
 
@@ -84,7 +84,7 @@ def test_delete_without_body_skips_content_checks():
 @pytest.mark.parametrize("length", [None, 0])
 def test_delete_with_possibly_empty_body_is_not_rejected_at_head(length):
     policy = msgspec.structs.replace(ANYTHING, types=TYPES)
-    admission = RouteAdmission(Policy("/leads", content=policy))
+    admission = RouteAdmission(AdmissionPolicy("/leads", content=policy))
     for method, type_counts in ((b"DELETE", False), (b"POST", True)):
         refused = admission.check_before_body(
             AdmissionRequest(method, [], b"", b"", 0.0, 0.0), length, expects_continue=True

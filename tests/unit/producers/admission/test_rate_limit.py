@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.config.policy import ApiKeyPolicy, Policy, RateLimitPolicy
+from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy, RateLimitPolicy
 from crowd.producers.admission import rate_limit as rates
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.admission.rate_limit import ProducerRateLimiter, client_key
@@ -99,14 +99,16 @@ def test_address_limit_applies_before_authentication_credential_limit_after():
         ("credential", RejectionReason.NO_CREDENTIAL),
         ("address", RejectionReason.RATE),
     ):
-        policy = Policy("/", keys=keys, key_from=("bearer",), rate=RateLimitPolicy(1.0, 1, by))
+        policy = AdmissionPolicy(
+            "/", keys=keys, key_from=("bearer",), rate=RateLimitPolicy(1.0, 1, by)
+        )
         admission, request = (
             RouteAdmission(policy),
             AdmissionRequest(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0),
         )
         assert admission.admit(request).reason is RejectionReason.NO_CREDENTIAL
         assert admission.admit(request).reason is second
-    admission = RouteAdmission(Policy("/", rate=RateLimitPolicy(1.0, 1, "address")))
+    admission = RouteAdmission(AdmissionPolicy("/", rate=RateLimitPolicy(1.0, 1, "address")))
     assert isinstance(admission.admit(request), Admitted)
     assert admission.admit(request).reason is RejectionReason.RATE
     assert math.isclose(admission._rate._arrival_s[b"192.0.2.7"], 1.0)
@@ -115,7 +117,9 @@ def test_address_limit_applies_before_authentication_credential_limit_after():
 def test_guess_rejected_at_head_counts_once_against_address():
     """Covers a long body, a body of unknown length and Expect: 100-continue."""
     keys = (ApiKeyPolicy("shop", ("0" * 64,)),)
-    policy = Policy("/", keys=keys, key_from=("bearer",), rate=RateLimitPolicy(1.0, 2, "address"))
+    policy = AdmissionPolicy(
+        "/", keys=keys, key_from=("bearer",), rate=RateLimitPolicy(1.0, 2, "address")
+    )
     request = AdmissionRequest(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0)
     for body_bytes, waits in ((10**6, False), (None, False), (1, True)):
         admission = RouteAdmission(policy)
@@ -128,6 +132,6 @@ def test_guess_rejected_at_head_counts_once_against_address():
             RejectionReason.NO_CREDENTIAL,
             RejectionReason.RATE,
         ]
-    admission = RouteAdmission(Policy("/", rate=RateLimitPolicy(1.0, 1, "address")))
+    admission = RouteAdmission(AdmissionPolicy("/", rate=RateLimitPolicy(1.0, 1, "address")))
     assert admission.check_before_body(request, None, expects_continue=False) is None
     assert isinstance(admission.admit(request), Admitted), "what may pass counts when it is here"

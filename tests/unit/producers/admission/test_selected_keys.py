@@ -9,7 +9,7 @@ from hashlib import sha256
 import pytest
 
 from crowd.config.loader import from_text
-from crowd.config.policy import ApiKeyPolicy, Policy
+from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy
 from crowd.model.errors import ConfigurationError
 from crowd.model.message import producer_name
 from crowd.producers.admission.api_keys import KEY_BODY_BYTES_MAX
@@ -21,7 +21,7 @@ FORM = b"Content-Type: application/x-www-form-urlencoded"
 @pytest.fixture
 def server(make_server):
     sources = ("header:x-key", "query:key", "json:/google_key", "form:key")
-    return make_server(policies=[Policy("/leads", keys=KEYS, key_from=sources)])
+    return make_server(policies=[AdmissionPolicy("/leads", keys=KEYS, key_from=sources)])
 
 
 def send(server, *requests):

@@ -15,8 +15,8 @@ from standardwebhooks import Webhook
 
 from crowd.config.policy import (
     SIGNATURE_SCHEMES,
+    AdmissionPolicy,
     ApiKeyPolicy,
-    Policy,
     SignaturePolicy,
     SignatureScheme,
 )
@@ -104,7 +104,7 @@ def request_for(body, headers, wall_s=0.0):
 
 def admission(form, *secrets, custom=None, tolerance_s=300.0):
     policy = SignaturePolicy("shop", form, ("env:A",), tolerance_s, custom, "https://a.example")
-    return RouteAdmission(Policy("/", signature=policy), Secrets(form, *secrets))
+    return RouteAdmission(AdmissionPolicy("/", signature=policy), Secrets(form, *secrets))
 
 
 def refused(found, words):
@@ -381,7 +381,7 @@ def test_requests_are_rejected_while_secret_is_unreadable():
     secret, body, wall_s, headers = GOOD["github"]
     secrets = Secrets("github", secret)
     policy = SignaturePolicy("shop", "github", ("env:A",), 300.0, None)
-    closed = RouteAdmission(Policy("/", signature=policy), secrets)
+    closed = RouteAdmission(AdmissionPolicy("/", signature=policy), secrets)
     secrets.trouble = SecretUnreadableError("env:A", "there is no such variable")
     found = closed.admit(request_for(body, headers, wall_s))
     assert (found.reason, found.retry_after_s) == (RejectionReason.UNCHECKED, 5)
@@ -402,7 +402,7 @@ def test_all_credentials_are_required_unless_require_is_any():
 
     secret, body, wall_s, headers = GOOD["github"]
     signature = SignaturePolicy("github", "github", ("env:A",), 300.0, None)
-    policy = Policy("/", keys=PRODUCERS, key_from=("bearer",), signature=signature)
+    policy = AdmissionPolicy("/", keys=PRODUCERS, key_from=("bearer",), signature=signature)
     shown = (b"Authorization", b"Bearer " + KEY)
     both, signed, keyed = [shown, *headers], headers, [shown]
     named = (b"Crowd-Producer", b"shop-a")
@@ -427,7 +427,9 @@ def test_require_any_reports_error_of_presented_credential():
     secret, body, wall_s, headers = GOOD["github"]
     secrets = Secrets("github", secret)
     signature = SignaturePolicy("github", "github", ("env:A",), 300.0, None)
-    policy = Policy("/", require="any", keys=PRODUCERS, key_from=("bearer",), signature=signature)
+    policy = AdmissionPolicy(
+        "/", require="any", keys=PRODUCERS, key_from=("bearer",), signature=signature
+    )
     some = RouteAdmission(policy, secrets)
     forged = some.admit(request_for(body + b" ", headers, wall_s))
     assert refused(forged, "does not match the body")
@@ -453,7 +455,7 @@ def test_key_headers_are_removed_when_signature_admits_request():
 
     secret, body, wall_s, headers = GOOD["github"]
     signature = SignaturePolicy("github", "github", ("env:A",), 300.0, None)
-    policy = Policy(
+    policy = AdmissionPolicy(
         "/", require="any", keys=PRODUCERS, key_from=("bearer", "header:x-api-key"),
         signature=signature,
     )  # fmt: skip
@@ -495,7 +497,9 @@ def test_builtin_schemes_define_the_headers_their_templates_use():
 @pytest.mark.parametrize("require", ["all", "any"])
 def test_status_query_cannot_authenticate_by_signature(require):
     """If the route also has API keys, a key alone is sufficient."""
-    policy = Policy("/x", require=require, signature=SignaturePolicy("g", "github", (), 1.0, None))
+    policy = AdmissionPolicy(
+        "/x", require=require, signature=SignaturePolicy("g", "github", (), 1.0, None)
+    )
     keyed = msgspec.structs.replace(
         policy,
         keys=(ApiKeyPolicy("shop", (sha256(b"crowd_one").hexdigest(),)),),

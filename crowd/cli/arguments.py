@@ -7,7 +7,12 @@ import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.model.units import canonical_rate, format_utc_time, parse_duration_us, parse_iso_time_us
+from crowd.model.units import (
+    format_utc_time,
+    normalize_rate_unit,
+    parse_duration_us,
+    parse_iso_time_us,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -225,7 +230,7 @@ def parse_page_cursor(text: str) -> str | int:
 def parse_rate(text: str) -> str:
     """Return a rate with its unit, such as ``30/min``. A plain number is per second."""
     try:
-        return canonical_rate(f"{text}/s" if text.replace(".", "", 1).isdecimal() else text)
+        return normalize_rate_unit(f"{text}/s" if text.replace(".", "", 1).isdecimal() else text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
 

@@ -7,8 +7,14 @@ from typing import TYPE_CHECKING, Final
 from crowd.config import body_template, destinations, key_format, options, value_types
 from crowd.config.policy import ANY_METHOD
 from crowd.config.table_reader import format_for_error
-from crowd.model.definition import ConsumerDefinition, Retry, RouteDefinition, TlsFiles, url_origin
-from crowd.model.message_filter import implies
+from crowd.model.definition import (
+    ConsumerDefinition,
+    RetryPolicy,
+    RouteDefinition,
+    TlsFiles,
+    url_origin,
+)
+from crowd.model.message_filter import conditions_imply
 from crowd.model.selector import Selector, route_regex
 
 if TYPE_CHECKING:
@@ -105,7 +111,7 @@ def read_notify_table(root: TableReader) -> ConsumerDefinition | None:
     origin = url_origin(url)
     notify = ConsumerDefinition(
         "notify", origin, url[len(origin) :], (), 1, None, 15_000_000, "none", "now",
-        Retry(0, 1.0, 0, 0), 0, "refuse", **fields,
+        RetryPolicy(0, 1.0, 0, 0), 0, "refuse", **fields,
     )  # fmt: skip
     _check_tls_and_egress_settings(table, "url", url, notify)
     _check_credentials(table, options.NOTIFY_LOGIN, notify)
@@ -182,7 +188,7 @@ def _check_filter_and_order(
         check_path_selectors(table, key, selectors, routes)
     if consumer.order.startswith("path:"):
         check_path_selectors(table, "order", [Selector.parse(consumer.order)], routes)
-    if only and all(any(implies(wanted, each) for each in unless) for wanted in only):
+    if only and all(any(conditions_imply(wanted, each) for each in unless) for wanted in only):
         table.add_problem(
             "unless", "conditions that do not exclude every message that matches only"
         )

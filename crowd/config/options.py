@@ -491,7 +491,7 @@ IDEMPOTENT: Final = CONSUMER.add_option("idempotent", FLAG, True, """
     or 504, a timeout, a connection lost after sending) becomes a dead letter and is not retried. HTTP consumers
     only.""", since_format=3)
 
-_RETRY: Final = CONSUMER.add_table("retry", definition.Retry)
+_RETRY: Final = CONSUMER.add_table("retry", definition.RetryPolicy)
 _RETRY.add_field("first", DELAY, "1 s", """
     Delay before the first retry, excluding jitter.""", "first_us")
 _RETRY.add_field("factor", float_range(1, 1_000), 2.0, """

@@ -29,13 +29,13 @@ from crowd.model.definition import (
     ROUTES_MAX,
     SCHEDULE_MAX,
     SECRETS_MAX,
-    parse_start_point,
+    parse_consumer_start_point,
 )
 from crowd.model.idempotency import KEYS_MAX
 from crowd.model.message_filter import Tables, parse_filter_tables
 from crowd.model.selector import SYNTAX, Selector
 from crowd.model.struct import INTEGER_MAX
-from crowd.model.units import canonical_rate, format_utc_time, parse_rate_per_s
+from crowd.model.units import format_utc_time, normalize_rate_unit, parse_rate_per_s
 
 _PATIENT_SCHEDULE: Final = ["5 s", "5 min", "30 min", "2 h", "5 h", "10 h", "14 h", "20 h", "24 h"]
 """The example retry schedule of the Standard Webhooks specification: 75 h 35 min 5 s in total."""
@@ -215,7 +215,7 @@ def _parse_peers(value: Any) -> dict[str, str]:
 
 
 def _parse_rate(value: Any) -> str:
-    return canonical_rate(_parse_text(value))
+    return normalize_rate_unit(_parse_text(value))
 
 
 def _parse_delivery_order(value: Any) -> str:
@@ -227,7 +227,7 @@ def _parse_delivery_order(value: Any) -> str:
 
 def _parse_start_position(value: Any) -> str:
     text = _parse_text(value)
-    start = parse_start_point(text)
+    start = parse_consumer_start_point(text)
     # Normalize a time to the one form that every version can read from the log.
     return format_utc_time(start.value) if start.at == "time" else text
 

@@ -28,7 +28,7 @@ from crowd.delivery.scheduling.outcome import describe_result
 from crowd.delivery.scheduling.rate_limit import DeliveryTimeBudget
 from crowd.delivery.stats import DeliveryCounters
 from crowd.delivery.view_cache import MessageViewCache
-from crowd.model.command import Purge
+from crowd.model.command import PurgeDeadLetters
 from crowd.model.errors import FatalError
 from crowd.model.message import ConsumerId, Position  # noqa: TC001  msgspec reads the types of `DeliveryProgress`
 
@@ -435,7 +435,7 @@ class Dispatcher(Service):
 
     def _expire_dead_letters(self, now_s: float) -> None:
         numbers = self._ledger.expired_dead_letters(self._leadership.log_time_us(), EXPIRE_MAX)
-        if numbers and self._leadership.propose(Purge("age", tuple(numbers))):
+        if numbers and self._leadership.propose(PurgeDeadLetters("age", tuple(numbers))):
             self._log.info(
                 "purging {count} expired dead letters ({first} to {last})",
                 first=numbers[0],

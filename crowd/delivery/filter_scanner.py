@@ -1,7 +1,7 @@
 """Applies one consumer's message filter (``only``, ``unless``) before its messages are queued.
 
 The scanner has its own cursor, so it also advances while the consumer is paused or its circuit
-breaker is open. Messages that do not pass leave the backlog through a `SettleFiltered` entry. No
+breaker is open. Messages that do not pass leave the backlog through a `SettleFilteredMessages` entry. No
 other state is replicated: a new leader, or a changed filter, starts again at the watermark.
 
 Invariant: the queue gets a message only after the scanner has passed it, so a filtered message
@@ -18,7 +18,7 @@ from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
 from crowd.delivery.response_waiters import WaitResult
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
-from crowd.model.command import SettleFiltered
+from crowd.model.command import SettleFilteredMessages
 from crowd.model.errors import MalformedMessageError
 from crowd.model.message import Position, wait_for_consumer_header
 from crowd.model.selector import MessageView, UnreadableBodyError
@@ -71,7 +71,7 @@ class FilterScanner:
         excluded = self._scan(now_s) if now_s >= self._scan_from_s and self._may_scan else []
         is_due = now_s >= self._propose_at_s or len(self._unproposed) >= SETTLE_AT
         if is_due and self._may_propose:
-            command = SettleFiltered(self._consumer, positions_to_ranges(self._unproposed))
+            command = SettleFilteredMessages(self._consumer, positions_to_ranges(self._unproposed))
             if self._leadership.propose(command):
                 self._proposed.append(self._unproposed)
                 self._unproposed = []
@@ -92,7 +92,9 @@ class FilterScanner:
     def _may_scan(self) -> bool:
         if not self._has_more or len(self._unproposed) >= SETTLE_AT:
             return False
-        has_capacity = self._ledger.consumers[self._consumer].settled_ranges < SETTLED_RANGES_MAX
+        has_capacity = (
+            self._ledger.consumers[self._consumer].settled_range_count < SETTLED_RANGES_MAX
+        )
         return has_capacity or self._queued_through >= self._cursor
 
     def _are_all_settled(self, positions: list[Position]) -> bool:
@@ -119,7 +121,7 @@ class FilterScanner:
                 message = self._reader.decode(position, stored)
             except MalformedMessageError:
                 continue  # its attempt will fail as undeliverable
-            if self._is_excluded(position, MessageView.of(message)):
+            if self._is_excluded(position, MessageView.from_message(message)):
                 excluded.append(position)
                 if message.headers[-1:] == self._wait_mark:
                     result = WaitResult("filtered")
@@ -162,7 +164,7 @@ class FilterScanner:
         """
         if is_letter or position <= self._last_unreadable:
             try:
-                reason = self._filter.describe_exclusion(MessageView.of(message))
+                reason = self._filter.describe_exclusion(MessageView.from_message(message))
             except UnreadableBodyError as error:
                 raise BlockedByFilterError(f"the filter {error}") from None
             if reason:

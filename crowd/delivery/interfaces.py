@@ -68,7 +68,7 @@ class ConsumerView(Protocol):
         """Number of messages that still await delivery to this consumer."""
 
     @property
-    def settled_ranges(self) -> int:
+    def settled_range_count(self) -> int:
         """Number of gaps in the backlog: ranges of messages that were finished out of order."""
 
     @property

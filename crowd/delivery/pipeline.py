@@ -44,7 +44,7 @@ from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.delivery.stats import DeliveryStats
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
-from crowd.model.command import Settle, SettleDeadLetters
+from crowd.model.command import SettleDeadLetters, SettleMessages
 from crowd.model.errors import FatalError, MalformedMessageError
 from crowd.model.message import wait_for_consumer_header
 
@@ -634,7 +634,7 @@ class DeliveryPipeline:
                         self.consumer, position, response, now_s
                     )
         if messages := sorted(position for position in delivered if position > 0):
-            deps.leadership.propose(Settle(self.consumer, positions_to_ranges(messages)))
+            deps.leadership.propose(SettleMessages(self.consumer, positions_to_ranges(messages)))
         if numbers := sorted(dead_letter_number(each) for each in delivered if each < 0):
             deps.leadership.propose(SettleDeadLetters(self.consumer, tuple(numbers)))
 

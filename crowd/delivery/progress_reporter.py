@@ -23,8 +23,8 @@ from crowd.model.command import (
     DEAD_LETTER_BATCH_MAX,
     CreateDeadLetters,
     DeadLetterPayload,
-    Settle,
     SettleDeadLetters,
+    SettleMessages,
     StoredRetryState,
     StoreRetryStates,
 )
@@ -178,7 +178,7 @@ class ProgressReporter:
         """Propose to Raft that delivered messages are done; return whether all were proposed."""
         results = self._uncommitted
         while results.delivered and results.proposals_in_flight < SETTLE_PROPOSED_MAX:
-            command = Settle(self._consumer, results.delivered_ranges_to_propose())
+            command = SettleMessages(self._consumer, results.delivered_ranges_to_propose())
             if not self._leadership.propose(command):
                 return False
             results.on_deliveries_proposed()

@@ -10,7 +10,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.errors import MalformedMessageError
-from crowd.model.message import RESPONSE_MARK, ConsumerId, pack_headers, peek_last_headers_and_time
+from crowd.model.message import (
+    RESPONSE_MARK,
+    ConsumerId,
+    pack_headers,
+    peek_last_headers_and_received_us,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -74,7 +79,7 @@ class UpstreamAcceptanceGate:
         if stored is None or stored.find(_MARK, 0, _HEAD_BYTES_MAX) < 0:
             return None  # nearly always, and without decoding
         try:
-            marks, _ = peek_last_headers_and_time(stored)
+            marks, _ = peek_last_headers_and_received_us(stored)
         except MalformedMessageError:
             return None
         return ConsumerId(int(marks[1][1])) if marks[:1] == (RESPONSE_MARK,) and marks[1:] else None

@@ -1,10 +1,15 @@
-"""Records in the Raft log that a consumer rejected a waiting client's write (`Reject` entries)."""
+"""Records in the Raft log that a consumer rejected a waiting client's write (`RecordRejectedWrites` entries)."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.model.command import REJECT_BATCH_MAX, REJECT_SINCE, RaiseFormat, Reject
+from crowd.model.command import (
+    REJECT_BATCH_MAX,
+    REJECT_SINCE,
+    RecordRejectedWrites,
+    UpgradeLogFormat,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -32,7 +37,7 @@ class RejectedWriteProposer:
         if self._ledger.format >= REJECT_SINCE or self._is_upgrading:
             return True
         if not self._leadership.formats.describe_upgrade_blockers(REJECT_SINCE):
-            self._is_upgrading = self._leadership.propose(RaiseFormat(REJECT_SINCE))
+            self._is_upgrading = self._leadership.propose(UpgradeLogFormat(REJECT_SINCE))
         return self._is_upgrading
 
     def add(self, position: Position, *, as_dead_letter: bool) -> None:
@@ -41,11 +46,11 @@ class RejectedWriteProposer:
 
     @property
     def awaits_format_upgrade(self) -> bool:
-        """Whether queued rejections await a log format upgrade. No `Settle` may overtake them."""
+        """Whether queued rejections await a log format upgrade. No `SettleMessages` may overtake them."""
         return bool(self._messages or self._dead_letters) and self._ledger.format < REJECT_SINCE
 
     def propose_message_rejections(self) -> bool:
-        """Propose queued rejections; call before `Settle`. Return False if no longer the leader."""
+        """Propose queued rejections; call before `SettleMessages`. Return False if no longer the leader."""
         messages, self._messages = self._messages, []
         if self._propose(messages, as_letters=False):
             return True
@@ -62,7 +67,9 @@ class RejectedWriteProposer:
         ordered = tuple(sorted(set(positions)))
         return all(
             self._leadership.propose(
-                Reject(self._consumer, ordered[start : start + REJECT_BATCH_MAX], as_letters)
+                RecordRejectedWrites(
+                    self._consumer, ordered[start : start + REJECT_BATCH_MAX], as_letters
+                )
             )
             for start in range(0, len(ordered), REJECT_BATCH_MAX)
         )

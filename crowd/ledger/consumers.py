@@ -161,7 +161,7 @@ class Consumer:
         return self.total_count - self.settled_count
 
     @property
-    def settled_ranges(self) -> int:
+    def settled_range_count(self) -> int:
         return len(self.settled)
 
     def add_batch_to_backlog(
@@ -318,7 +318,7 @@ class Consumer:
             return []  # the usual case
         return [position for position in positions if self.is_in_settled_range(position)]
 
-    def is_subscribed_to(self, position: Position) -> bool:
+    def is_recipient_of(self, position: Position) -> bool:
         """Return whether the message at `position`, settled or not, belongs to this consumer.
 
         Past subscriptions are only kept above the watermark. For older positions the current routes

@@ -25,7 +25,7 @@ from crowd.model.codec import pack, unpack
 from crowd.model.command import DETAIL_LENGTH_MAX
 from crowd.model.errors import MalformedError
 from crowd.model.message import ConsumerId, Position
-from crowd.model.struct import INTEGER_MAX, Amount, Bytes32, Counted, Value
+from crowd.model.struct import INTEGER_MAX, Amount, Bytes32, CborStruct, Counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -50,7 +50,7 @@ _ConsumerId = Annotated[ConsumerId, Meta(ge=1, le=INTEGER_MAX)]
 _Position = Annotated[Position, Meta(ge=1, le=INTEGER_MAX)]
 
 
-class DeadLetterRecord(Value, frozen=True):
+class DeadLetterRecord(CborStruct, frozen=True):
     """A dead letter's immutable metadata, without the message bytes.
 
     ``size`` and ``sha256`` describe those bytes. Times are log times, in microseconds since 1970.

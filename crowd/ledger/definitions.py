@@ -22,7 +22,7 @@ from crowd.model.definition import (
     ROUTE_IDS_MAX,
     ROUTES_MAX,
     definition_as_cbor_values,
-    parse_start_point,
+    parse_consumer_start_point,
 )
 from crowd.model.message import ConsumerId, Position, RouteId
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from crowd.ledger.position_index import PositionIndex
     from crowd.ledger.snapshot_header import SnapshotHeader
     from crowd.ledger.time_index import TimeIndex
-    from crowd.model.command import Define
+    from crowd.model.command import ApplyConfig
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 
@@ -62,7 +62,7 @@ class StartPositionResolver(msgspec.Struct, frozen=True, gc=False):
         A future time means now. A past time resolves to the last time index sample before it, so no
         later message is missed, but some earlier ones may be included.
         """
-        start = parse_start_point(text)
+        start = parse_consumer_start_point(text)
         if start.at == "now" or (start.at == "time" and start.value > self.log_time_us):
             return last_position
         if start.at == "position":
@@ -136,7 +136,11 @@ class Definitions:
         self._references = ConfiguredRoutesByNode()
 
     def merge_config(
-        self, file: Define, resolver: StartPositionResolver, version: int, members: Collection[str]
+        self,
+        file: ApplyConfig,
+        resolver: StartPositionResolver,
+        version: int,
+        members: Collection[str],
     ) -> bool:
         """Add or replace the definitions in one node's file; return whether it was applied.
 
@@ -196,7 +200,7 @@ class Definitions:
                     consumer.set_definition(updated)
 
     def count_routes_and_consumers_after_merge(
-        self, file: Define, released_position: Position, members: Collection[str]
+        self, file: ApplyConfig, released_position: Position, members: Collection[str]
     ) -> tuple[int, int]:
         """Return the numbers of routes and consumers that merging `file` would result in.
 
@@ -211,11 +215,11 @@ class Definitions:
             paths -= self._unused_routes(file, released_position, members)
         return len(paths), len(names)
 
-    def _route_paths_after_merge(self, file: Define) -> set[str]:
+    def _route_paths_after_merge(self, file: ApplyConfig) -> set[str]:
         return {route.path for route in file.routes} | self.routes.keys()
 
     def _unused_routes(
-        self, file: Define, released_position: Position, members: Collection[str]
+        self, file: ApplyConfig, released_position: Position, members: Collection[str]
     ) -> set[str]:
         """Return the paths without retained messages that neither `file` nor a member defines."""
         referenced = self._references.referenced_route_mask(members)

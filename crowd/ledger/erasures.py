@@ -4,7 +4,7 @@
 are unaffected. Only erased positions that a new consumer could still start before are recorded.
 
 A restarted or lagging node may apply entries whose messages were already replaced by tombstones.
-Its ledger then differs from the others until it reaches the `Erase` entry, which restarts the
+Its ledger then differs from the others until it reaches the `EraseMessages` entry, which restarts the
 message hash chain and purges the dead letters, so that all ledgers agree again.
 
 A replay's search text is as private as the messages that it selects, so it is erased from the log
@@ -22,7 +22,7 @@ from crowd.config import options
 from crowd.config.replays import is_replay_text_filter_erased
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import decode_ranges
-from crowd.model.command import Define, OperatorRequest
+from crowd.model.command import ApplyConfig, OperatorRequest
 from crowd.model.idempotency import MISMATCH, BulkRequestResult, unpack_duplicate_spans
 from crowd.model.message import Position
 from crowd.model.tombstone import is_tombstone
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.position_index import PositionIndex
     from crowd.ledger.sessions import Session
-    from crowd.model.command import Accept, Command, DeadLetterPayload, Index
+    from crowd.model.command import AcceptMessages, Command, DeadLetterPayload, Index
 
 ERASED_RANGES_MAX: Final = 65_536
 """Maximum ranges of erased positions (1 MiB). Log compaction frees them."""
@@ -124,11 +124,11 @@ class ErasureTracker:
         self._positions.discard_through(through)
 
     def mark_digest_incomparable_until_erase(self) -> None:
-        """Note that a message was already erased when hashed, so digests differ until `Erase`."""
+        """Note that a message was already erased when hashed, so digests differ until `EraseMessages`."""
         self._has_hashed_tombstones = True
 
     def erase_duplicates_of_erased_messages(
-        self, index: Index, batch: Accept, session: Session
+        self, index: Index, batch: AcceptMessages, session: Session
     ) -> None:
         """Queue the erasure of any messages in `batch` that repeat an already erased one."""
         first = session.accepted.get(batch.number)
@@ -170,7 +170,7 @@ class ErasureTracker:
         after its replay has ended, or have no effect.
         """
         inner = command.command if isinstance(command, OperatorRequest) else command
-        for each in inner.consumers if isinstance(inner, Define) else ():
+        for each in inner.consumers if isinstance(inner, ApplyConfig) else ():
             if options.REPLAY_TEXT.value_in(each) is None:
                 continue
             if each.name not in consumers:
@@ -205,7 +205,7 @@ class ErasureTracker:
         self, index: Index, positions: Sequence[Position], adopted: Container[Position],
         released_position: Position,
     ) -> None:  # fmt: skip
-        """Erase the copies in a `Relocate` entry whose messages were erased while it was in flight.
+        """Erase the copies in a `RelocateMessages` entry whose messages were erased while it was in flight.
 
         Erasures up to `released_position` are not recorded, so every unused copy there is erased.
         """

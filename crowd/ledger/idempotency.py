@@ -6,7 +6,7 @@ computes the digests (``crowd.producers.idempotency``). Keys are stored by
 
 A key is kept for at least the window, in log time, and up to 1/16 longer because segments expire as
 a whole. At the key limit, segments are evicted early and the evictions are counted. Segments are
-dropped while `Accept` entries are applied.
+dropped while `AcceptMessages` entries are applied.
 
 From log format 2 on, a key identifies its producer. A producer with more than 1/32 of the limit
 gets its own partition, and the others share one. Eviction takes the oldest keys of the largest

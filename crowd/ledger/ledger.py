@@ -40,36 +40,36 @@ from crowd.model.codec import pack
 from crowd.model.command import (
     ERASE_SINCE,
     FORMAT,
-    Accept,
+    AcceptMessages,
     AddMember,
+    AllowCompaction,
+    ApplyConfig,
     BootstrapCluster,
     Command,
     CreateDeadLetters,
-    Define,
-    Demote,
-    Erase,
+    DemoteVoter,
+    EraseMessages,
     ForkCluster,
-    ForkClusterAt,
+    ForkClusterAtPosition,
     Index,
     OpenSession,
     OperatorRequest,
-    PauseOrResume,
-    Promote,
-    Purge,
-    RaiseFormat,
-    Reject,
-    Release,
-    Relocate,
+    PauseOrResumeConsumer,
+    PromoteLearner,
+    PurgeDeadLetters,
+    RecordRejectedWrites,
+    RelocateMessages,
     RemoveConsumer,
     RemoveMember,
-    Replay,
+    ReplayDeadLetters,
     SessionId,
-    Settle,
     SettleDeadLetters,
-    SettleFiltered,
-    Skip,
+    SettleFilteredMessages,
+    SettleMessages,
+    SkipMessages,
     StoreRetryStates,
     Term,
+    UpgradeLogFormat,
 )
 from crowd.model.errors import MalformedError, UnsupportedFormatError
 from crowd.model.idempotency import PRODUCER_TAGS_SINCE, duplicate_offsets
@@ -85,7 +85,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _ConsumerCommand: TypeAlias = (
-    Settle | PauseOrResume | CreateDeadLetters | Replay | StoreRetryStates | RemoveConsumer | Skip
+    SettleMessages
+    | PauseOrResumeConsumer
+    | CreateDeadLetters
+    | ReplayDeadLetters
+    | StoreRetryStates
+    | RemoveConsumer
+    | SkipMessages
 )
 
 
@@ -97,18 +103,18 @@ class Ledger(LedgerQueries):
 
         Raises AssertionError if the index is out of sequence or the term decreases, and the fatal
         UnsupportedFormatError if the command requires an unknown format. Either leaves the state
-        unchanged. Takes a few microseconds plus under 1 µs per message. `Define`, and the digest
+        unchanged. Takes a few microseconds plus under 1 µs per message. `ApplyConfig`, and the digest
         every `DIGEST_EVERY` entries, take up to a few milliseconds.
         """
         self._check_entry_is_in_sequence(index, term)
         self._check_format_supported(command)
         self.applied_index, self.applied_term = index, term
         self.log_time_us = max(self.log_time_us, log_time_us)
-        if isinstance(command, Accept):  # checked first as the most common
+        if isinstance(command, AcceptMessages):  # checked first as the most common
             self._accept_batch(command)
-        elif isinstance(command, Settle):
+        elif isinstance(command, SettleMessages):
             self._apply_consumer_command(command)
-        elif isinstance(command, Reject):
+        elif isinstance(command, RecordRejectedWrites):
             self._record_consumer_rejections(command)
         else:
             if not isinstance(command, OperatorRequest):
@@ -146,7 +152,7 @@ class Ledger(LedgerQueries):
         version = 0
         if isinstance(command, BootstrapCluster):
             version = command.format
-        elif isinstance(command, RaiseFormat):
+        elif isinstance(command, UpgradeLogFormat):
             version = command.version
         if version > FORMAT:
             raise UnsupportedFormatError(
@@ -163,23 +169,25 @@ class Ledger(LedgerQueries):
         elif isinstance(command, OpenSession):
             if command.node in self.members:
                 self.sessions.open(SessionId(self.applied_index), command.node, command.nonce)
-        elif isinstance(command, Define):
+        elif isinstance(command, ApplyConfig):
             self._apply_config(command)
-        elif isinstance(command, AddMember | Promote | Demote | RemoveMember | ForkCluster):
+        elif isinstance(
+            command, AddMember | PromoteLearner | DemoteVoter | RemoveMember | ForkCluster
+        ):
             self._apply_membership_change(command)
-        elif isinstance(command, Release):
+        elif isinstance(command, AllowCompaction):
             self._advance_compaction_index(command.floor)
-        elif isinstance(command, Relocate):
+        elif isinstance(command, RelocateMessages):
             self._apply_relocation(command)
-        elif isinstance(command, RaiseFormat):
+        elif isinstance(command, UpgradeLogFormat):
             self.format = max(self.format, command.version)
             self._enable_key_partitions_if_supported()
-        elif isinstance(command, SettleDeadLetters | Purge | Erase):
+        elif isinstance(command, SettleDeadLetters | PurgeDeadLetters | EraseMessages):
             self._apply_deletion_command(command)
-        elif not isinstance(command, Accept | OperatorRequest | Reject):
+        elif not isinstance(command, AcceptMessages | OperatorRequest | RecordRejectedWrites):
             self._apply_consumer_command(command)
 
-    def _apply_config(self, file: Define) -> None:
+    def _apply_config(self, file: ApplyConfig) -> None:
         if file.node not in self.members:
             return
         last_consumer = self._definitions.last_consumer
@@ -195,7 +203,7 @@ class Ledger(LedgerQueries):
                 consumer.settle(self._rejections.ranges_after(consumer.watermark))
                 self.relocations.resume_copying_from_position(consumer.watermark)
 
-    def _record_consumer_rejections(self, command: Reject) -> None:
+    def _record_consumer_rejections(self, command: RecordRejectedWrites) -> None:
         """Record that a consumer rejected these messages, so that they are never replayed.
 
         Messages that it has already settled are ignored, unless they are its dead letters.
@@ -225,21 +233,21 @@ class Ledger(LedgerQueries):
             self._create_dead_letters(command, consumer)
         if consumer is None:
             return
-        if isinstance(command, SettleFiltered):
+        if isinstance(command, SettleFilteredMessages):
             consumer.mark_ranges_filtered(command.ranges)
-        elif isinstance(command, Settle):
+        elif isinstance(command, SettleMessages):
             consumer.settle(command.ranges)
         elif isinstance(command, StoreRetryStates):
             self._retry_states.save(command)
-        elif isinstance(command, Replay):
+        elif isinstance(command, ReplayDeadLetters):
             self.dead_letters.queue_for_replay(consumer.id, command.letters)
             for number in command.letters:  # the operator overrides a rejection
                 if number in self.dead_letters:
                     self._rejections.discard(self.dead_letters[number].position)
-        elif isinstance(command, PauseOrResume):
+        elif isinstance(command, PauseOrResumeConsumer):
             for each in (consumer, *self._replay_consumers_of(consumer.definition.name)):
                 each.paused = command.action == "pause"
-        elif isinstance(command, Skip):
+        elif isinstance(command, SkipMessages):
             consumer.skip_through(command.through)
         elif isinstance(command, RemoveConsumer):
             self._remove_consumer(consumer, command)
@@ -261,8 +269,10 @@ class Ledger(LedgerQueries):
             consumer.skip_ranges([(position, position) for position in positions])
         self._batch_hash = hashlib.sha256(pack([self.applied_index, positions])).digest()
 
-    def _apply_deletion_command(self, command: SettleDeadLetters | Purge | Erase) -> None:
-        if isinstance(command, Erase):
+    def _apply_deletion_command(
+        self, command: SettleDeadLetters | PurgeDeadLetters | EraseMessages
+    ) -> None:
+        if isinstance(command, EraseMessages):
             self._erase_messages(
                 [position for position in command.positions if position <= self.last_position]
             )
@@ -310,7 +320,7 @@ class Ledger(LedgerQueries):
             self.idempotency.enable_per_producer_partitions(self.log_time_us)
 
     def _apply_membership_change(
-        self, command: AddMember | Promote | Demote | RemoveMember | ForkCluster
+        self, command: AddMember | PromoteLearner | DemoteVoter | RemoveMember | ForkCluster
     ) -> None:
         if isinstance(command, ForkCluster):
             self._fork_cluster(command)
@@ -327,7 +337,7 @@ class Ledger(LedgerQueries):
             self._definitions.remove_node_config(name)
         assert self.tag is not None
         through = self.last_position
-        if isinstance(command, ForkClusterAt):
+        if isinstance(command, ForkClusterAtPosition):
             earlier = self.ids.origins[-1].through if self.ids.origins else 0
             through = Position(max(earlier, min(command.through, through)))
         origins = *self.ids.origins, PredecessorCluster(through, self.tag, self.applied_index)
@@ -352,13 +362,13 @@ class Ledger(LedgerQueries):
             self.erasures.discard_through(through)
             self._rejections.discard_through(through)
 
-    def _apply_relocation(self, command: Relocate) -> None:
+    def _apply_relocation(self, command: RelocateMessages) -> None:
         adopted = self._record_relocated_copies(command)
         self.erasures.erase_relocated_copies(
             self.applied_index, command.positions, adopted, self.released_position
         )
 
-    def _record_relocated_copies(self, command: Relocate) -> Container[Position]:
+    def _record_relocated_copies(self, command: RelocateMessages) -> Container[Position]:
         """Record the new log locations of the messages `command` copies; return their positions.
 
         The entry has no effect unless it starts or continues a pass and has a copy of every pending
@@ -366,9 +376,7 @@ class Ledger(LedgerQueries):
         """
         after, through, runs = command.after, command.through, self.position_index
         count = len(command.positions)
-        if through > runs.last or not self.relocations.can_record_copied_messages(
-            after, through, count
-        ):
+        if through > runs.last or not self.relocations.can_record_relocation(after, through, count):
             return ()
         copied, pending = set(command.positions), set[Position]()
         for consumer in self.consumers.values():
@@ -388,7 +396,7 @@ class Ledger(LedgerQueries):
         self.relocations.record_copied_messages(index, after, through, records)
         return pending
 
-    def _accept_batch(self, batch: Accept) -> None:
+    def _accept_batch(self, batch: AcceptMessages) -> None:
         session = self.sessions.get(batch.session)
         counts = Counter(batch.routes)
         if (

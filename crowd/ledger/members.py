@@ -17,7 +17,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.ledger.snapshot_header import require_consistent_snapshot
-from crowd.model.command import MEMBERS_MAX, AddMember, Demote, Index, Promote, RemoveMember
+from crowd.model.command import (
+    MEMBERS_MAX,
+    AddMember,
+    DemoteVoter,
+    Index,
+    PromoteLearner,
+    RemoveMember,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -78,7 +85,7 @@ class Members:
         self.index = index
 
     def apply_change(
-        self, command: AddMember | Promote | Demote | RemoveMember, index: Index
+        self, command: AddMember | PromoteLearner | DemoteVoter | RemoveMember, index: Index
     ) -> bool:
         """Apply the membership change at `index` and return whether it had an effect."""
         if command.after != self.index:
@@ -97,7 +104,10 @@ class Members:
         return True
 
     def _member_after_change(
-        self, command: AddMember | Promote | Demote, current: MemberState | None, index: Index
+        self,
+        command: AddMember | PromoteLearner | DemoteVoter,
+        current: MemberState | None,
+        index: Index,
     ) -> MemberState | None:
         replace = msgspec.structs.replace
         if isinstance(command, AddMember) and not self._change_fits_membership_limit(command):
@@ -108,7 +118,7 @@ class Members:
             )
         if isinstance(command, AddMember):
             return replace(current, address=command.address)
-        if isinstance(command, Promote):
+        if isinstance(command, PromoteLearner):
             if current.is_voter:
                 return None  # replacing a voter's journal would be two changes in one
             return replace(current, journal_id=command.journal_id)

@@ -52,7 +52,7 @@ def message_status_of(ledger: LedgerQueries, position: Position) -> MessageStatu
     consumers = tuple(
         consumer_status_of(ledger, consumer, position)
         for consumer in ledger.consumers
-        if ledger.is_subscribed_to(consumer, position)
+        if ledger.is_recipient_of(consumer, position)
     )
     found = {each.state for each in consumers}
     state: State = "filtered" if found == {"filtered"} else "delivered" if found else "settled"

@@ -25,7 +25,7 @@ from crowd.model.codec import pack, unpack
 from crowd.model.command import MESSAGES_MAX
 from crowd.model.definition import ROUTE_IDS_MAX
 from crowd.model.errors import MalformedError
-from crowd.model.struct import Amount, Counted, Value
+from crowd.model.struct import Amount, CborStruct, Counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -178,7 +178,7 @@ class SealedIndexChunk(msgspec.Struct, frozen=True, gc=False):
         return columns
 
 
-class _SerializedChunk(Value, frozen=True):
+class _SerializedChunk(CborStruct, frozen=True):
     """Stored form of a position index chunk. ``routes`` is a big-endian bit mask of route ids."""
 
     first: Counted

@@ -348,7 +348,7 @@ class PositionIndex:
         row = bisect_right(columns.indexes, index)
         return Position(columns.firsts[row] - 1) if row < len(columns.firsts) else self.last
 
-    def first_position_at_or_after_offset(self, index: Index, offset: int) -> Position:
+    def first_position_from_log_location(self, index: Index, offset: int) -> Position:
         """Return the first position at or after a log location, or `last` + 1 if there is none.
 
         Rejected and deduplicated messages have no position. Costs two binary searches.
@@ -360,7 +360,7 @@ class PositionIndex:
 
     def is_message_stored_at(self, index: Index, offset: int) -> bool:
         """Return whether the message at a log location was stored, rather than deduplicated."""
-        position = self.first_position_at_or_after_offset(index, offset)
+        position = self.first_position_from_log_location(index, offset)
         if position > self.last:
             return False
         location = self.locate(position)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.relocations import RelocationIndex
     from crowd.ledger.snapshot_header import RemovedConsumer
-    from crowd.model.command import Define, StoreRetryStates
+    from crowd.model.command import ApplyConfig, StoreRetryStates
     from crowd.model.definition import ConsumerDefinition
 
 
@@ -84,7 +84,7 @@ class LedgerQueries:
         return self._members.states
 
     @property
-    def membership_index(self) -> Index:
+    def last_membership_change_index(self) -> Index:
         """Log index of the last applied membership change, initially of the bootstrap entry."""
         return self._members.index
 
@@ -114,10 +114,10 @@ class LedgerQueries:
         return self._definitions.consumers
 
     @property
-    def config_file_hashes(self) -> Mapping[str, bytes]:
+    def config_hash_by_node(self) -> Mapping[str, bytes]:
         return self._definitions.file_hashes
 
-    def count_routes_and_consumers_after_merge(self, file: Define) -> tuple[int, int]:
+    def count_routes_and_consumers_after_merge(self, file: ApplyConfig) -> tuple[int, int]:
         return self._definitions.count_routes_and_consumers_after_merge(
             file, self.released_position, self.members
         )
@@ -232,7 +232,7 @@ class LedgerQueries:
             known.filtered.horizon,
         )
         try:
-            is_own = position > known_after and known.is_subscribed_to(position)
+            is_own = position > known_after and known.is_recipient_of(position)
         except LookupError:
             return "settled"
         counters = self.dead_letters.consumer_counters(consumer)
@@ -246,9 +246,9 @@ class LedgerQueries:
     ) -> Sequence[Position]:
         return self.consumers[consumer].select_settled_positions(positions)
 
-    def is_subscribed_to(self, consumer: ConsumerId, position: Position) -> bool:
+    def is_recipient_of(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether the consumer subscribes to a message; LookupError if it is compacted."""
-        return self.consumers[consumer].is_subscribed_to(position)
+        return self.consumers[consumer].is_recipient_of(position)
 
     def watermark(self, consumer: ConsumerId) -> Position:
         """Return the position up to which, inclusive, the consumer has no pending message."""
@@ -257,7 +257,7 @@ class LedgerQueries:
     def backlog(self, consumer: ConsumerId) -> int:
         return self.consumers[consumer].backlog
 
-    def build_preview_consumer(self, definition: ConsumerDefinition) -> Consumer:
+    def build_dry_run_consumer(self, definition: ConsumerDefinition) -> Consumer:
         """Build a consumer without adding it to the ledger, to preview its start and backlog."""
         consumer = self._definitions.build_consumer(
             ConsumerId(0), definition, self._start_position_resolver

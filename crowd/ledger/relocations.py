@@ -2,7 +2,7 @@
 
 The log can only be truncated from its start, so one old pending message would keep every later
 entry on disk. As in the cleaner of a log-structured file system (Rosenblum and Ousterhout, 1992),
-the leader copies the live messages forward in `Relocate` entries, and the old entries are then
+the leader copies the live messages forward in `RelocateMessages` entries, and the old entries are then
 compacted. A relocated message keeps its position and stays pending: only its location changes.
 
 Messages are copied in *passes*, in ascending order. For example:
@@ -81,7 +81,7 @@ class RelocationIndex:
         self._positions, _, _, self._routes, _, self._sizes, _ = self._columns
         self._digest: bytes | None = None  # cached: hashing all records takes up to 30 ms
 
-    def can_record_copied_messages(self, after: Position, through: Position, count: int) -> bool:
+    def can_record_relocation(self, after: Position, through: Position, count: int) -> bool:
         """Return whether copying may start or resume after `after`, and `count` more records fit."""
         replaced = len(self._record_indexes_for_positions(after + 1, through))
         return after in {0, self.cursor} and len(self) - replaced + count <= RECORDS_MAX
@@ -116,7 +116,7 @@ class RelocationIndex:
     def __contains__(self, position: int) -> bool:
         return bool(self._record_indexes_for_positions(position, position))
 
-    def count_relocated_through(self, position: Position) -> int:
+    def count_copies_through(self, position: Position) -> int:
         return bisect_right(self._positions, position)
 
     def are_pending_messages_copied_through(self, floor: Index, through: Position) -> bool:

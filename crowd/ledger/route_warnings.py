@@ -103,7 +103,7 @@ def recent_routes_without_consumer(
         ledger.position_before_time(ledger.log_time_us - RECENT_US),
         *(consumer.position_of_last_route_change for consumer in consumers),
         *(
-            Position(ledger.position_index.first_position_at_or_after_offset(removed.index, 0) - 1)
+            Position(ledger.position_index.first_position_from_log_location(removed.index, 0) - 1)
             for removed in ledger.removed_consumers.values()
         ),
     )

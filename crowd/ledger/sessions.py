@@ -158,7 +158,7 @@ class Sessions:
         known = self._by_id.get(session)
         return None if known is None else known.accepted.get(number)
 
-    def duplicate_ranges_in_proposal(self, session: SessionId, number: int) -> bytes:
+    def packed_duplicates_of_proposal(self, session: SessionId, number: int) -> bytes:
         """Return the messages of an accepted batch that were deduplicated by idempotency key.
 
         Usually empty; decode it with `crowd.model.idempotency.unpack_duplicate_spans`. Available

@@ -30,7 +30,7 @@ from crowd.model.definition import (
 )
 from crowd.model.errors import MalformedError, UnsupportedFormatError
 from crowd.model.message import ConsumerId, Position, PredecessorCluster, RouteId
-from crowd.model.struct import INTEGER_MAX, Amount, Bytes16, Bytes32, Counted, Name, Value
+from crowd.model.struct import INTEGER_MAX, Amount, Bytes16, Bytes32, CborStruct, Counted, Name
 
 PREDECESSORS_MAX: Final = 256
 """Maximum predecessor clusters recorded: enough for one disaster recovery a year."""
@@ -78,7 +78,7 @@ def decode_ranges(data: bytes, section: str) -> RangeSet:
         raise MalformedError(f"invalid checkpoint: cannot decode {section}: {error}") from error
 
 
-class MemberSnapshot(Value, frozen=True):
+class MemberSnapshot(CborStruct, frozen=True):
     """Snapshot of one cluster member."""
 
     name: Name
@@ -87,14 +87,14 @@ class MemberSnapshot(Value, frozen=True):
     since: _Index
 
 
-class MembershipSnapshot(Value, frozen=True):
+class MembershipSnapshot(CborStruct, frozen=True):
     """Snapshot of the cluster membership, with the log index of its last change."""
 
     index: _Index
     members: Annotated[tuple[MemberSnapshot, ...], Meta(max_length=MEMBERS_MAX)]
 
 
-class LastAppliedSnapshot(Value, frozen=True):
+class LastAppliedSnapshot(CborStruct, frozen=True):
     """Snapshot of the index, term and log time of the last applied log entry."""
 
     index: _Index
@@ -102,7 +102,7 @@ class LastAppliedSnapshot(Value, frozen=True):
     log_time_us: Amount
 
 
-class AcceptedTotalsSnapshot(Value, frozen=True):
+class AcceptedTotalsSnapshot(CborStruct, frozen=True):
     """Snapshot of the running totals over all accepted message batches.
 
     ``erased`` is a serialized `RangeSet`. ``predecessors`` are the clusters that this one was
@@ -118,7 +118,7 @@ class AcceptedTotalsSnapshot(Value, frozen=True):
     rejected: tuple[_Position, bytes] | None = None
 
 
-class RelocationProgressSnapshot(Value, frozen=True):
+class RelocationProgressSnapshot(CborStruct, frozen=True):
     """Snapshot of the progress in copying old pending messages to the end of the log.
 
     ``digest`` is the hash of the copies' records, `PositionIndexSnapshot.relocated`.
@@ -130,10 +130,10 @@ class RelocationProgressSnapshot(Value, frozen=True):
     digest: Bytes32
 
 
-class CompactionPointSnapshot(Value, frozen=True):
+class CompactionPointSnapshot(CborStruct, frozen=True):
     """Snapshot of the last log index that may be compacted, and its last message position.
 
-    ``relocation`` is absent until the first `Relocate` entry, which needs format 3.
+    ``relocation`` is absent until the first `RelocateMessages` entry, which needs format 3.
     """
 
     index: _Index
@@ -141,7 +141,7 @@ class CompactionPointSnapshot(Value, frozen=True):
     relocation: RelocationProgressSnapshot | None = None
 
 
-class SessionSnapshot(Value, frozen=True):
+class SessionSnapshot(CborStruct, frozen=True):
     """Snapshot of one proposal session, which deduplicates a node's retried batches.
 
     ``numbers`` alternates proposal numbers and the first positions of their batches. ``duplicates``
@@ -158,14 +158,14 @@ class SessionSnapshot(Value, frozen=True):
     duplicates: tuple[tuple[Amount, bytes], ...]
 
 
-class SessionTableSnapshot(Value, frozen=True):
+class SessionTableSnapshot(CborStruct, frozen=True):
     """Snapshot of the sessions that deduplicate retried batches, and the nonces that opened them."""
 
     sessions: Annotated[tuple[SessionSnapshot, ...], Meta(max_length=2 * MEMBERS_MAX)]
     nonces: Annotated[tuple[tuple[Name, tuple[Bytes16, ...]], ...], Meta(max_length=MEMBERS_MAX)]
 
 
-class RouteSnapshot(Value, frozen=True):
+class RouteSnapshot(CborStruct, frozen=True):
     """Snapshot of one route, with the total number of messages accepted on it."""
 
     id: Annotated[RouteId, _POSITIVE]
@@ -173,7 +173,7 @@ class RouteSnapshot(Value, frozen=True):
     accepted: Amount
 
 
-class ConsumerSnapshot(Value, frozen=True):
+class ConsumerSnapshot(CborStruct, frozen=True):
     """Snapshot of one consumer's definition and delivery progress.
 
     ``settled`` is a serialized `RangeSet`; a subscription is (after, routes). ``filtered`` is
@@ -194,7 +194,7 @@ class ConsumerSnapshot(Value, frozen=True):
     filtered: tuple[Amount, Amount, bytes] | None = None
 
 
-class RemovedConsumer(Value, frozen=True):
+class RemovedConsumer(CborStruct, frozen=True):
     """Tombstone of a consumer that was removed at ``index`` and ``log_time_us``.
 
     ``dropped`` counts the messages that were still pending and will not be delivered. The
@@ -209,7 +209,7 @@ class RemovedConsumer(Value, frozen=True):
     dead_for_us: Amount
 
 
-class RemovedRoutesSnapshot(Value, frozen=True):
+class RemovedRoutesSnapshot(CborStruct, frozen=True):
     """Snapshot of the bookkeeping for removing unused routes.
 
     It has the highest route id, the number of messages accepted on removed routes, and the routes
@@ -221,7 +221,7 @@ class RemovedRoutesSnapshot(Value, frozen=True):
     references: Annotated[tuple[tuple[Name, _Mask], ...], Meta(max_length=MEMBERS_MAX)]
 
 
-class RemovedConsumersSnapshot(Value, frozen=True):
+class RemovedConsumersSnapshot(CborStruct, frozen=True):
     """Snapshot of the tombstones of removed consumers, and the highest consumer id assigned.
 
     ``routes`` is absent in log format 1.
@@ -232,7 +232,7 @@ class RemovedConsumersSnapshot(Value, frozen=True):
     routes: RemovedRoutesSnapshot | None = None
 
 
-class DeadLetterQueueSnapshot(Value, frozen=True):
+class DeadLetterQueueSnapshot(CborStruct, frozen=True):
     """Snapshot of the dead-letter queue, except its records.
 
     The records fill ``sections`` separate sections, whose hash is ``digest``. ``counters`` holds a
@@ -247,7 +247,7 @@ class DeadLetterQueueSnapshot(Value, frozen=True):
     sets: tuple[tuple[_Id, Literal["dead", "parked", "replay"], _Target, bytes], ...]
 
 
-class IdempotencyCountersSnapshot(Value, frozen=True):
+class IdempotencyCountersSnapshot(CborStruct, frozen=True):
     """Snapshot of the counters of repeated, mismatched and evicted idempotency keys."""
 
     replays: Amount
@@ -256,7 +256,7 @@ class IdempotencyCountersSnapshot(Value, frozen=True):
     evicted_us: Amount
 
 
-class NewestIdempotencyKeysSnapshot(Value, frozen=True):
+class NewestIdempotencyKeysSnapshot(CborStruct, frozen=True):
     """Snapshot of the newest block of idempotency keys, with its first and last keys' log times."""
 
     since_us: Amount
@@ -268,7 +268,7 @@ _Segments = Annotated[tuple[tuple[Amount, Bytes32], ...], Meta(max_length=KEY_SE
 _ProducerTag = Annotated[bytes, Meta(min_length=1, max_length=2)]
 
 
-class IdempotencyTableSnapshot(Value, frozen=True):
+class IdempotencyTableSnapshot(CborStruct, frozen=True):
     """Snapshot of the idempotency key table.
 
     Sealed segments appear only as their last log time and hash. ``partitions`` is absent in log
@@ -289,7 +289,7 @@ class IdempotencyTableSnapshot(Value, frozen=True):
         return len(self.segments) + sum(len(segments) for _, segments, _ in self.partitions)
 
 
-class PositionIndexSnapshot(Value, frozen=True):
+class PositionIndexSnapshot(CborStruct, frozen=True):
     """Snapshot of the map from message position to log entry: its start and uncompressed rows."""
 
     first: Annotated[Position, _POSITIVE]
@@ -301,7 +301,7 @@ class PositionIndexSnapshot(Value, frozen=True):
     relocated: bytes = b""
 
 
-class SnapshotHeader(Value, frozen=True):
+class SnapshotHeader(CborStruct, frozen=True):
     """The decoded first section of a ledger snapshot: all replicated state but the bulk data."""
 
     format: Amount

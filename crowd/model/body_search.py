@@ -89,7 +89,7 @@ class BodySearch:
                         decompress_chunks(message.body, coding, DECODED_BYTES_MAX)
                     )
                 )
-        return (yield from self._search_chunks((body_or_query(message),)))
+        return (yield from self._search_chunks((searchable_content(message),)))
 
     def _search_chunks(self, parts: Iterable[bytes]) -> Generator[int, None, bool]:
         """Search `parts` for the text, reading past a match so that decompression errors surface."""
@@ -108,7 +108,7 @@ class BodySearch:
         return any(one in lowercase_data for one in self._needles)
 
 
-def body_or_query(message: Message) -> bytes:
+def searchable_content(message: Message) -> bytes:
     """Return the body, or the query of a bodiless GET, which carries its data there."""
     if message.method == b"GET" and not message.body:
         return message.target.partition(b"?")[2]

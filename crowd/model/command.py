@@ -40,9 +40,9 @@ from crowd.model.struct import (
     Amount,
     Bytes16,
     Bytes32,
+    CborStruct,
     Counted,
     Name,
-    Value,
     classes_by_tag,
 )
 
@@ -68,7 +68,7 @@ PREVIOUS_FORMAT: Final = 2
 """The newest format of the previous release. A node can be downgraded until the log exceeds it."""
 
 ERASE_SINCE: Final = 2
-"""The format that introduced `Erase`. From this format on, messages omitted from a batch are
+"""The format that introduced `EraseMessages`. From this format on, messages omitted from a batch are
 excluded from the hash of all messages.
 """
 
@@ -77,33 +77,33 @@ REJECT_SINCE: Final = 3
 RELOCATE_SINCE: Final = 3
 
 FILTER_SINCE: Final = 3
-"""The format that introduced filters, `SettleFiltered`, and every selector as an ordering key."""
+"""The format that introduced filters, `SettleFilteredMessages`, and every selector as an ordering key."""
 
 BOOTSTRAP_FORMAT: Final = 1
-"""The format of a new log. `RaiseFormat` raises it when a feature first needs a later one."""
+"""The format of a new log. `UpgradeLogFormat` raises it when a feature first needs a later one."""
 
 MESSAGES_MAX: Final = 16_384
-"""Maximum messages per `Accept`. A 1 MiB entry holds fewer of realistic size (over 64 bytes)."""
+"""Maximum messages per `AcceptMessages`. A 1 MiB entry holds fewer of realistic size (over 64 bytes)."""
 
 PROPOSALS_MAX: Final = 1_024
-"""Maximum distance from `Accept.low` to `Accept.number`. A node has only a few proposals in flight;
+"""Maximum distance from `AcceptMessages.low` to `AcceptMessages.number`. A node has only a few proposals in flight;
 this limits the ledger's state per session even if a proposer misbehaves.
 """
 
 RANGES_MAX: Final = 16_384
-"""Maximum ranges per `Settle`. The dispatcher settles about 500 results at a time."""
+"""Maximum ranges per `SettleMessages`. The dispatcher settles about 500 results at a time."""
 
 DEAD_LETTER_BATCH_MAX: Final = 1_024
 """Maximum dead letters per command. A 1 MiB entry holds fewer with realistic payloads."""
 
 ERASE_BATCH_MAX: Final = 256
-"""Maximum messages per `Erase`. With a thousand consumers, applying it takes a second per node."""
+"""Maximum messages per `EraseMessages`. With a thousand consumers, applying it takes a second per node."""
 
 REJECT_BATCH_MAX: Final = 256
-"""Maximum messages per `Reject`. Each is settled for every consumer."""
+"""Maximum messages per `RecordRejectedWrites`. Each is settled for every consumer."""
 
 RELOCATE_BATCH_MAX: Final = 1_024
-"""Maximum messages per `Relocate`, which then takes a few milliseconds to apply."""
+"""Maximum messages per `RelocateMessages`, which then takes a few milliseconds to apply."""
 
 RETRY_STATES_MAX: Final = 10_000
 """Maximum retry states per `StoreRetryStates`. Beyond that, the leader replicates a subset."""
@@ -124,7 +124,7 @@ _Tag = Annotated[str, Meta(pattern="^[0-9a-f]{8}$", max_length=8)]
 _Range = tuple[_Position, _Position]
 
 
-class Member(Value, frozen=True):
+class Member(CborStruct, frozen=True):
     """A voting member. ``journal_id`` is 16 random bytes generated with its data directory.
 
     ``address`` is its peer address as ``host:port``, or empty in a single-node cluster.
@@ -135,7 +135,7 @@ class Member(Value, frozen=True):
     journal_id: Bytes16
 
 
-class BootstrapCluster(Value, frozen=True, tag=1):
+class BootstrapCluster(CborStruct, frozen=True, tag=1):
     """The first log command, which creates the cluster. ``tag`` prefixes every message id."""
 
     cluster: Name
@@ -144,7 +144,7 @@ class BootstrapCluster(Value, frozen=True, tag=1):
     format: Counted
 
 
-class OpenSession(Value, frozen=True, tag=2):
+class OpenSession(CborStruct, frozen=True, tag=2):
     """Log command that opens a proposal session for a node and closes its older sessions.
 
     The session's id is this entry's index. ``nonce`` (16 random bytes) identifies duplicates of
@@ -155,7 +155,7 @@ class OpenSession(Value, frozen=True, tag=2):
     nonce: Bytes16
 
 
-class Accept(Value, frozen=True, tag=3):
+class AcceptMessages(CborStruct, frozen=True, tag=3):
     """Log command that stores a batch of encoded messages, each with its route.
 
     ``number`` is the proposal's sequence number in its session, from 1. ``low`` is the lowest
@@ -171,7 +171,7 @@ class Accept(Value, frozen=True, tag=3):
     keys: Annotated[bytes, Meta(max_length=KEY_RECORD_BYTES * MESSAGES_MAX)] = b""
 
 
-class Settle(Value, frozen=True, tag=4):
+class SettleMessages(CborStruct, frozen=True, tag=4):
     """Log command that removes finished messages from a consumer's backlog.
 
     Position ranges are inclusive, ascending and disjoint.
@@ -181,15 +181,15 @@ class Settle(Value, frozen=True, tag=4):
     ranges: Annotated[tuple[_Range, ...], Meta(min_length=1, max_length=RANGES_MAX)]
 
 
-class SettleFiltered(Settle, frozen=True, tag=27):
+class SettleFilteredMessages(SettleMessages, frozen=True, tag=27):
     """Log command that removes from a consumer's backlog the messages that its filter excluded."""
 
 
 NO_FILE_HASH: Final = bytes(32)
-"""The `Define.file_hash` of definitions that come from an operator's request instead of a file."""
+"""The `ApplyConfig.file_hash` of definitions that come from an operator's request instead of a file."""
 
 
-class Define(Value, frozen=True, tag=5):
+class ApplyConfig(CborStruct, frozen=True, tag=5):
     """Log command that applies the routes, consumers and limits of a node's configuration.
 
     It includes their SHA-256. If ``keys`` is None, the idempotency key limits are unchanged. A hash
@@ -207,7 +207,7 @@ class Define(Value, frozen=True, tag=5):
     keys: IdempotencyKeyLimits | None = None
 
 
-class Promote(Value, frozen=True, tag=6):
+class PromoteLearner(CborStruct, frozen=True, tag=6):
     """Log command that makes a caught-up learner a voter, bound to the given journal id.
 
     In all membership commands, ``after`` is the index of the last membership change that the
@@ -219,14 +219,14 @@ class Promote(Value, frozen=True, tag=6):
     after: _Index
 
 
-class PauseOrResume(Value, frozen=True, tag=7):
+class PauseOrResumeConsumer(CborStruct, frozen=True, tag=7):
     """Log command that pauses or resumes delivery to a consumer."""
 
     consumer: _ConsumerId
     action: Literal["pause", "resume"]
 
 
-class RaiseFormat(Value, frozen=True, tag=8):
+class UpgradeLogFormat(CborStruct, frozen=True, tag=8):
     """Log command that enables newer features by raising the log format, once all members can.
 
     Members announce their versions in the handshake.
@@ -235,7 +235,7 @@ class RaiseFormat(Value, frozen=True, tag=8):
     version: Counted
 
 
-class AddMember(Value, frozen=True, tag=9):
+class AddMember(CborStruct, frozen=True, tag=9):
     """Log command that adds a learner, or changes an existing member's address."""
 
     name: Name
@@ -243,27 +243,27 @@ class AddMember(Value, frozen=True, tag=9):
     after: _Index
 
 
-class Demote(Value, frozen=True, tag=10):
+class DemoteVoter(CborStruct, frozen=True, tag=10):
     """Log command that makes a voter a non-voting learner because its data directory was lost."""
 
     name: Name
     after: _Index
 
 
-class RemoveMember(Value, frozen=True, tag=11):
+class RemoveMember(CborStruct, frozen=True, tag=11):
     """Log command that removes a node from the cluster."""
 
     name: Name
     after: _Index
 
 
-class Release(Value, frozen=True, tag=12):
+class AllowCompaction(CborStruct, frozen=True, tag=12):
     """Log command that lets every node compact its log up to ``floor``: no consumer needs it."""
 
     floor: _Index
 
 
-class DeadLetterPayload(Value, frozen=True):
+class DeadLetterPayload(CborStruct, frozen=True):
     """A message that moves from a consumer's backlog to its dead-letter queue.
 
     ``state`` is ``parked`` for a message that is still retried but would block compaction.
@@ -283,7 +283,7 @@ class DeadLetterPayload(Value, frozen=True):
     message: Annotated[bytes, Meta(min_length=1)]
 
 
-class CreateDeadLetters(Value, frozen=True, tag=13):
+class CreateDeadLetters(CborStruct, frozen=True, tag=13):
     """Log command that moves a consumer's messages, with their bytes, to the dead-letter queue.
 
     For messages that are already parked or replaying, ``target`` is the consumer that they were
@@ -297,7 +297,7 @@ class CreateDeadLetters(Value, frozen=True, tag=13):
     target: Amount = 0
 
 
-class SettleDeadLetters(Value, frozen=True, tag=14):
+class SettleDeadLetters(CborStruct, frozen=True, tag=14):
     """Log command that removes parked or replayed messages once `consumer` has received them.
 
     The dead-letter numbers ascend. A message that has since been redirected to another consumer
@@ -308,21 +308,21 @@ class SettleDeadLetters(Value, frozen=True, tag=14):
     letters: Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=DEAD_LETTER_BATCH_MAX)]
 
 
-class Replay(Value, frozen=True, tag=15):
+class ReplayDeadLetters(CborStruct, frozen=True, tag=15):
     """Log command that queues dead letters, by ascending number, for redelivery to `consumer`."""
 
     consumer: _ConsumerId
     letters: Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=DEAD_LETTER_BATCH_MAX)]
 
 
-class Purge(Value, frozen=True, tag=16):
+class PurgeDeadLetters(CborStruct, frozen=True, tag=16):
     """Log command that permanently deletes dead letters, by ascending number."""
 
     reason: Literal["operator", "age"]
     letters: Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=DEAD_LETTER_BATCH_MAX)]
 
 
-class StoredRetryState(Value, frozen=True):
+class StoredRetryState(CborStruct, frozen=True):
     """Replicated retry state of a failed message: its attempts so far and its next due time.
 
     ``letter`` is a dead-letter number, or 0 for the log message at ``position``.
@@ -339,7 +339,7 @@ class StoredRetryState(Value, frozen=True):
     aged_us: Amount = 0
 
 
-class StoreRetryStates(Value, frozen=True, tag=17):
+class StoreRetryStates(CborStruct, frozen=True, tag=17):
     """Log command that replaces the replicated retry and circuit breaker state of a consumer.
 
     ``opened`` counts the breaker's consecutive open periods and is 0 while it is closed.
@@ -354,7 +354,7 @@ class StoreRetryStates(Value, frozen=True, tag=17):
     retry_states: Annotated[tuple[StoredRetryState, ...], Meta(max_length=RETRY_STATES_MAX)]
 
 
-class RemoveConsumer(Value, frozen=True, tag=18):
+class RemoveConsumer(CborStruct, frozen=True, tag=18):
     """Log command that removes a consumer, but keeps its dead letters.
 
     Pending messages are counted as dropped with ``"drop"``, or prevent the removal with
@@ -365,20 +365,20 @@ class RemoveConsumer(Value, frozen=True, tag=18):
     backlog: Literal["drop", "refuse"]
 
 
-class Skip(Value, frozen=True, tag=19):
+class SkipMessages(CborStruct, frozen=True, tag=19):
     """Log command that skips a consumer's pending messages up to position ``through``."""
 
     consumer: _ConsumerId
     through: _Position
 
 
-class Erase(Value, frozen=True, tag=22):
+class EraseMessages(CborStruct, frozen=True, tag=22):
     """Log command that erases and stops delivering the messages at these ascending positions."""
 
     positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=ERASE_BATCH_MAX)]
 
 
-class ForkCluster(Value, frozen=True, tag=23):
+class ForkCluster(CborStruct, frozen=True, tag=23):
     """Log command that starts a new cluster from one copy of a log, keeping all its contents.
 
     Existing messages keep their ids. New messages get ids with ``tag``, so they cannot collide with
@@ -392,7 +392,7 @@ class ForkCluster(Value, frozen=True, tag=23):
     learners: Annotated[tuple[tuple[Name, _Address], ...], Meta(max_length=MEMBERS_MAX - 1)] = ()
 
 
-class Reject(Value, frozen=True, tag=24):
+class RecordRejectedWrites(CborStruct, frozen=True, tag=24):
     """Log command that records writes which `consumer` rejected while their clients waited.
 
     The writes, by ascending position, are excluded from replays, and their idempotency keys are
@@ -405,7 +405,7 @@ class Reject(Value, frozen=True, tag=24):
     as_letters: bool
 
 
-class ForkClusterAt(ForkCluster, frozen=True, tag=25):
+class ForkClusterAtPosition(ForkCluster, frozen=True, tag=25):
     """Log command that starts a new cluster from a log whose tail may be uncommitted.
 
     It requires log format 3. Only messages up to position ``through`` keep their ids. The previous
@@ -416,7 +416,7 @@ class ForkClusterAt(ForkCluster, frozen=True, tag=25):
     through: Amount = 0
 
 
-class Relocate(Value, frozen=True, tag=26):
+class RelocateMessages(CborStruct, frozen=True, tag=26):
     """Log command that copies old pending messages to the end of the log.
 
     It covers the positions above ``after`` and up to ``through``. ``positions`` ascend, and each
@@ -431,44 +431,52 @@ class Relocate(Value, frozen=True, tag=26):
     messages: Annotated[tuple[bytes, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
 
 
-class OperatorRequest(Value, frozen=True, tag=20):
+class OperatorRequest(CborStruct, frozen=True, tag=20):
     """Log command that wraps an operator's command with an id, so that repeats have no effect."""
 
     request_id: Bytes16
-    command: Define | PauseOrResume | Replay | Purge | RemoveConsumer | Skip | Erase
+    command: (
+        ApplyConfig
+        | PauseOrResumeConsumer
+        | ReplayDeadLetters
+        | PurgeDeadLetters
+        | RemoveConsumer
+        | SkipMessages
+        | EraseMessages
+    )
 
 
 Command: TypeAlias = (
     BootstrapCluster
     | OpenSession
-    | Accept
-    | Settle
-    | Define
-    | Promote
-    | PauseOrResume
-    | RaiseFormat
+    | AcceptMessages
+    | SettleMessages
+    | ApplyConfig
+    | PromoteLearner
+    | PauseOrResumeConsumer
+    | UpgradeLogFormat
     | AddMember
-    | Demote
+    | DemoteVoter
     | RemoveMember
-    | Release
+    | AllowCompaction
     | CreateDeadLetters
     | SettleDeadLetters
-    | Replay
-    | Purge
+    | ReplayDeadLetters
+    | PurgeDeadLetters
     | StoreRetryStates
     | RemoveConsumer
-    | Skip
-    | Erase
+    | SkipMessages
+    | EraseMessages
     | ForkCluster
-    | Reject
-    | ForkClusterAt
-    | Relocate
-    | SettleFiltered
+    | RecordRejectedWrites
+    | ForkClusterAtPosition
+    | RelocateMessages
+    | SettleFilteredMessages
     | OperatorRequest
 )
 _COMMANDS_BY_TAG: Final[dict[object, type[Command]]] = classes_by_tag(Command)
 DEFINE_WITH_OPTIONS: Final = 21
-"""The type tag of a `Define` that does not fit log format 1. Introduced in format 2."""
+"""The type tag of a `ApplyConfig` that does not fit log format 1. Introduced in format 2."""
 _DEFINE: Final = 5
 _OPERATOR_REQUEST: Final = 20
 _TAG_MAX: Final = 27
@@ -479,12 +487,12 @@ _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8
 
 def encode_command(command: Command) -> bytes:
     """Encode a command. The caller must ensure that it is within its limits."""
-    if isinstance(command, Define | OperatorRequest):
+    if isinstance(command, ApplyConfig | OperatorRequest):
         return pack(_tagged_fields_for_encoding(command))
     return pack(msgspec.to_builtins(command, builtin_types=(bytes,)))
 
 
-def fits_log_format_1(command: Define) -> bool:
+def fits_log_format_1(command: ApplyConfig) -> bool:
     """Return whether a configuration can be logged in format 1: few routes, and no options."""
     if any(each.options for each in command.routes):
         return False
@@ -494,11 +502,11 @@ def fits_log_format_1(command: Define) -> bool:
 
 
 def _tagged_fields_for_encoding(command: Command) -> list[Any]:
-    """Return a command's fields for CBOR; a `Define` that needs format 2 gets the newer type tag."""
+    """Return a command's fields for CBOR; a `ApplyConfig` that needs format 2 gets the newer type tag."""
     fields = list(msgspec.to_builtins(command, builtin_types=(bytes,)))
     if isinstance(command, OperatorRequest):
         fields[2] = _tagged_fields_for_encoding(command.command)
-    elif isinstance(command, Define):
+    elif isinstance(command, ApplyConfig):
         fields[3] = list(map(definition_as_cbor_values, command.routes))
         fields[4] = list(map(definition_as_cbor_values, command.consumers))
         if not fits_log_format_1(command):
@@ -507,7 +515,7 @@ def _tagged_fields_for_encoding(command: Command) -> list[Any]:
 
 
 def _normalize_define_command_tag(fields: Any) -> Any:
-    """Replace the tag `DEFINE_WITH_OPTIONS` with that of `Define`, also in an `OperatorRequest`."""
+    """Replace the tag `DEFINE_WITH_OPTIONS` with that of `ApplyConfig`, also in an `OperatorRequest`."""
     if fields[0] == DEFINE_WITH_OPTIONS:
         return (_DEFINE, *fields[1:])
     is_request = fields[0] == _OPERATOR_REQUEST and len(fields) == 3 and type(fields[2]) is tuple
@@ -562,9 +570,9 @@ def decode_logged_command(data: bytes) -> Command:
 def _validate_command(command: Command) -> None:
     if isinstance(command, OperatorRequest):
         command = command.command
-    if isinstance(command, Accept):
+    if isinstance(command, AcceptMessages):
         _validate_message_batch(command)
-    elif isinstance(command, Settle):
+    elif isinstance(command, SettleMessages):
         before = 0
         for first, last in command.ranges:
             if not before < first <= last:
@@ -572,9 +580,19 @@ def _validate_command(command: Command) -> None:
                     f"position range {first}-{last} is empty or does not start after {before}"
                 )
             before = last
-    elif isinstance(command, SettleDeadLetters | Replay | Purge | Erase | Reject):
+    elif isinstance(
+        command,
+        SettleDeadLetters
+        | ReplayDeadLetters
+        | PurgeDeadLetters
+        | EraseMessages
+        | RecordRejectedWrites,
+    ):
         _require_ascending(
-            command.positions if isinstance(command, Erase | Reject) else command.letters, "number"
+            command.positions
+            if isinstance(command, EraseMessages | RecordRejectedWrites)
+            else command.letters,
+            "number",
         )
     elif isinstance(command, CreateDeadLetters):
         _require_ascending([letter.position for letter in command.letters], "position")
@@ -586,11 +604,11 @@ def _validate_command(command: Command) -> None:
         _require_ascending(
             [(state.position, state.letter) for state in command.retry_states], "retry state"
         )
-    elif isinstance(command, Relocate):
+    elif isinstance(command, RelocateMessages):
         _validate_relocate_command_fields(command)
 
 
-def _validate_message_batch(command: Accept) -> None:
+def _validate_message_batch(command: AcceptMessages) -> None:
     if len(command.routes) != len(command.messages):
         raise MalformedCommandError(
             f"batch has {len(command.routes)} routes for {len(command.messages)} messages"
@@ -603,7 +621,7 @@ def _validate_message_batch(command: Accept) -> None:
         raise MalformedCommandError("the batch's idempotency keys do not match its messages")
 
 
-def _validate_relocate_command_fields(command: Relocate) -> None:
+def _validate_relocate_command_fields(command: RelocateMessages) -> None:
     _require_ascending([command.after, *command.positions, command.through + 1], "position")
     if not len(command.positions) == len(command.accepted_us) == len(command.messages):
         raise MalformedCommandError(

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from crowd.model.idempotency import KEYS_MAX
-from crowd.model.struct import INTEGER_MAX, Amount, Counted, Name, Text, Value
+from crowd.model.struct import INTEGER_MAX, Amount, CborStruct, Counted, Name, Text
 from crowd.model.units import parse_iso_time_us
 
 ROUTE_IDS_MAX: Final = 65_535
@@ -74,7 +74,7 @@ def _coerce_to_floats(value: msgspec.Struct, *names: str) -> None:
         msgspec.structs.force_setattr(value, name, float(getattr(value, name)))
 
 
-class TlsFiles(Value, frozen=True):
+class TlsFiles(CborStruct, frozen=True):
     """TLS settings for a consumer or upstream: paths of files that exist on every node.
 
     ``authority`` is the CA bundle, or None for the system's. ``certificate`` and ``private_key``
@@ -86,7 +86,7 @@ class TlsFiles(Value, frozen=True):
     private_key: Text | None = None
 
 
-class EgressRules(Value, frozen=True):
+class EgressRules(CborStruct, frozen=True):
     """Egress filter for a consumer or upstream, as CIDR networks such as ``"10.0.0.0/8"``.
 
     If ``allow`` is set, only its networks are permitted. Otherwise everything outside ``deny`` is.
@@ -104,7 +104,7 @@ class EgressRules(Value, frozen=True):
     )
 
 
-class RouteDefinition(Value, frozen=True):
+class RouteDefinition(CborStruct, frozen=True):
     """A route: which requests are accepted, and how. Identified by ``path``, a Klein URL rule.
 
     ``reads`` selects whether GET, HEAD and OPTIONS are proxied to ``upstream`` or rejected.
@@ -125,7 +125,7 @@ class RouteDefinition(Value, frozen=True):
         _require_sorted_options(self.options)
 
 
-class Retry(Value, frozen=True):
+class RetryPolicy(CborStruct, frozen=True):
     """Retry policy of a consumer. Times are in microseconds; ``for_us`` is the total retry period.
 
     ``attempts`` is the maximum number of attempts, or 0 for no limit. ``jitter`` is the randomized
@@ -146,7 +146,7 @@ class Retry(Value, frozen=True):
         _coerce_to_floats(self, "factor", "jitter")
 
 
-class ResponseStatusRules(Value, frozen=True):
+class ResponseStatusRules(CborStruct, frozen=True):
     """Response statuses that cause a retry, open the circuit breaker, or dead-letter the message.
 
     Each is an exact status (``"404"``) or a class (``"4xx"``); an exact match takes precedence.
@@ -158,7 +158,7 @@ class ResponseStatusRules(Value, frozen=True):
     dead: _Statuses = ()
 
 
-class BreakerSettings(Value, frozen=True):
+class BreakerSettings(CborStruct, frozen=True):
     """Circuit breaker settings: it opens on consecutive failures or on a high failure ratio.
 
     ``ratio`` is the fraction of recent attempts that failed. It applies once there have been
@@ -175,7 +175,7 @@ class BreakerSettings(Value, frozen=True):
         _coerce_to_floats(self, "ratio")
 
 
-class BatchLimits(Value, frozen=True):
+class BatchLimits(CborStruct, frozen=True):
     """Format and size limits of batched deliveries; a partial batch waits up to ``linger_us``."""
 
     form: Literal["ndjson", "json", "cloudevents", "bulk"]
@@ -184,7 +184,7 @@ class BatchLimits(Value, frozen=True):
     linger_us: Amount = 100_000
 
 
-class DeadLetterRetention(Value, frozen=True):
+class DeadLetterRetention(CborStruct, frozen=True):
     """The maximum age and total size of a consumer's dead letters."""
 
     for_us: Amount = 30 * 86_400_000_000
@@ -201,7 +201,7 @@ class ConsumerStartPoint(msgspec.Struct, frozen=True, gc=False):
     value: int = 0
 
 
-def parse_start_point(text: str) -> ConsumerStartPoint:
+def parse_consumer_start_point(text: str) -> ConsumerStartPoint:
     """Parse a consumer's ``from`` setting.
 
     Accepts ``now``, ``beginning``, ``position:123`` (the first message to deliver, 1-based), or a
@@ -219,11 +219,11 @@ def parse_start_point(text: str) -> ConsumerStartPoint:
     return ConsumerStartPoint("position", int(match[1]))
 
 
-class ConsumerDefinition(Value, frozen=True):
+class ConsumerDefinition(CborStruct, frozen=True):
     """A consumer: where messages are delivered, and how. Identified by ``name``.
 
     - ``routes`` lists route paths; empty means all routes.
-    - ``from_`` is a new consumer's starting point, in the format of `parse_start_point`.
+    - ``from_`` is a new consumer's starting point, in the format of `parse_consumer_start_point`.
     - ``rate`` and ``order`` use the configuration syntax; see ``crowd.config.value_types``.
     - ``path`` is None to keep each message's own request target.
     - ``on_dead`` selects whether a dead letter blocks later messages with its ordering key.
@@ -240,7 +240,7 @@ class ConsumerDefinition(Value, frozen=True):
     timeout_us: Counted
     order: Name
     from_: _From
-    retry: Retry
+    retry: RetryPolicy
     backlog_bytes: Amount
     when_full: Literal["refuse", "skip"]
     on_dead: Literal["release", "hold"] = "release"
@@ -258,7 +258,7 @@ class ConsumerDefinition(Value, frozen=True):
     options: _Options = ()
 
     def __post_init__(self) -> None:
-        parse_start_point(self.from_)
+        parse_consumer_start_point(self.from_)
         _require_sorted_options(self.options)
 
 
@@ -277,7 +277,7 @@ def definition_as_cbor_values(definition: RouteDefinition | ConsumerDefinition) 
     return fields if definition.options else fields[:-1]
 
 
-class IdempotencyKeyLimits(Value, frozen=True):
+class IdempotencyKeyLimits(CborStruct, frozen=True):
     """Minimum retention time and maximum number of idempotency keys; a maximum of 0 disables them."""
 
     window_us: Counted = 86_400_000_000

@@ -191,7 +191,7 @@ def decode_message(stored: bytes) -> Message:
     return Message(method, target, headers, body, received_us, client, scheme)
 
 
-def peek_last_headers_and_time(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
+def peek_last_headers_and_received_us(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
     """Return the last two headers and the ``received_us`` of a stored message.
 
     Costs half as much as `decode_message` because it validates nothing else. Raises

@@ -81,7 +81,7 @@ def parse_filter_tables(value: Any) -> Tables:
     )
 
 
-def implies(table: Sequence[FilterCondition], other: Sequence[FilterCondition]) -> bool:
+def conditions_imply(table: Sequence[FilterCondition], other: Sequence[FilterCondition]) -> bool:
     """Return True if every message that matches `table` matches `other`; False if unsure."""
     return all(
         any(
@@ -145,7 +145,7 @@ def _first_failed_condition(
     unknown = None
     for condition in table:
         try:
-            if not condition.matches(view.texts(condition.selector)):
+            if not condition.matches(view.select_all_texts(condition.selector)):
                 return condition
         except UnreadableBodyError as error:
             unknown = f"cannot evaluate {condition.selector}: {error}"

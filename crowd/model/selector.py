@@ -119,7 +119,7 @@ class MessageView:
         """Called with each increase of `decoded_bytes`."""
 
     @classmethod
-    def of(cls, message: Message, route: str = "") -> MessageView:
+    def from_message(cls, message: Message, route: str = "") -> MessageView:
         if type(message) is MessageWithParseCache:
             return message.view
         return cls(message.target, message.headers, message.body, route, producer_name(message))
@@ -135,7 +135,7 @@ class MessageView:
         self._cache.clear()
         self.decoded_bytes = 0
 
-    def text(self, selector: Selector) -> str | None:
+    def select_text(self, selector: Selector) -> str | None:
         """Return the value that `selector` names as text, or None if it is absent or JSON's null.
 
         A JSON string loses its quotes; other JSON values are returned as written. Repeated headers
@@ -143,12 +143,12 @@ class MessageView:
         """
         if selector.source == "json":
             return _json_to_text(self._resolve_pointer(selector.name))
-        values = self.texts(selector)
+        values = self.select_all_texts(selector)
         if selector.source == "header" and values:
             return ", ".join(values)
         return values[0] if values else None
 
-    def texts(self, selector: Selector) -> Sequence[str]:
+    def select_all_texts(self, selector: Selector) -> Sequence[str]:
         """Return all values that `selector` names: array items, or repeated headers or fields."""
         source, name = selector.source, selector.name
         if source == "json":
@@ -166,12 +166,12 @@ class MessageView:
             return (match[name],) if match and name in match.re.groupindex else ()
         return (self.producer,) if self.producer else ()
 
-    def json(self, selector: Selector) -> bytes | None:
+    def select_json(self, selector: Selector) -> bytes | None:
         """Return the selected value as JSON, or None if absent. Non-JSON sources give strings."""
         if selector.source == "json":
             raw = self._resolve_pointer(selector.name)
             return None if raw is None else bytes(raw)
-        text = self.text(selector)
+        text = self.select_text(selector)
         return None if text is None else msgspec.json.encode(text)
 
     @property
@@ -212,7 +212,7 @@ class MessageView:
         essence = self._content_type().partition(b";")[0].strip().lower()
         return essence in {_URLENCODED, b"multipart/form-data"}
 
-    def form(self) -> Fields:
+    def form_fields(self) -> Fields:
         """Return the text fields of a form. Uploaded files are omitted: see `form_has_files`."""
         fields: Fields = self._decode_once("form", MessageView._parse_form)[0]
         return fields
@@ -260,7 +260,7 @@ class MessageView:
         if name.isascii() and self._content_type() == _URLENCODED:  # fast path: no full parsing
             with suppress(ValueError):
                 return form_data.find_urlencoded_values(self.body().removeprefix(_UTF8_BOM), name)
-        return self.form().get(name, ())
+        return self.form_fields().get(name, ())
 
     def _decompress(self) -> bytes:
         codings = self.header_values(b"content-encoding")

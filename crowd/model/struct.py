@@ -31,7 +31,9 @@ Bytes16 = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
-class Value(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
+class CborStruct(
+    msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True
+):
     """Base class of values that are encoded as a CBOR array of their fields, in order.
 
     Subclasses repeat ``frozen=True`` because type checkers do not inherit it.
@@ -42,7 +44,7 @@ def classes_by_tag(union: Any) -> dict[Any, Any]:
     return {kind.__struct_config__.tag: kind for kind in get_args(union)}
 
 
-def encode_value(value: Value) -> bytes:
+def encode_value(value: CborStruct) -> bytes:
     """Encode a value as CBOR. The caller must ensure that it is within its limits."""
     return pack(msgspec.to_builtins(value, builtin_types=PASSTHROUGH_TYPES))
 

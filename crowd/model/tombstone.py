@@ -1,6 +1,6 @@
 """Tombstones for erased messages in log entries.
 
-The ledger determines which messages are erased (`crowd.model.command.Erase`), and
+The ledger determines which messages are erased (`crowd.model.command.EraseMessages`), and
 ``crowd.storage.erasure`` rewrites the log files.
 
 A tombstone is a run of zero bytes as long as the message it replaces, so entry offsets and message
@@ -17,9 +17,9 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from crowd.model.command import Accept, CreateDeadLetters, Relocate
+    from crowd.model.command import AcceptMessages, CreateDeadLetters, RelocateMessages
 
-_Batch = TypeVar("_Batch", "Accept", "Relocate")
+_Batch = TypeVar("_Batch", "AcceptMessages", "RelocateMessages")
 
 TOMBSTONE_UPPER_BOUND: Final = b"\1"
 """Sorts after every tombstone and before every stored message."""

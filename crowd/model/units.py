@@ -70,11 +70,11 @@ def parse_duration_us(text: str) -> int:
 
 def parse_rate_per_s(text: str) -> float:
     """Parse a positive rate into events per second."""
-    count, _, unit = canonical_rate(text).partition("/")
+    count, _, unit = normalize_rate_unit(text).partition("/")
     return float(count) / RATE_UNITS[unit.strip()]
 
 
-def canonical_rate(text: str) -> str:
+def normalize_rate_unit(text: str) -> str:
     """Normalize a rate's unit for storage in the log: "5 per minute" becomes "5/min"."""
     match = _RATE.match(text)
     unit = match and _canonical_unit(match[2])

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config.options import KEY_FORMAT
 from crowd.ledger.route_warnings import ConfigWarning, abbreviate_names, config_warnings
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 
@@ -111,7 +111,7 @@ class ConfigSync:
         succession.
         """
         own = self.configuration
-        if self._engine.ledger.config_file_hashes.get(own.node.name) == own.file_hash:
+        if self._engine.ledger.config_hash_by_node.get(own.node.name) == own.file_hash:
             self._start_delivery_if_leader()
         else:
             self._propose_routes_and_consumers()
@@ -136,12 +136,12 @@ class ConfigSync:
 
 
 def _is_configuration_committed(local_config: Configuration, ledger: Ledger) -> bool:
-    return ledger.config_file_hashes.get(local_config.node.name) == local_config.file_hash
+    return ledger.config_hash_by_node.get(local_config.node.name) == local_config.file_hash
 
 
-def _build_config_log_command(local_config: Configuration) -> Define:
+def _build_config_log_command(local_config: Configuration) -> ApplyConfig:
     routes, consumers = local_config.routes, local_config.consumers
-    return Define(
+    return ApplyConfig(
         local_config.node.name, local_config.file_hash, routes, consumers, local_config.idempotency
     )
 
@@ -163,7 +163,7 @@ def describe_config_drift(local_config: Configuration, ledger: Ledger) -> str:
         detail += f"; the cluster also delivers to {abbreviate_names(beside)}, which this file does not define (remove with `crowd consumer remove`)"
     if (
         unknown := ledger.members.keys()
-        - ledger.config_file_hashes.keys()
+        - ledger.config_hash_by_node.keys()
         - {local_config.node.name}
     ):
         detail += f"; the configuration of {abbreviate_names(sorted(unknown))} is not committed yet"
@@ -175,7 +175,7 @@ def config_mismatch_warnings(local_config: Configuration, ledger: Ledger) -> lis
     own_hash = local_config.file_hash
     if local_config.legacy_file_hash and ledger.format < KEY_FORMAT.since_format:
         own_hash = local_config.legacy_file_hash  # during an upgrade, the log has only such hashes
-    hashes = {**ledger.config_file_hashes, local_config.node.name: own_hash}
+    hashes = {**ledger.config_hash_by_node, local_config.node.name: own_hash}
     alike: dict[bytes, list[str]] = {}
     for name, file in sorted(hashes.items()):
         alike.setdefault(file, []).append(name)
@@ -197,7 +197,7 @@ def describe_overridden_consumers(local_config: Configuration, ledger: Ledger) -
     An operator or another node's file made the change. Reloading an unchanged file does not undo
     it. Returns "" if there are none.
     """
-    if ledger.config_file_hashes.get(local_config.node.name) != local_config.file_hash:
+    if ledger.config_hash_by_node.get(local_config.node.name) != local_config.file_hash:
         return ""
     held = {consumer.definition.name: consumer.definition for consumer in ledger.consumers.values()}
     names = [each.name for each in local_config.consumers if held.get(each.name) != each]

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
-    from crowd.model.command import Define
+    from crowd.model.command import ApplyConfig
     from crowd.model.definition import ConsumerDefinition
 
 FILE_NAME: Final = "file-consumers.json"
@@ -64,7 +64,7 @@ class ConsumerWarningTracker:
             self._log_file_error("read", error)
         self._saved = dict(self._from_file)
 
-    def on_definitions_applied(self, command: Define) -> None:
+    def on_definitions_applied(self, command: ApplyConfig) -> None:
         """Record whether the consumers just defined came from a configuration file or an operator."""
         index = self._ledger.applied_index
         for definition in command.consumers:
@@ -101,7 +101,7 @@ class ConsumerWarningTracker:
             if (warning := sqs_over_http_warning(each.definition))
         ]
         if all(
-            ledger.config_file_hashes.get(member) == local_config.file_hash
+            ledger.config_hash_by_node.get(member) == local_config.file_hash
             for member in ledger.members
         ):
             found += [

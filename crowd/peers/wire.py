@@ -22,7 +22,7 @@ from crowd.model.struct import (
     Amount,
     Bytes16,
     Bytes32,
-    Value,
+    CborStruct,
     classes_by_tag,
     decode_value,
     describe_decode_error,
@@ -66,7 +66,7 @@ STATUS_REPLY_BYTES_MAX: Final = 2 << 20
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_LENGTH_MAX)]
 
 
-class AppendEntries(Value, frozen=True, tag=1):
+class AppendEntries(CborStruct, frozen=True, tag=1):
     """The leader's entries after (`prev_index`, `prev_term`), or a heartbeat if there are none.
 
     Each entry is (command, index, term). Indices are consecutive from `prev_index`, and terms never
@@ -81,7 +81,7 @@ class AppendEntries(Value, frozen=True, tag=1):
     entries: tuple[tuple[bytes, Amount, Amount], ...]
 
 
-class AppendResponse(Value, frozen=True, tag=2):
+class AppendResponse(CborStruct, frozen=True, tag=2):
     """Response to AppendEntries: the next index that the leader should send, and its `stamp`.
 
     `config_index` is the index of the follower's last durable configuration change.
@@ -97,7 +97,7 @@ class AppendResponse(Value, frozen=True, tag=2):
     has_all_payloads: bool
 
 
-class RequestVote(Value, frozen=True, tag=3):
+class RequestVote(CborStruct, frozen=True, tag=3):
     """A candidate's vote request for `term`. Its log ends at (`last_index`, `last_term`).
 
     `config_index` is the index of the candidate's active configuration.
@@ -109,19 +109,19 @@ class RequestVote(Value, frozen=True, tag=3):
     config_index: Amount
 
 
-class VoteGranted(Value, frozen=True, tag=4):
+class VoteGranted(CborStruct, frozen=True, tag=4):
     """Raft vote for the receiving candidate in `term`. As in pysyncobj, denials are not sent."""
 
     term: Amount
 
 
-class TimeoutNow(Value, frozen=True, tag=5):
+class TimeoutNow(CborStruct, frozen=True, tag=5):
     """Leadership transfer by the leader of `term`: the receiver campaigns immediately."""
 
     term: Amount
 
 
-class PreVote(Value, frozen=True, tag=6):
+class PreVote(CborStruct, frozen=True, tag=6):
     """Raft pre-vote request: would the receiver vote for the sender in `term`? Changes no state."""
 
     term: Amount
@@ -130,7 +130,7 @@ class PreVote(Value, frozen=True, tag=6):
     config_index: Amount
 
 
-class PreVoteResponse(Value, frozen=True, tag=7):
+class PreVoteResponse(CborStruct, frozen=True, tag=7):
     """Response to a PreVote for `term`.
 
     The entry (`commit_index`, `commit_term`) is committed. A receiver whose log contains it may
@@ -143,13 +143,13 @@ class PreVoteResponse(Value, frozen=True, tag=7):
     commit_term: Amount
 
 
-class ForwardedProposal(Value, frozen=True, tag=8):
+class ForwardedProposal(CborStruct, frozen=True, tag=8):
     """A log command that a follower asks the leader to append. The leader does not respond."""
 
     command: bytes
 
 
-class WallClock(Value, frozen=True, tag=9):
+class WallClock(CborStruct, frozen=True, tag=9):
     """The sender's wall clock in microseconds since 1970, sent on connecting and before each vote.
 
     Sent only to peers that support log format 2; older nodes treat it as a protocol error.
@@ -158,7 +158,7 @@ class WallClock(Value, frozen=True, tag=9):
     wall_us: Amount
 
 
-class SnapshotChunk(Value, frozen=True, tag=16):
+class SnapshotChunk(CborStruct, frozen=True, tag=16):
     """A chunk of the leader's checkpoint at (`index`, `index_term`), for a lagging follower.
 
     The checkpoint has `total` bytes and is identified by `digest`, the SHA-256 that it ends with.
@@ -174,7 +174,7 @@ class SnapshotChunk(Value, frozen=True, tag=16):
     data: Annotated[bytes, Meta(min_length=1, max_length=SNAPSHOT_CHUNK_BYTES_MAX)]
 
 
-class SnapshotAck(Value, frozen=True, tag=17):
+class SnapshotAck(CborStruct, frozen=True, tag=17):
     """A follower's acknowledgement that it has received a snapshot's bytes up to `offset`."""
 
     term: Amount
@@ -182,13 +182,13 @@ class SnapshotAck(Value, frozen=True, tag=17):
     offset: Amount
 
 
-class FetchEntry(Value, frozen=True, tag=18):
+class FetchEntry(CborStruct, frozen=True, tag=18):
     """Request for a peer's copy of a committed log entry, because the sender's is corrupt."""
 
     index: Amount
 
 
-class EntryFetched(Value, frozen=True, tag=19):
+class EntryFetched(CborStruct, frozen=True, tag=19):
     """Response to `FetchEntry`: the committed entry at `index`."""
 
     command: bytes
@@ -196,21 +196,21 @@ class EntryFetched(Value, frozen=True, tag=19):
     term: Amount
 
 
-class FetchLetter(Value, frozen=True, tag=20):
+class FetchLetter(CborStruct, frozen=True, tag=20):
     """Request for the payload of a dead letter that the sender is missing, with its SHA-256."""
 
     number: Amount
     sha256: Bytes32
 
 
-class LetterFetched(Value, frozen=True, tag=21):
+class LetterFetched(CborStruct, frozen=True, tag=21):
     """A peer's response with the payload of dead letter `number`; empty if it has no copy."""
 
     number: Amount
     message: bytes
 
 
-class AwaitResponse(Value, frozen=True, tag=32):
+class AwaitResponse(CborStruct, frozen=True, tag=32):
     """Subscription to `consumer`'s response to the message at `position`, for a waiting producer.
 
     `within_ms` is relative, because clocks differ. A value of 0 cancels the request.
@@ -221,7 +221,7 @@ class AwaitResponse(Value, frozen=True, tag=32):
     within_ms: Annotated[int, Meta(ge=0, le=AWAIT_TIMEOUT_MS_MAX)]
 
 
-class AwaitResult(Value, frozen=True, tag=33):
+class AwaitResult(CborStruct, frozen=True, tag=33):
     """A message's final delivery state, sent to the node on which its producer is waiting.
 
     ``rejected`` requires log format 3.
@@ -256,7 +256,7 @@ class ResponsePartAck(AwaitResponse, frozen=True, tag=41):
     """
 
 
-class StatusQuery(Value, frozen=True, tag=34):
+class StatusQuery(CborStruct, frozen=True, tag=34):
     """Request to the leader for the delivery status of the message at `position`.
 
     A `position` of 0 requests the status of all consumers. `INTEGER_MAX` requests the receiver's
@@ -267,7 +267,7 @@ class StatusQuery(Value, frozen=True, tag=34):
     position: Amount
 
 
-class StatusReply(Value, frozen=True, tag=35):
+class StatusReply(CborStruct, frozen=True, tag=35):
     """Response to delivery status query `number`: JSON for display, or empty from a non-leader."""
 
     number: Amount
@@ -301,7 +301,7 @@ PeerMessage = (
 _KINDS: Final = classes_by_tag(PeerMessage)
 
 
-class Hello(Value, frozen=True):
+class Hello(CborStruct, frozen=True):
     """Handshake message that each peer sends first: its identity and its view of the cluster.
 
     - `format` is the newest log format that the sender supports.

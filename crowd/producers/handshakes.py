@@ -63,7 +63,7 @@ def _rejection(detail: str) -> Rejection:
 def _select(view: MessageView, source: str, name: str) -> bytes:
     """Return the query, JSON or form field `name`, or empty bytes if absent or unreadable."""
     with suppress(UnreadableBodyError):
-        return (view.text(Selector(source, name)) or "").encode("utf-8", "replace")
+        return (view.select_text(Selector(source, name)) or "").encode("utf-8", "replace")
     return b""
 
 

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.model.codec import pack, unpack
-from crowd.model.command import Demote, Index, Promote
+from crowd.model.command import DemoteVoter, Index, PromoteLearner
 from crowd.model.errors import CorruptDataError, MalformedError, PeerRejectedError
 
 if TYPE_CHECKING:
@@ -382,7 +382,7 @@ class Membership:
 
     def next_promotion_or_demotion(
         self, is_caught_up: Callable[[str], bool]
-    ) -> Promote | Demote | None:
+    ) -> PromoteLearner | DemoteVoter | None:
         """Return the next membership change that the leader should propose, if any.
 
         The previous change must be durable on a majority. A voter that returned with a different
@@ -399,6 +399,6 @@ class Membership:
                 continue
             after = Index(self.config.index)
             if member.journal_id:
-                return Demote(name=member.name, after=after)
-            return Promote(name=member.name, journal_id=present, after=after)
+                return DemoteVoter(name=member.name, after=after)
+            return PromoteLearner(name=member.name, journal_id=present, after=after)
         return None

@@ -6,20 +6,20 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.command import (
-    Accept,
+    AcceptMessages,
     AddMember,
+    AllowCompaction,
+    ApplyConfig,
     BootstrapCluster,
-    Define,
-    Demote,
+    DemoteVoter,
     ForkCluster,
     Index,
     OperatorRequest,
-    Promote,
-    RaiseFormat,
-    Release,
-    Relocate,
+    PromoteLearner,
+    RelocateMessages,
     RemoveMember,
     Term,
+    UpgradeLogFormat,
     decode_logged_command,
     split_time_and_command,
 )
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from crowd.replica.message_reader import LogMessageReader
     from crowd.replica.peer_dispatcher import PeerDispatcher
 
-MEMBERSHIP_CHANGES: Final = (AddMember, Promote, Demote, RemoveMember)
+MEMBERSHIP_CHANGES: Final = (AddMember, PromoteLearner, DemoteVoter, RemoveMember)
 
 
 class EntryApplier:
@@ -52,13 +52,13 @@ class EntryApplier:
         self._housekeeper = housekeeper
         self._peers = peers
         self.unapplied_batches: set[tuple[int, int]] = set()
-        """(session, number) of each `Accept` that this leader appended and has not yet applied."""
+        """(session, number) of each `AcceptMessages` that this leader appended and has not yet applied."""
         self.unapplied_commands: deque[tuple[bytes, Command, float]] = deque()
         """(encoding, command, time appended) of all such entries, which need no decoding."""
         self.commit_latency = LatencyHistogram()
         """Time from appending to applying, for the entries that this node appended as leader."""
-        self.define_hooks: list[Callable[[Define], None]] = []
-        """Called with each `Define`, from a file or an operator, right after it is applied."""
+        self.define_hooks: list[Callable[[ApplyConfig], None]] = []
+        """Called with each `ApplyConfig`, from a file or an operator, right after it is applied."""
 
     def forget_unapplied_proposals(self) -> None:
         """Forget this node's appended entries: after a change of leader they may never commit."""
@@ -93,7 +93,7 @@ class EntryApplier:
             replica.letters.apply_changes(index, added, removed)
         if erasures := ledger.erasures.pop_erasure_tasks():
             replica.eraser.enqueue(erasures)
-        if isinstance(command, Accept):
+        if isinstance(command, AcceptMessages):
             self.unapplied_batches.discard((command.session, command.number))
             if replica.is_leading:
                 self._reader.cached_batch = index, command.messages
@@ -111,7 +111,7 @@ class EntryApplier:
         """Run the side effects of an applied command other than a batch of messages."""
         reconfiguration = self._replica.reconfiguration
         unwrapped = command.command if isinstance(command, OperatorRequest) else command
-        if isinstance(unwrapped, Define):
+        if isinstance(unwrapped, ApplyConfig):
             for hook in self.define_hooks:
                 hook(unwrapped)
         elif isinstance(command, ForkCluster):
@@ -125,5 +125,5 @@ class EntryApplier:
             reconfiguration.sync_from_ledger()
             self._housekeeper.is_due = True
             self._replica.proposer.on_leader_changed()  # proposals made before bootstrap are void
-        elif isinstance(command, Release | Relocate | RaiseFormat):
+        elif isinstance(command, AllowCompaction | RelocateMessages | UpgradeLogFormat):
             self._housekeeper.is_due = True

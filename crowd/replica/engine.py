@@ -16,8 +16,8 @@ from twisted.logger import Logger
 
 from crowd.ledger import Ledger
 from crowd.model.command import (
-    Accept,
-    Demote,
+    AcceptMessages,
+    DemoteVoter,
     Index,
     RemoveMember,
     Term,
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.model.clock import Clock
-    from crowd.model.command import AddMember, Command, Promote
+    from crowd.model.command import AddMember, Command, PromoteLearner
     from crowd.model.errors import CorruptEntryError
     from crowd.replica.dependencies import EngineDependencies, EngineLimits, NodeIdentity
     from crowd.storage.data_directory import NodeStorage
@@ -421,7 +421,7 @@ class Engine(Service):
 
     def _append_command(self, command: Command, encoded: bytes) -> None:
         """Timestamp a command and append it to the log, unless it is a repeat or must wait."""
-        if isinstance(command, Accept):
+        if isinstance(command, AcceptMessages):
             proposal = (command.session, command.number)
             if proposal in self.applier.unapplied_batches:
                 return
@@ -459,12 +459,14 @@ class Engine(Service):
                 ahead_s=ahead_s,
             )
 
-    def _can_change_membership(self, command: AddMember | Promote | Demote | RemoveMember) -> bool:
+    def _can_change_membership(
+        self, command: AddMember | PromoteLearner | DemoteVoter | RemoveMember
+    ) -> bool:
         """Return whether the leader may append a membership change now: one at a time (D14).
 
         If the change would remove or demote this node, start a leadership transfer instead.
         """
-        if isinstance(command, RemoveMember | Demote) and command.name == self.member.node:
+        if isinstance(command, RemoveMember | DemoteVoter) and command.name == self.member.node:
             self._start_leadership_transfer()
             return False
         return command.after == self.membership.config.index and self.raft.is_config_committed
@@ -497,7 +499,10 @@ class Engine(Service):
         failed before the next heartbeat, the others would still use the old configuration, which
         may have no quorum.
         """
-        return self._last_forwarded.get(name, 0) > after or self.ledger.membership_index > after
+        return (
+            self._last_forwarded.get(name, 0) > after
+            or self.ledger.last_membership_change_index > after
+        )
 
     def on_snapshot_needed(self, name: str) -> None:
         """Send a lagging follower a snapshot; without one to send, hand leadership to a peer."""

@@ -1,7 +1,7 @@
 """Negotiation of the log format version, and gating of commands that need a newer one.
 
 Each node announces the newest format it supports in its handshake. A command that needs a newer
-format than the log's is not proposed. The node proposes `RaiseFormat` instead, and only while every
+format than the log's is not proposed. The node proposes `UpgradeLogFormat` instead, and only while every
 member is connected and supports that format. The leader checks again before appending.
 
 So a downgrade stays possible until a newer feature is first used, and an older node never reads an
@@ -24,12 +24,12 @@ from crowd.model.command import (
     FORMAT,
     REJECT_SINCE,
     RELOCATE_SINCE,
-    Define,
-    Erase,
+    ApplyConfig,
+    EraseMessages,
     OperatorRequest,
-    RaiseFormat,
-    Reject,
-    Relocate,
+    RecordRejectedWrites,
+    RelocateMessages,
+    UpgradeLogFormat,
 )
 from crowd.model.definition import CONSUMERS_MAX, FORMAT_1_LIMITS, ROUTES_MAX, STORED_GET_SINCE
 from crowd.model.idempotency import PRODUCER_TAGS_SINCE
@@ -47,19 +47,19 @@ def required_log_format(command: Command) -> tuple[int, str]:
     """Return the minimum log format for `command`, and a description of the feature that needs it."""
     if isinstance(command, OperatorRequest):
         command = command.command
-    if isinstance(command, RaiseFormat):
+    if isinstance(command, UpgradeLogFormat):
         return command.version, f"log format {command.version}"
-    if isinstance(command, Erase):
+    if isinstance(command, EraseMessages):
         return ERASE_SINCE, "message erasure"
-    if isinstance(command, Reject):
+    if isinstance(command, RecordRejectedWrites):
         return REJECT_SINCE, "recording a rejected write"
-    if isinstance(command, Relocate):
+    if isinstance(command, RelocateMessages):
         return RELOCATE_SINCE, "relocation of pending messages"
-    features = _features_needing_newer_format(command) if isinstance(command, Define) else ()
+    features = _features_needing_newer_format(command) if isinstance(command, ApplyConfig) else ()
     return max(features, default=(0, ""))  # 0 is allowed in any log, even before bootstrap
 
 
-def _features_needing_newer_format(command: Define) -> Iterator[tuple[int, str]]:
+def _features_needing_newer_format(command: ApplyConfig) -> Iterator[tuple[int, str]]:
     if len(command.routes) > FORMAT_1_LIMITS[0]:
         yield 2, f"a configuration file with {len(command.routes)} routes"
     for route in command.routes:
@@ -137,7 +137,7 @@ class LogFormatGate:
         """Return the commands to propose now, given the log's current format.
 
         Commands that need a newer format are withheld, and `waiting` gives the reason. If the
-        format can be raised, a `RaiseFormat` is proposed in their place.
+        format can be raised, a `UpgradeLogFormat` is proposed in their place.
         """
         proposable: list[Command] = []
         upgrade_to, waiting, log = 0, "", self._log.info
@@ -158,7 +158,7 @@ class LogFormatGate:
         if waiting and waiting != self.waiting:
             log("waiting for a log format upgrade: {why}", why=waiting)
         self.waiting = waiting
-        return [*proposable, RaiseFormat(upgrade_to)] if upgrade_to else proposable
+        return [*proposable, UpgradeLogFormat(upgrade_to)] if upgrade_to else proposable
 
     def _should_partition_idempotency_keys(self) -> bool:
         """Return whether to raise the format so that idempotency keys are partitioned by producer.
@@ -172,7 +172,7 @@ class LogFormatGate:
 
     def can_append(self, command: Command) -> bool:
         """Return whether the leader may append `command` now. If not, its proposer retries."""
-        if isinstance(command, RaiseFormat):
+        if isinstance(command, UpgradeLogFormat):
             return not self.describe_upgrade_blockers(command.version)
         version, _ = self._required_log_format(command)
         return version <= self._ledger.format and not self._definition_limit_error(command)
@@ -200,6 +200,6 @@ class LogFormatGate:
             command = command.command
         return (
             self._ledger.count_routes_and_consumers_after_merge(command)
-            if isinstance(command, Define)
+            if isinstance(command, ApplyConfig)
             else (0, 0)
         )

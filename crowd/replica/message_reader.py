@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.model.command import Accept, Relocate, decode_logged_command, split_time_and_command
+from crowd.model.command import (
+    AcceptMessages,
+    RelocateMessages,
+    decode_logged_command,
+    split_time_and_command,
+)
 from crowd.model.errors import CorruptDataError
 from crowd.raft.interfaces import REGULAR
 
@@ -28,17 +33,17 @@ class LogMessageReader:
         return self.read_messages(index)[offset]
 
     def read_time_and_messages(self, index: int) -> tuple[int, tuple[bytes, ...]]:
-        """Return the timestamp and messages of the `Accept` or `Relocate` entry at `index`."""
+        """Return the timestamp and messages of the `AcceptMessages` or `RelocateMessages` entry at `index`."""
         entry = self._replica.journal.entry(index)[0]
         log_time_us, body = split_time_and_command(entry, len(REGULAR))
         command = decode_logged_command(body)
-        if not isinstance(command, Accept | Relocate):
+        if not isinstance(command, AcceptMessages | RelocateMessages):
             raise CorruptDataError("the log entry contains no messages", place=f"entry {index}")
         return log_time_us, command.messages
 
-    def read_accept_command(self, index: int) -> Accept:
+    def read_accept_command(self, index: int) -> AcceptMessages:
         entry = self._replica.journal.entry(index)[0]
         command = decode_logged_command(split_time_and_command(entry, len(REGULAR))[1])
-        if not isinstance(command, Accept):
+        if not isinstance(command, AcceptMessages):
             raise CorruptDataError("the log entry contains no messages", place=f"entry {index}")
         return command

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from crowd.model.command import (
-    Accept,
+    AcceptMessages,
     AddMember,
-    Define,
+    ApplyConfig,
     OpenSession,
     OperatorRequest,
-    RaiseFormat,
     RemoveMember,
+    UpgradeLogFormat,
     decode_command,
 )
 from crowd.model.errors import CrowdError, MalformedError, PeerRejectedError
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
     from crowd.replica.snapshot_installer import SnapshotInstaller
 
 FORWARDABLE_COMMANDS: Final = (
-    Accept,
+    AcceptMessages,
     OpenSession,
-    Define,
+    ApplyConfig,
     AddMember,
     RemoveMember,
     OperatorRequest,
-    RaiseFormat,
+    UpgradeLogFormat,
 )
 """Commands that a follower may forward. Only the leader proposes the others."""
 

@@ -24,7 +24,7 @@ from crowd.model.message import Position
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.model.command import Accept
+    from crowd.model.command import AcceptMessages
     from crowd.model.message import RouteId
 
 AcceptResult = Position | DuplicateResult | BulkRequestResult
@@ -76,7 +76,7 @@ class Proposal:
 
     __slots__ = ("command", "encoded", "notified", "sent_s", "waiters", "was_sent")
 
-    def __init__(self, command: Accept, waiters: list[PendingWaiter]) -> None:
+    def __init__(self, command: AcceptMessages, waiters: list[PendingWaiter]) -> None:
         self.command = command
         self.encoded = encode_command(command)
         self.waiters = waiters

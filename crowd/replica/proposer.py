@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 
-from crowd.model.command import Accept, OpenSession, encode_command
+from crowd.model.command import AcceptMessages, OpenSession, encode_command
 from crowd.model.errors import (
     BacklogFullError,
     DrainingError,
@@ -304,7 +304,7 @@ class Proposer:
                 self._record_ack_latencies(batch)
                 batch.notify_committed(
                     position,
-                    self._ledger.sessions.duplicate_ranges_in_proposal(self._session, number),
+                    self._ledger.sessions.packed_duplicates_of_proposal(self._session, number),
                 )
         if self._queue and len(self._in_flight) < IN_FLIGHT_MAX:
             self._schedule_flush()
@@ -314,7 +314,7 @@ class Proposer:
     def _record_ack_latencies(self, batch: Proposal) -> None:
         """Record how long each producer in a committed batch waited for its acknowledgement."""
         until_s = self._clock.seconds() + self._within_s
-        self.acknowledged.observe_descending_durations(
+        self.acknowledged.observe_many_longest_first(
             [until_s - deadline_s for _, deadline_s, _ in batch.waiters[batch.notified :]]
         )
 
@@ -422,7 +422,7 @@ class Proposer:
                 messages += stored
             waiters.append((waiter, deadline_s, count))
         self._number += 1
-        accept = Accept(
+        accept = AcceptMessages(
             session=session,
             number=self._number,
             low=min(self._in_flight, default=self._number),

@@ -68,7 +68,7 @@ class Reconfiguration:
     def sync_from_ledger(self) -> None:
         """Adopt and persist the ledger's membership if it is newer than the current configuration."""
         ledger, members = self._ledger, self._ledger.members
-        index = ledger.membership_index
+        index = ledger.last_membership_change_index
         # The term is known only if the change is the last applied entry, not after a snapshot.
         term = ledger.applied_term if ledger.applied_index == index else 0
         configured = (
@@ -93,7 +93,9 @@ class Reconfiguration:
             return name in ledger.members and ledger.members[name].address == address
 
         def make() -> AddMember:
-            return AddMember(name=name, address=address, after=self._ledger.membership_index)
+            return AddMember(
+                name=name, address=address, after=self._ledger.last_membership_change_index
+            )
 
         self._propose_until(f"member {name}", is_done, make)
 
@@ -102,5 +104,5 @@ class Reconfiguration:
         self._propose_until(
             f"member {name}",
             lambda ledger: name not in ledger.members,
-            lambda: RemoveMember(name=name, after=self._ledger.membership_index),
+            lambda: RemoveMember(name=name, after=self._ledger.last_membership_change_index),
         )

@@ -4,7 +4,7 @@
 the entries. The state of a pass is replicated, so a new leader continues where the last one
 stopped.
 
-Invariant: at most one `Relocate` entry is in flight, and building one reads a limited number of
+Invariant: at most one `RelocateMessages` entry is in flight, and building one reads a limited number of
 bytes, so producers and heartbeats are delayed by at most a few milliseconds.
 """
 
@@ -15,7 +15,13 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from crowd.ledger.relocations import RELOCATED_MAX
-from crowd.model.command import RELOCATE_BATCH_MAX, RELOCATE_SINCE, Index, RaiseFormat, Relocate
+from crowd.model.command import (
+    RELOCATE_BATCH_MAX,
+    RELOCATE_SINCE,
+    Index,
+    RelocateMessages,
+    UpgradeLogFormat,
+)
 from crowd.model.errors import CorruptEntryError
 from crowd.model.message import Position
 
@@ -55,7 +61,7 @@ class Relocator:
         self._warning = ""
 
     def forget_in_flight_relocation(self) -> None:
-        """Stop waiting for the proposed `Relocate` entry: a new leader may never commit it."""
+        """Stop waiting for the proposed `RelocateMessages` entry: a new leader may never commit it."""
         self._in_flight_index = 0
 
     def can_relocate_pending_messages(self, through: Position) -> bool:
@@ -63,7 +69,7 @@ class Relocator:
         messages, size_bytes = self._estimate_relocation_count_and_bytes(through)
         return messages <= RELOCATED_MAX and self._does_copying_free_enough_space(size_bytes)
 
-    def next_command(self, pinned: Checkpoint | None) -> Relocate | RaiseFormat | None:
+    def next_command(self, pinned: Checkpoint | None) -> RelocateMessages | UpgradeLogFormat | None:
         """Return the next command that copies forward the pending messages blocking compaction.
 
         `pinned` is the checkpoint to compact up to. The caller must propose the command
@@ -87,7 +93,7 @@ class Relocator:
             return self._log_format_upgrade_command(through)
         return self._next_relocate_command(pinned, messages)
 
-    def _next_relocate_command(self, pinned: Checkpoint, messages: int) -> Relocate | None:
+    def _next_relocate_command(self, pinned: Checkpoint, messages: int) -> RelocateMessages | None:
         ledger, through = self._ledger, Position(pinned.last_position)
         try:
             command = self._build_relocate_command(
@@ -96,7 +102,7 @@ class Relocator:
         except CorruptEntryError as error:
             self._replica.repairs.on_corrupt_entry(error)
             return None
-        if not ledger.relocations.can_record_copied_messages(
+        if not ledger.relocations.can_record_relocation(
             command.after, command.through, len(command.positions)
         ):
             self._warn_cannot_compact(
@@ -119,7 +125,7 @@ class Relocator:
         if pinned.index >= relocations.started_index:  # its copies would be released, too
             return Position(0)
         # A new pass drops the records of messages that were delivered since they were copied.
-        is_crowded = relocations.count_relocated_through(relocations.cursor) > RELOCATED_MAX
+        is_crowded = relocations.count_copies_through(relocations.cursor) > RELOCATED_MAX
         return Position(0) if is_crowded else relocations.cursor
 
     def _estimate_relocation_count_and_bytes(self, through: Position) -> tuple[int, int]:
@@ -143,7 +149,7 @@ class Relocator:
     def _log_size_bytes(self) -> int:
         return self._ledger.position_index.bytes_after(self._ledger.released_position)
 
-    def _log_format_upgrade_command(self, through: Position) -> RaiseFormat | None:
+    def _log_format_upgrade_command(self, through: Position) -> UpgradeLogFormat | None:
         if (
             not self._replica.backpressure.is_disk_nearly_full
             and self._log_size_bytes < self._replica.limits.format_upgrade_log_bytes
@@ -160,9 +166,9 @@ class Relocator:
             version=RELOCATE_SINCE, names=self._lagging_consumer_names(through),
         )  # fmt: skip
         self._in_flight_index = self._replica.proposed_index() + 1
-        return RaiseFormat(RELOCATE_SINCE)
+        return UpgradeLogFormat(RELOCATE_SINCE)
 
-    def _build_relocate_command(self, after: Position, last: Position) -> Relocate:
+    def _build_relocate_command(self, after: Position, last: Position) -> RelocateMessages:
         """Build a command that copies the next pending messages above `after` to the log's end."""
         pending, through = self._collect_pending_positions(after, last)
         entries: dict[Index, tuple[int, tuple[bytes, ...]]] = {}
@@ -186,7 +192,7 @@ class Relocator:
             times_us.append(time_us if earlier is None else earlier.accepted_us)
             messages.append(message)
         positions = tuple(pending[: len(messages)])
-        return Relocate(after, through, positions, tuple(times_us), tuple(messages))
+        return RelocateMessages(after, through, positions, tuple(times_us), tuple(messages))
 
     def _collect_pending_positions(
         self, after: Position, last: Position

@@ -2,7 +2,7 @@
 
 - A checkpoint holds the ledger as of an applied entry. It becomes valid once that entry and all
   dead letters up to it are durable, and their erasures are complete.
-- The leader permits compaction by proposing a `Release` of a checkpoint below which every message
+- The leader permits compaction by proposing a `AllowCompaction` of a checkpoint below which every message
   is settled by every consumer and past its retention. A node that starts from that checkpoint is
   then missing nothing.
 - A few old pending messages do not block a release: ``crowd.replica.relocation`` first copies them
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from twisted.logger import Logger
 
-from crowd.model.command import Index, Release
+from crowd.model.command import AllowCompaction, Index
 from crowd.model.errors import CorruptEntryError, NoSpaceError
 from crowd.model.message import Position
 from crowd.storage.checkpoints import SnapshotPosition
@@ -194,7 +194,7 @@ class LogCompactor:
         else:
             self.compact_log()
 
-    def next_compaction_command(self) -> Release | None:
+    def next_compaction_command(self) -> AllowCompaction | None:
         """Return the command that permits further log compaction, if the leader should propose one.
 
         The newest checkpoint is excluded: if it turns out to be corrupt, the previous one and the
@@ -205,10 +205,10 @@ class LogCompactor:
         lowest = ledger.lowest_watermark
         for checkpoint in self._checkpoints_eligible_for_compaction():
             if checkpoint.last_position <= lowest and self._is_past_retention(checkpoint):
-                return Release(floor=Index(checkpoint.index)) if ledger.consumers else None
+                return AllowCompaction(floor=Index(checkpoint.index)) if ledger.consumers else None
         blocked = self.compaction_point_blocked_by_backlog()
         if blocked is not None and self._are_pending_messages_copied_past(blocked):
-            return Release(floor=Index(blocked.index))
+            return AllowCompaction(floor=Index(blocked.index))
         return None
 
     def compaction_point_blocked_by_backlog(self) -> Checkpoint | None:
@@ -241,7 +241,7 @@ class LogCompactor:
             Index(checkpoint.index), Position(checkpoint.last_position)
         )
 
-    def next_noop_command_for_compaction(self) -> Release | None:
+    def next_noop_command_for_compaction(self) -> AllowCompaction | None:
         """Return a no-op command for the leader to propose if the log is idle and the disk is low.
 
         The new entry triggers a checkpoint, which allows compaction up to the previous one.
@@ -250,7 +250,7 @@ class LogCompactor:
         if not self._is_forced or is_too_soon or self._store.is_writing or self.is_checkpoint_due:
             return None
         self._idle_release_s = self._now_s
-        return Release(floor=Index(max(1, self._ledger.released_index)))
+        return AllowCompaction(floor=Index(max(1, self._ledger.released_index)))
 
     def _is_past_retention(self, checkpoint: Checkpoint) -> bool:
         """Return whether the messages before a checkpoint are past the retention time or size."""
@@ -273,7 +273,7 @@ class LogCompactor:
             self._journal.deleteEntriesTo(
                 base.index - self._journal.first_index, segments_max=SEGMENTS_PER_STEP
             )
-        # A ledger restored from a snapshot may not have applied that snapshot's `Release` yet.
+        # A ledger restored from a snapshot may not have applied that snapshot's `AllowCompaction` yet.
         compacted_index = min(base.index, self._ledger.released_index)
         if compacted_index > self._compacted_index:
             self._compacted_index = compacted_index

@@ -5,9 +5,9 @@ re-proposed batch, or a request repeated with the same idempotency key. Duplicat
 and are never read. All of them are overwritten, whichever message they duplicate, because the
 original's entry may be compacted and its key forgotten.
 
-Copies can be anywhere between the message's entry and the `Erase` entry, so a sweep reads that
+Copies can be anywhere between the message's entry and the `EraseMessages` entry, so a sweep reads that
 entire range in chunks. The ledger itself tracks copies that arrive later. No checkpoint covers an
-`Erase` until its sweep is complete, so a node that stops midway repeats the sweep. A sweep also
+`EraseMessages` until its sweep is complete, so a node that stops midway repeats the sweep. A sweep also
 erases the search text of every finished replay whose definition it passes.
 """
 
@@ -20,12 +20,12 @@ from twisted.logger import Logger
 
 from crowd.config.replays import erase_replay_text_filter
 from crowd.model.command import (
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     CreateDeadLetters,
-    Define,
     Index,
     OperatorRequest,
-    Relocate,
+    RelocateMessages,
     decode_logged_command,
     encode_command,
     encode_log_time,
@@ -54,7 +54,7 @@ REPAIR_TIMEOUT_S: Final = 60.0
 """Time to wait for a corrupt entry to be repaired from a peer before skipping it."""
 _TAG_OFFSET: Final = len(REGULAR) + len(encode_log_time(0)) + 1
 _MESSAGE_COMMAND_TAGS: Final = (3, 13, 24)
-"""First CBOR tag byte of `Accept`, `CreateDeadLetters` and `Relocate` (or any tag above 23)."""
+"""First CBOR tag byte of `AcceptMessages`, `CreateDeadLetters` and `RelocateMessages` (or any tag above 23)."""
 _OPERATOR_REQUEST_TAG: Final = 20
 """Tag of an operator's request, which may define a replay."""
 
@@ -83,9 +83,9 @@ class _LogErasurePass:
             return None
         log_time_us, body = split_time_and_command(command, len(REGULAR))
         value = decode_logged_command(body)
-        if isinstance(value, Accept):
+        if isinstance(value, AcceptMessages):
             value = erase_messages(value, self._message_offsets_to_erase(value, index, ledger))
-        elif isinstance(value, Relocate):
+        elif isinstance(value, RelocateMessages):
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
             value = erase_messages(value, erased | self._offsets_by_index.get(index, set()))
         elif isinstance(value, CreateDeadLetters):
@@ -93,7 +93,7 @@ class _LogErasurePass:
                 value,
                 lambda position: index < self._released_below or position in self._positions,
             )
-        elif isinstance(value, OperatorRequest) and isinstance(value.command, Define):
+        elif isinstance(value, OperatorRequest) and isinstance(value.command, ApplyConfig):
             consumers = tuple(
                 erase_replay_text_filter(each) if ledger.consumer_id(each.name) is None else each
                 for each in value.command.consumers
@@ -105,13 +105,15 @@ class _LogErasurePass:
         assert len(redacted) == len(command)
         return None if redacted == command else (redacted, index, term)
 
-    def _message_offsets_to_erase(self, batch: Accept, index: int, ledger: Ledger) -> set[int]:
+    def _message_offsets_to_erase(
+        self, batch: AcceptMessages, index: int, ledger: Ledger
+    ) -> set[int]:
         if index < self._released_below:
             return set(range(len(batch.messages)))
         own = self._offsets_by_index.get(index, set())
         here, offsets, positions = Index(index), range(len(batch.messages)), ledger.position_index
-        first = positions.first_position_at_or_after_offset(here, 0)
-        if positions.first_position_at_or_after_offset(Index(index + 1), 0) - first == len(offsets):
+        first = positions.first_position_from_log_location(here, 0)
+        if positions.first_position_from_log_location(Index(index + 1), 0) - first == len(offsets):
             return own  # the batch has no duplicates
         duplicates = {
             offset for offset in offsets if not positions.is_message_stored_at(here, offset)

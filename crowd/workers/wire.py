@@ -32,8 +32,8 @@ from crowd.model.message import ConsumerId, MessageIds, Position, RouteId
 from crowd.model.struct import (
     INTEGER_MAX,
     Amount,
+    CborStruct,
     Counted,
-    Value,
     classes_by_tag,
     decode_value,
     describe_decode_error,
@@ -67,7 +67,7 @@ _Position = Annotated[Position, Meta(ge=1, le=INTEGER_MAX)]
 _RouteId = Annotated[RouteId, Meta(ge=1, le=INTEGER_MAX)]
 
 
-class ProposeMessages(Value, frozen=True, tag=1):
+class ProposeMessages(CborStruct, frozen=True, tag=1):
     """Frame from a worker: a batch of messages and bulk requests to store, with their routes.
 
     ``batch`` numbers the worker's batches from 1. ``waited_us`` is the time already spent in the
@@ -85,7 +85,7 @@ class ProposeMessages(Value, frozen=True, tag=1):
     keys: tuple[bytes, ...] = ()
 
 
-class FindMessage(Value, frozen=True, tag=3):
+class FindMessage(CborStruct, frozen=True, tag=3):
     """Frame from a worker that queries the status of a message.
 
     The response is `MessageStatusResponse`. ``number`` counts a worker's status queries and waits
@@ -96,7 +96,7 @@ class FindMessage(Value, frozen=True, tag=3):
     position: _Position
 
 
-class AwaitConsumer(Value, frozen=True, tag=4):
+class AwaitConsumer(CborStruct, frozen=True, tag=4):
     """Frame from a worker that asks to be sent a message's delivery result for a consumer.
 
     The response is `ConsumerWaitEnded`.
@@ -108,7 +108,7 @@ class AwaitConsumer(Value, frozen=True, tag=4):
     within_ms: Annotated[int, Meta(ge=0, le=WITHIN_MS_MAX)]
 
 
-class CancelWait(Value, frozen=True, tag=5):
+class CancelWait(CborStruct, frozen=True, tag=5):
     """Frame from a worker that cancels its wait for a delivery result.
 
     ``number`` is that of the `AwaitConsumer`. There is no response.
@@ -117,7 +117,7 @@ class CancelWait(Value, frozen=True, tag=5):
     number: Counted
 
 
-class MetricSamples(Value, frozen=True, tag=2):
+class MetricSamples(CborStruct, frozen=True, tag=2):
     """Frame that a worker sends once a second with its ingress metrics, by sample name.
 
     The first such frame signals that the worker is ready.
@@ -132,7 +132,7 @@ class MetricSamples(Value, frozen=True, tag=2):
 _Files = Annotated[tuple[tuple[str, bytes], ...], Meta(max_length=FILES_MAX)]
 
 
-class Configure(Value, frozen=True, tag=16):
+class Configure(CborStruct, frozen=True, tag=16):
     """Frame to a worker with the node's configuration, sent first and after every reload.
 
     ``workers`` is the number of workers that share the node's limits. ``via_name`` identifies the
@@ -148,7 +148,7 @@ class Configure(Value, frozen=True, tag=16):
         return "Configure(...)"  # hide the private key
 
 
-class RenewTLSFiles(Value, frozen=True, tag=25):
+class RenewTLSFiles(CborStruct, frozen=True, tag=25):
     """Frame to a worker with new producer TLS files, as pairs of path and contents.
 
     They include a private key.
@@ -160,7 +160,7 @@ class RenewTLSFiles(Value, frozen=True, tag=25):
         return "RenewTLSFiles(...)"
 
 
-class WireError(Value, frozen=True):
+class WireError(CborStruct, frozen=True):
     """A rejection or failure to report to a producer. ``kind`` indexes its class in `ERRORS`."""
 
     kind: Amount
@@ -168,7 +168,7 @@ class WireError(Value, frozen=True):
     retry_after_s: Amount
 
 
-class EngineState(Value, frozen=True, tag=17):
+class EngineState(CborStruct, frozen=True, tag=17):
     """Frame to a worker with the engine state needed to admit requests, sent when it changes.
 
     ``routes`` has the path, id and awaitable consumer (0 for none) of each route in the ledger.
@@ -183,7 +183,7 @@ class EngineState(Value, frozen=True, tag=17):
     log_format: Amount = 0
 
 
-class Accepted(Value, frozen=True, tag=18):
+class Accepted(CborStruct, frozen=True, tag=18):
     """Frame that reports to a worker that consecutive messages of its batch are durable (I1).
 
     They are the ``count`` messages from offset ``slot``. None of them is a group. Their positions
@@ -196,7 +196,7 @@ class Accepted(Value, frozen=True, tag=18):
     position: _Position
 
 
-class DuplicateMessage(Value, frozen=True, tag=21):
+class DuplicateMessage(CborStruct, frozen=True, tag=21):
     """Frame that reports to a worker that a message was deduplicated by its idempotency key.
 
     ``slot`` is its offset in the batch, and ``position`` is that of the original message.
@@ -207,7 +207,7 @@ class DuplicateMessage(Value, frozen=True, tag=21):
     position: _Position
 
 
-class BulkRequestAccepted(Value, frozen=True, tag=22):
+class BulkRequestAccepted(CborStruct, frozen=True, tag=22):
     """Frame that reports to a worker that a bulk request is durable.
 
     ``slot`` is its offset in the batch. The other fields are a `BulkRequestResult`.
@@ -222,7 +222,7 @@ class BulkRequestAccepted(Value, frozen=True, tag=22):
     ]
 
 
-class MessagesRejected(Value, frozen=True, tag=19):
+class MessagesRejected(CborStruct, frozen=True, tag=19):
     """Frame that reports to a worker that consecutive messages of its batch failed.
 
     They are the ``count`` messages from offset ``slot``.
@@ -234,11 +234,11 @@ class MessagesRejected(Value, frozen=True, tag=19):
     refusal: WireError
 
 
-class Drain(Value, frozen=True, tag=20):
+class Drain(CborStruct, frozen=True, tag=20):
     """Frame that orders a worker to stop accepting requests, finish those in flight, and exit."""
 
 
-class MessageStatusResponse(Value, frozen=True, tag=23):
+class MessageStatusResponse(CborStruct, frozen=True, tag=23):
     """Frame to a worker with the response to its query for a message's status.
 
     ``consumers`` has each consumer's name, state and number of failed attempts. If ``route`` is
@@ -251,7 +251,7 @@ class MessageStatusResponse(Value, frozen=True, tag=23):
     consumers: tuple[tuple[str, str, Amount], ...]
 
 
-class ConsumerWaitEnded(Value, frozen=True, tag=24):
+class ConsumerWaitEnded(CborStruct, frozen=True, tag=24):
     """Frame to a worker with the delivery result that a producer was waiting for.
 
     The fields are those of `crowd.delivery.response_waiters.WaitResult`. ``unknown`` means that no result came

@@ -45,16 +45,16 @@ from crowd.http.client.pool import Pool
 from crowd.http.client.request import DeliveryMetadata, build_request_head, parse_destination
 from crowd.ledger import Ledger
 from crowd.model.command import (
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     BootstrapCluster,
-    Define,
     Index,
     Member,
     OpenSession,
     SessionId,
     Term,
 )
-from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry, RouteDefinition
+from crowd.model.definition import BatchLimits, ConsumerDefinition, RetryPolicy, RouteDefinition
 from crowd.model.message import ConsumerId, Position, RouteId, encode_message
 from tests.bench.traffic import Traffic, response
 
@@ -88,7 +88,7 @@ def serve():
 
 
 def definition(url, concurrency, batch=None):
-    retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+    retry = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
     return ConsumerDefinition(
         "c", url, None, (), concurrency, None, 15_000_000, "none", "beginning", retry, 10**9,
         "refuse", batch=batch,
@@ -167,10 +167,10 @@ class Log:
         self.append(OpenSession("a", bytes(16)))
         session = SessionId(self.ledger.applied_index)
         route = RouteDefinition("/leads", ("POST",), "refuse", None)
-        self.append(Define("a", bytes(32), (route,), (definition(url, concurrency, batch),)))
+        self.append(ApplyConfig("a", bytes(32), (route,), (definition(url, concurrency, batch),)))
         for number in range(1, deliveries // ENTRY + 1):
             stored = tuple(encode_message(next(MESSAGES)) for _ in range(ENTRY))
-            self.append(Accept(session, number, number, (RouteId(1),) * ENTRY, stored))
+            self.append(AcceptMessages(session, number, number, (RouteId(1),) * ENTRY, stored))
 
     def append(self, command):
         index = Index(self.ledger.applied_index + 1)

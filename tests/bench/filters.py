@@ -43,8 +43,8 @@ def cases():
         "path:shop", "producer",
     ):  # fmt: skip
         selector, body = Selector.parse(text), FORM if text.startswith("form") else JSON
-        assert view_of(body).text(selector)
-        yield text, lambda selector=selector, body=body: view_of(body).text(selector)
+        assert view_of(body).select_text(selector)
+        yield text, lambda selector=selector, body=body: view_of(body).select_text(selector)
     only = MessageFilter(parse_filter_tables({"json:/type": ["order.*", "invoice.*"]}))
     shared = view_of()
     yield "filter on json:/type", lambda: only.excluding_conditions(view_of())

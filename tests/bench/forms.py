@@ -27,7 +27,7 @@ from crowd.delivery.formats.signing import Secret, parse_signing_key
 from crowd.delivery.http_sender import make_sender
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.client.request import DeliveryMetadata, parse_destination
-from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry
+from crowd.model.definition import BatchLimits, ConsumerDefinition, RetryPolicy
 from crowd.model.message import Position, decode_message, encode_message, message_id
 from tests.bench.traffic import Traffic
 
@@ -36,7 +36,7 @@ SECRET = b"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 
 
 def definition(form, *, batch, gzip=False):
-    retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+    retry = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
     plain = ConsumerDefinition(
         "c", "http://127.0.0.1:9200", None, (), 4, None, 15_000_000, "none", "beginning", retry,
         10**9, "refuse",

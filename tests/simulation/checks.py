@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import msgspec
 
-from crowd.model.command import Accept, decode_logged_command, split_time_and_command
+from crowd.model.command import AcceptMessages, decode_logged_command, split_time_and_command
 from tests.simulation import (
     delivery_checks,
     erasure_checks,
@@ -100,13 +100,13 @@ class Checks:
             return
         value = decode_logged_command(split_time_and_command(command, 1)[1])
         ledger = process.engine.ledger
-        if isinstance(value, Accept):
+        if isinstance(value, AcceptMessages):
             value = self._stored(index, value, ledger)
         self.truth.story.apply(index, value, ledger, self.world.now)
         self.entry_applied(ledger)
-        if type(value).__name__ == "Release":
+        if type(value).__name__ == "AllowCompaction":
             self.released(process, ledger.released_index)
-        elif type(value).__name__ == "Promote":
+        elif type(value).__name__ == "PromoteLearner":
             self.promoted(process, value)
 
     def _stored(self, index, value, ledger):

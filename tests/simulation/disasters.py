@@ -32,7 +32,7 @@ from crowd.cli.backup_file import read_ancestor_cluster_tags
 from crowd.cli.backup_folder import BackupFolder, BackupRetentionPolicy
 from crowd.cli.commands.backup import take_backup
 from crowd.cli.commands.restore import select_backup_chain
-from crowd.model.command import REJECT_SINCE, RaiseFormat, Reject
+from crowd.model.command import REJECT_SINCE, RecordRejectedWrites, UpgradeLogFormat
 from crowd.model.errors import ChangeRefusedError, CrowdError
 from crowd.model.message import parse_message_id
 from tests.simulation import sizes, versions
@@ -145,7 +145,7 @@ class Scenario:
             == set(engine.ledger.members)
             and all(engine.membership.is_voter(p.name) for p in processes)
             and all(
-                p.engine.membership.config.index == engine.ledger.membership_index
+                p.engine.membership.config.index == engine.ledger.last_membership_change_index
                 for p in processes
             )
             and not any(
@@ -230,7 +230,7 @@ class Scenario:
         if (leader := self.leader) is None or not leader.engine.ledger.consumers:
             return False
         engine = leader.engine
-        self._ask(leader, lambda: engine.propose(RaiseFormat(REJECT_SINCE)))
+        self._ask(leader, lambda: engine.propose(UpgradeLogFormat(REJECT_SINCE)))
         self.cluster.consumers["consumer-0"].put("gone")
         self.traffic(0.2)
         if not leader.alive or not self.live.owed:
@@ -239,7 +239,10 @@ class Scenario:
         self.checks.rejected.add(token)
         positions = (parse_message_id(message.id)[1],)
         consumer = engine.ledger.consumer_id("consumer-0")
-        self._ask(leader, lambda: engine.propose(Reject(consumer, positions, as_letters=False)))
+        self._ask(
+            leader,
+            lambda: engine.propose(RecordRejectedWrites(consumer, positions, as_letters=False)),
+        )
         return None
 
     def change_members(self):

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from crowd.config.replays import erase_replay_text_filter
 from crowd.model.command import (
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     CreateDeadLetters,
-    Define,
     OperatorRequest,
-    Relocate,
+    RelocateMessages,
     decode_logged_command,
     split_time_and_command,
 )
@@ -32,7 +32,7 @@ def same_entry(one, other):
     first, second = decode_logged_command(first), decode_logged_command(second)
     if us != us_2 or type(first) is not type(second):
         return False
-    if not isinstance(first, Accept | CreateDeadLetters | Relocate):
+    if not isinstance(first, AcceptMessages | CreateDeadLetters | RelocateMessages):
         ours, theirs = _definitions(first), _definitions(second)
         is_same = [*map(erase_replay_text_filter, ours)] == [*map(erase_replay_text_filter, theirs)]
         return ours != theirs and first.request_id == second.request_id and is_same
@@ -44,7 +44,7 @@ def same_entry(one, other):
 
 def _definitions(value):
     """Return the consumer definitions in an operator's command."""
-    is_definition = isinstance(value, OperatorRequest) and isinstance(value.command, Define)
+    is_definition = isinstance(value, OperatorRequest) and isinstance(value.command, ApplyConfig)
     return value.command.consumers if is_definition else ()
 
 
@@ -109,11 +109,11 @@ class ErasedIsGone(Check):
                     self.fail(
                         f"{process.name} has a wrongly erased or kept letter of {letter.position} in entry {index}"
                     )
-        elif isinstance(value, Relocate):
+        elif isinstance(value, RelocateMessages):
             for position, message in zip(value.positions, value.messages, strict=True):
                 if position in story.erased and not is_tombstone(message):
                     self.fail(f"{process.name} has a copy of {position} in entry {index}")
-        elif isinstance(value, Accept):
+        elif isinstance(value, AcceptMessages):
             for place, message in enumerate(value.messages):
                 name = value.session, value.number, place
                 position = self._places.get(name)

@@ -24,7 +24,7 @@ ERASED = (
     ),
     Mutation(
         "checkpoint with unexplained tombstones",
-        "no checkpoint is taken between a tombstone and its Erase entry",
+        "no checkpoint is taken between a tombstone and its EraseMessages entry",
         "crowd/ledger/erasures.py",
         "        return not (\n            self._has_hashed_tombstones\n            or self._erased_dead_letters\n            or self._replays_with_erased_text\n        )\n",
         "        return True\n",

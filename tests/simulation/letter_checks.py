@@ -89,7 +89,7 @@ class LettersCount(Check):
         node = self.cluster.nodes.get(command.name)
         if member is None or node is None or member.journal_id != node.journal_id:
             return
-        if ledger.membership_index != ledger.applied_index or node.process is None:
+        if ledger.last_membership_change_index != ledger.applied_index or node.process is None:
             return
         letters = self.truth.story.letters.values()
         # Letters in entries that it has not received yet arrive with those entries.

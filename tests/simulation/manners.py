@@ -16,10 +16,10 @@ from crowd.model.definition import (
     ConsumerDefinition,
     DeadLetterRetention,
     ResponseStatusRules,
-    Retry,
+    RetryPolicy,
 )
 
-PLAIN_RETRY = Retry(50_000, 2.0, 500_000, DEFAULT_MAX_AGE_US)
+PLAIN_RETRY = RetryPolicy(50_000, 2.0, 500_000, DEFAULT_MAX_AGE_US)
 BATCHES = 0.3
 """Fraction of consumers that receive batches."""
 MANNERLY = 0.6
@@ -87,14 +87,14 @@ def draw(plain_one, chance, *, bent="", messages, body_bytes):
 
 def _retry(chance, bent):
     if bent == "straggling":  # long waits, so that failing messages stay pending
-        return Retry(
+        return RetryPolicy(
             200_000, 1.0, 400_000, DEFAULT_MAX_AGE_US, chance.choice((0, 30)), chance.choice((0.0, 0.5)),
             asked_most_us=ASKED_MOST_US,
         )  # fmt: skip
     attempts = chance.choice((0, 2, 3, 6)) if bent != "letters" else chance.choice((1, 2, 3))
     for_us = chance.choice((DEFAULT_MAX_AGE_US, DEFAULT_MAX_AGE_US, 400_000, 800_000, 2_000_000))
     schedule = chance.choice(((), (), (40_000, 150_000, 300_000), (100_000,)))
-    return Retry(
+    return RetryPolicy(
         chance.choice((20_000, 60_000, 150_000)), chance.choice((1.0, 2.0)), 600_000, for_us,
         attempts, chance.choice((1.0, 0.3, 0.0)), schedule, ASKED_MOST_US,
     )  # fmt: skip

@@ -14,7 +14,7 @@ import random
 
 from crowd.admin.ops.dead_letters import DeadLetterFilter
 from crowd.admin.ops.replays import ReplayRequest
-from crowd.model.command import NO_FILE_HASH, Define, Erase
+from crowd.model.command import NO_FILE_HASH, ApplyConfig, EraseMessages
 from crowd.model.errors import ChangeRefusedError
 from tests.simulation import filters, manners
 from tests.simulation.plans import FAULTS_S
@@ -98,7 +98,7 @@ class Operators:
 
     def define(self, process, definition):
         """Propose a definition as `crowd.admin.ops.consumers.ConsumerAdmin.apply` does."""
-        command = Define(process.name, NO_FILE_HASH, (), (definition,))
+        command = ApplyConfig(process.name, NO_FILE_HASH, (), (definition,))
         process.operator_commands.propose(f"definition of {definition.name}", command)
 
     def _redefine(self, process, name, change):
@@ -188,7 +188,7 @@ class Operators:
     def _erase_at(self, process, positions):
         """Retry until accepted: raising the log format needs all members connected."""
         try:
-            process.operator_commands.propose(f"erasure of {positions}", Erase(positions))
+            process.operator_commands.propose(f"erasure of {positions}", EraseMessages(positions))
         except ChangeRefusedError:
             self._cluster.world.after(AGAIN_S, self._erase_somewhere, positions)
 

@@ -6,7 +6,7 @@ them.
 
 from __future__ import annotations
 
-from crowd.model.command import Relocate, decode_logged_command, split_time_and_command
+from crowd.model.command import RelocateMessages, decode_logged_command, split_time_and_command
 from crowd.model.tombstone import is_tombstone
 from crowd.raft.interfaces import REGULAR
 from tests.simulation.check import Check
@@ -39,7 +39,7 @@ class PendingMessagesStayReadable(Check):
         if run.index <= floor or entry[:1] != REGULAR:
             return False
         value = decode_logged_command(split_time_and_command(entry, len(REGULAR))[1])
-        if not isinstance(value, Relocate) or value.positions[run.offset] != position:
+        if not isinstance(value, RelocateMessages) or value.positions[run.offset] != position:
             return False
         copy = value.messages[run.offset]
         return copy == self.truth.positions[position][1] and not is_tombstone(copy)

@@ -15,23 +15,23 @@ import json
 from crowd.config.replays import inherit_consumer_settings
 from crowd.model.command import (
     NO_FILE_HASH,
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     CreateDeadLetters,
-    Define,
-    Erase,
+    EraseMessages,
     OperatorRequest,
-    PauseOrResume,
-    Purge,
-    Reject,
+    PauseOrResumeConsumer,
+    PurgeDeadLetters,
+    RecordRejectedWrites,
     RemoveConsumer,
-    Replay,
-    Settle,
+    ReplayDeadLetters,
     SettleDeadLetters,
-    SettleFiltered,
-    Skip,
+    SettleFilteredMessages,
+    SettleMessages,
+    SkipMessages,
     StoreRetryStates,
 )
-from crowd.model.definition import parse_start_point
+from crowd.model.definition import parse_consumer_start_point
 from crowd.model.message import decode_message
 from crowd.model.tombstone import is_tombstone
 
@@ -188,7 +188,7 @@ class Story:
     def _begin(self, definition, ledger, now_s):
         if replay_of(definition)[0] not in {"", *self.names}:
             return
-        start = parse_start_point(definition.from_)
+        start = parse_consumer_start_point(definition.from_)
         after = {"now": self.last_position, "position": start.value - 1}.get(start.at, 0)
         after = min(max(after, ledger.released_position), self.last_position)
         number = len(self.consumers) + 1
@@ -383,18 +383,18 @@ class Story:
 
 
 _ACTS = {
-    Define: Story._define,
+    ApplyConfig: Story._define,
     RemoveConsumer: Story._remove_consumer,
-    Accept: Story._accept,
-    Settle: Story._settle,
-    SettleFiltered: Story._settle_filtered,
-    Skip: Story._skip,
-    Erase: Story._erase,
-    Reject: Story._reject,
-    PauseOrResume: Story._control,
+    AcceptMessages: Story._accept,
+    SettleMessages: Story._settle,
+    SettleFilteredMessages: Story._settle_filtered,
+    SkipMessages: Story._skip,
+    EraseMessages: Story._erase,
+    RecordRejectedWrites: Story._reject,
+    PauseOrResumeConsumer: Story._control,
     StoreRetryStates: Story._remember,
     CreateDeadLetters: Story._make_letters,
     SettleDeadLetters: Story._settle_letters,
-    Replay: Story._replay,
-    Purge: Story._purge,
+    ReplayDeadLetters: Story._replay,
+    PurgeDeadLetters: Story._purge,
 }

@@ -19,8 +19,8 @@ from crowd.model.command import (
     BOOTSTRAP_FORMAT,
     FORMAT,
     NO_FILE_HASH,
-    Define,
-    RaiseFormat,
+    ApplyConfig,
+    UpgradeLogFormat,
     decode_command,
     decode_logged_command,
     split_time_and_command,
@@ -168,7 +168,7 @@ class Versions:
         version, _ = required_log_format(value)
         if version <= BOOTSTRAP_FORMAT:
             return
-        if isinstance(value, RaiseFormat):
+        if isinstance(value, UpgradeLogFormat):
             self.is_raised = True
             behind = process.behind_at.get(log_time_us)
         else:
@@ -229,7 +229,7 @@ class Versions:
         path = f"/more-{self._asked}-"
         named = next(iter(ledger.routes.values())).definition
         routes = tuple(msgspec.structs.replace(named, path=f"{path}{n}") for n in range(4))
-        define = Define(process.name, NO_FILE_HASH, routes, ())
+        define = ApplyConfig(process.name, NO_FILE_HASH, routes, ())
         process.operator_commands.propose(path, define)
         return ledger.count_routes_and_consumers_after_merge(define)[0] > ROUTES_BEFORE
 

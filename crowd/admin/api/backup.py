@@ -86,7 +86,7 @@ async def wait_until_up_to_date(clock: Clock, engine: Engine) -> None:
         last_index = min(engine.raft.applied_index, engine.journal.durable_index)
         for members_index, round_ in rounds:
             # A quorum counts only if it was one of the members that the log ends with.
-            is_quorum_valid = members_index == engine.ledger.membership_index > 0
+            is_quorum_valid = members_index == engine.ledger.last_membership_change_index > 0
             if (
                 is_quorum_valid
                 and round_.linearizable_read_index is not None
@@ -119,7 +119,7 @@ class BackupFrameGenerator:
             raise BackupUnavailableError(
                 "the cluster has not been bootstrapped yet, so it has no data"
             )
-        if engine.ledger.membership_index < engine.membership.config.index:
+        if engine.ledger.last_membership_change_index < engine.membership.config.index:
             # Its ledger may still carry the tag of the cluster that this one was restored from.
             raise BackupUnavailableError(
                 "this node is still loading the log; use another node, or try again"

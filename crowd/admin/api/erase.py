@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from crowd.admin.api.routing import AdminRequestError, json_response, route
 from crowd.http.server.problems import BAD_CHANGE, NOT_FOUND
-from crowd.model.command import ERASE_BATCH_MAX, Erase
+from crowd.model.command import ERASE_BATCH_MAX, EraseMessages
 from crowd.model.errors import ChangeRefusedError
 
 if TYPE_CHECKING:
@@ -64,7 +64,9 @@ class EraseApi:
             for each in positions
         ]
         # A proposal replaces a pending one of the same name, so only identical ones may share it.
-        request_id = self._commands.propose(f"erasure of {positions}", Erase(tuple(positions)))
+        request_id = self._commands.propose(
+            f"erasure of {positions}", EraseMessages(tuple(positions))
+        )
         return json_response(
             202, {"asked": "erase", "order": request_id.hex(), "messages": messages}
         )

@@ -9,7 +9,13 @@ import msgspec
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
 from crowd.config.loader import read_consumer
 from crowd.ledger.route_warnings import count_messages_no_consumer_will_get
-from crowd.model.command import NO_FILE_HASH, Define, PauseOrResume, RemoveConsumer, Skip
+from crowd.model.command import (
+    NO_FILE_HASH,
+    ApplyConfig,
+    PauseOrResumeConsumer,
+    RemoveConsumer,
+    SkipMessages,
+)
 from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
@@ -67,13 +73,13 @@ class ConsumerAdmin:
             change["left_behind"] = count_messages_no_consumer_will_get(ledger, definition)
         if unserved := sorted({*definition.routes}.difference(self._own_routes())):
             change["unserved"] = unserved
-        command = Define(self._node, NO_FILE_HASH, routes=(), consumers=(definition,))
+        command = ApplyConfig(self._node, NO_FILE_HASH, routes=(), consumers=(definition,))
         self._commands.propose(f"definition of {name}", command)
         return change
 
     def pause_or_resume(self, name: str, action: Literal["pause", "resume"]) -> None:
         consumer = self._get_consumer_or_raise(name).id
-        self._commands.propose(f"control of {name}", PauseOrResume(consumer, action))
+        self._commands.propose(f"control of {name}", PauseOrResumeConsumer(consumer, action))
 
     def skip_messages(self, name: str, through: int | None) -> int:
         """Propose skipping a backlog up to position `through` (None: all); return the position."""
@@ -88,7 +94,7 @@ class ConsumerAdmin:
             raise ChangeRefusedError(
                 f"nothing to skip: {name} has no pending messages up to position {consumer.watermark}"
             )
-        self._commands.propose(f"skip of {name}", Skip(consumer.id, Position(last)))
+        self._commands.propose(f"skip of {name}", SkipMessages(consumer.id, Position(last)))
         return last
 
     def remove(self, name: str, *, drop: bool) -> None:

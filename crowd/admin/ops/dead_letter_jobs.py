@@ -16,7 +16,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.admin.ops.proposals import PROPOSAL_TIMEOUT_S
-from crowd.model.command import Replay
+from crowd.model.command import ReplayDeadLetters
 from crowd.model.errors import ChangeRefusedError, UnknownJobError
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from crowd.admin.ops.proposals import OperatorCommandProposer
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.clock import Clock, Timer
-    from crowd.model.command import Purge
+    from crowd.model.command import PurgeDeadLetters
 
 BATCH_MAX: Final = 500
 """Maximum dead letters per batch. Each blocks the reactor for about 10 microseconds."""
@@ -53,10 +53,12 @@ class DeadLetterJobAction(Protocol):
         Returns those that match, and the next offset or None at the end.
         """
 
-    def build_commands(self, batch: LetterBatch) -> list[Replay] | list[Purge]:
+    def build_commands(
+        self, batch: LetterBatch
+    ) -> list[ReplayDeadLetters] | list[PurgeDeadLetters]:
         """Return the log commands that replay or purge a batch of dead letters."""
 
-    def is_applied(self, command: Replay | Purge, number: int) -> bool:
+    def is_applied(self, command: ReplayDeadLetters | PurgeDeadLetters, number: int) -> bool:
         """Return whether the replay or purge `command` has taken effect on dead letter `number`."""
 
 
@@ -70,7 +72,7 @@ class _DeadLetterJob(msgspec.Struct):
     kind: str
     work: DeadLetterJobAction
     rate: float | None
-    commands: deque[Replay | Purge] = msgspec.field(default_factory=deque)
+    commands: deque[ReplayDeadLetters | PurgeDeadLetters] = msgspec.field(default_factory=deque)
     after: int | None = 0
     done: int = 0
     ended: bool = False
@@ -150,7 +152,9 @@ class DeadLetterJobRunner:
         else:
             job.timer = self._clock.callLater(0, self._run_next_job_step, job)
 
-    def _propose_job_command(self, job: _DeadLetterJob, command: Replay | Purge) -> None:
+    def _propose_job_command(
+        self, job: _DeadLetterJob, command: ReplayDeadLetters | PurgeDeadLetters
+    ) -> None:
         def is_done() -> bool:
             return all(job.work.is_applied(command, number) for number in command.letters)
 
@@ -165,7 +169,7 @@ class DeadLetterJobRunner:
     def _poll_until_applied(
         self,
         job: _DeadLetterJob,
-        command: Replay | Purge,
+        command: ReplayDeadLetters | PurgeDeadLetters,
         is_done: Callable[[], bool],
         proposed_s: float,
     ) -> None:
@@ -178,7 +182,10 @@ class DeadLetterJobRunner:
             job.timer = self._clock.callLater(
                 max(0.0, pace_s - waited_s), self._run_next_job_step, job
             )
-        elif isinstance(command, Replay) and command.consumer not in self._commands.consumers:
+        elif (
+            isinstance(command, ReplayDeadLetters)
+            and command.consumer not in self._commands.consumers
+        ):
             self._finish_job(job, "the consumer was removed")
         elif waited_s >= PROPOSAL_TIMEOUT_S:
             self._finish_job(

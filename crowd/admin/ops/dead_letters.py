@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.ops.consumers import consumer_ids_by_name, get_consumer_id_or_raise
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
-from crowd.model.command import Purge, Replay
+from crowd.model.command import PurgeDeadLetters, ReplayDeadLetters
 from crowd.model.errors import ChangeRefusedError, UnknownDeadLetterError
 from crowd.model.struct import INTEGER_MAX
 
@@ -283,7 +283,7 @@ class _ReplayJobAction:
             return None
         return f"{self._orphaned} more were not replayed because their consumer was removed; choose another one with --to"
 
-    def build_commands(self, batch: LetterBatch) -> list[Replay]:
+    def build_commands(self, batch: LetterBatch) -> list[ReplayDeadLetters]:
         """Return one command per consumer. Parked messages are skipped: they are still retried."""
         by_target: dict[ConsumerId, list[int]] = {}
         for number, letter in batch.items():
@@ -293,16 +293,16 @@ class _ReplayJobAction:
             elif letter.state != "parked":
                 by_target.setdefault(target, []).append(number)
         return [
-            Replay(consumer=target, letters=tuple(sorted(numbers)))
+            ReplayDeadLetters(consumer=target, letters=tuple(sorted(numbers)))
             for target, numbers in by_target.items()
         ]
 
-    def is_applied(self, command: Replay | Purge, number: int) -> bool:
+    def is_applied(self, command: ReplayDeadLetters | PurgeDeadLetters, number: int) -> bool:
         """Return whether a dead letter is queued for the target, or no longer exists.
 
         It no longer exists if it was delivered, or failed again and became a new dead letter.
         """
-        assert isinstance(command, Replay)
+        assert isinstance(command, ReplayDeadLetters)
         letter = self._ledger.dead_letters.get(number)
         if letter is None:
             return True
@@ -316,9 +316,9 @@ class _PurgeJobAction:
         self.next_batch = source.next_batch
         self._ledger = ledger
 
-    def build_commands(self, batch: LetterBatch) -> list[Purge]:
-        return [Purge(reason="operator", letters=tuple(sorted(batch)))] if batch else []
+    def build_commands(self, batch: LetterBatch) -> list[PurgeDeadLetters]:
+        return [PurgeDeadLetters(reason="operator", letters=tuple(sorted(batch)))] if batch else []
 
-    def is_applied(self, command: Replay | Purge, number: int) -> bool:
+    def is_applied(self, command: ReplayDeadLetters | PurgeDeadLetters, number: int) -> bool:
         del command
         return number not in self._ledger.dead_letters

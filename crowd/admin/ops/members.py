@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
 from crowd.ledger import MEMBERSHIP_BYTES_MAX, membership_size_bytes
-from crowd.model.command import MEMBERS_MAX, RaiseFormat
+from crowd.model.command import MEMBERS_MAX, UpgradeLogFormat
 from crowd.model.errors import ChangeRefusedError, UnknownMemberError
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class MemberAdmin:
         """
         engine, formats = self._engine, self._engine.formats
         require_cluster_bootstrapped(engine.ledger)
-        command = RaiseFormat(formats.newest)
+        command = UpgradeLogFormat(formats.newest)
         if reason := formats.rejection_reason(command):
             raise ChangeRefusedError(reason)
 

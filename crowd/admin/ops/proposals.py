@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
     from crowd.ledger import Consumer, Ledger
     from crowd.model.command import (
-        Define,
-        Erase,
-        PauseOrResume,
-        Purge,
+        ApplyConfig,
+        EraseMessages,
+        PauseOrResumeConsumer,
+        PurgeDeadLetters,
         RemoveConsumer,
-        Replay,
-        Skip,
+        ReplayDeadLetters,
+        SkipMessages,
     )
     from crowd.model.message import ConsumerId
     from crowd.replica.engine import Engine
@@ -61,7 +61,13 @@ class OperatorCommandProposer:
     def propose(
         self,
         name: str,
-        command: Define | PauseOrResume | Replay | Purge | RemoveConsumer | Skip | Erase,
+        command: ApplyConfig
+        | PauseOrResumeConsumer
+        | ReplayDeadLetters
+        | PurgeDeadLetters
+        | RemoveConsumer
+        | SkipMessages
+        | EraseMessages,
         is_redundant: Callable[[], bool] = lambda: False,
     ) -> bytes:
         """Propose `command` until it is applied, `is_redundant` is true or it times out.

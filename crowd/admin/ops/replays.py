@@ -21,14 +21,14 @@ from crowd.config.replays import build_replay_consumer
 from crowd.config.schema import TEXT_MAX
 from crowd.model.command import (
     NO_FILE_HASH,
-    Define,
-    PauseOrResume,
+    ApplyConfig,
+    PauseOrResumeConsumer,
     RemoveConsumer,
     split_time_and_command,
 )
 from crowd.model.errors import ChangeRefusedError, CorruptEntryError, UnknownConsumerError
 from crowd.model.message import Position
-from crowd.model.units import canonical_rate, parse_iso_time_us, parse_rate_per_s
+from crowd.model.units import normalize_rate_unit, parse_iso_time_us, parse_rate_per_s
 from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ class ReplayAdmin:
     ) -> Deferred[list[int] | None]:
         """Fire with the replay's positions whose messages contain `text`; None on timeout."""
         ledger, routes = self._engine.ledger, definition.routes
-        after = ledger.build_preview_consumer(definition).watermark
+        after = ledger.build_dry_run_consumer(definition).watermark
         last = options.REPLAY_THROUGH.value_in(definition)
         assert last is not None, "a replay has an end"
         done: Deferred[list[int] | None] = Deferred()
@@ -161,7 +161,7 @@ class ReplayAdmin:
             raise ChangeRefusedError(
                 f"nothing to replay: the log has no messages from that period that {request.consumer} has already processed"
             )
-        command = Define(self._engine.member.node, NO_FILE_HASH, (), (definition,))
+        command = ApplyConfig(self._engine.member.node, NO_FILE_HASH, (), (definition,))
         self._commands.propose(f"definition of {definition.name}", command)
         return {"name": definition.name, **preview}
 
@@ -169,7 +169,7 @@ class ReplayAdmin:
         """Propose pausing or resuming a replay. Raises UnknownConsumerError."""
         replay = self._get_replay_or_raise(name)
         self._commands.propose(
-            f"control of {name}", PauseOrResume(consumer=replay.id, action=action)
+            f"control of {name}", PauseOrResumeConsumer(consumer=replay.id, action=action)
         )
 
     def cancel(self, name: str) -> dict[str, Any]:
@@ -235,7 +235,7 @@ class ReplayAdmin:
         routes = tuple(request.routes) or consumer.definition.routes
         own = consumer.definition.rate or DEFAULT_RATE
         rate = (
-            canonical_rate(request.rate)
+            normalize_rate_unit(request.rate)
             if request.rate
             else min(own, DEFAULT_RATE, key=parse_rate_per_s)
         )
@@ -258,7 +258,7 @@ class ReplayAdmin:
     ) -> dict[str, Any]:
         ledger = self._engine.ledger
         replay, rate = (
-            ledger.build_preview_consumer(definition),
+            ledger.build_dry_run_consumer(definition),
             definition.rate or DEFAULT_RATE,
         )
         has_messages = bool(replay.backlog)
@@ -286,7 +286,7 @@ class ReplayAdmin:
         ledger = self._engine.ledger
         consumer = ledger.consumers[get_consumer_id_or_raise(ledger, request.consumer)]
         last = options.REPLAY_THROUGH.value_in(definition) or 0
-        first = matches[0] if matches else ledger.build_preview_consumer(definition).watermark + 1
+        first = matches[0] if matches else ledger.build_dry_run_consumer(definition).watermark + 1
 
         def count_replayed_up_to(position: int) -> int:
             if matches is not None:
@@ -338,7 +338,7 @@ class ReplayAdmin:
         replay = build_replay_consumer(
             consumer.definition, "count", routes, DEFAULT_RATE, Position(first), Position(last)
         )
-        return self._engine.ledger.build_preview_consumer(replay).backlog
+        return self._engine.ledger.build_dry_run_consumer(replay).backlog
 
     def _predates_replayable_messages(self, since: str | None) -> bool:
         """Return whether `since`, a time or message id, predates the oldest replayable message."""

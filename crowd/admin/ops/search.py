@@ -79,7 +79,7 @@ def message_states_by_consumer(ledger: Ledger, position: Position) -> list[Consu
     is_known = position >= ledger.position_index.first or position in ledger.relocations
     for consumer, known in ledger.consumers.items():
         number = ledger.dead_letters.find_dead_letter_number(consumer, position)
-        if number is not None or (is_known and ledger.is_subscribed_to(consumer, position)):
+        if number is not None or (is_known and ledger.is_recipient_of(consumer, position)):
             state = ledger.final_outcome(consumer, position) or "waiting"
             found.append((known.definition.name, state, number))
     for consumer, removed in ledger.removed_consumers.items():
@@ -276,7 +276,7 @@ class MessageSearch:
         ledger, first_index = self._ledger, Index(self._engine.journal.first_index)
         first = Position(ledger.position_index.first)
         if first <= ledger.last_position and ledger.locate_message(first).index < first_index:
-            return ledger.position_index.first_position_at_or_after_offset(first_index, 0)
+            return ledger.position_index.first_position_from_log_location(first_index, 0)
         return first
 
     def _fall_back_to_dead_letters(self) -> None:
@@ -343,7 +343,7 @@ class MessageSearch:
                     continue  # compacted during the read
                 self._unread += result.unread
             for hit in result.hits:
-                position = ledger.position_index.first_position_at_or_after_offset(
+                position = ledger.position_index.first_position_from_log_location(
                     Index(hit.index), hit.offset
                 )
                 if position < first or position > last:
@@ -355,7 +355,7 @@ class MessageSearch:
                     self._emit_matching_message(position, hit.accepted_us, hit.route, hit.found)
             index, skipped = Index(result.index), result.skipped
             through = min(
-                last, ledger.position_index.first_position_at_or_after_offset(index, skipped) - 1
+                last, ledger.position_index.first_position_from_log_location(index, skipped) - 1
             )
             await self._search_dead_letters(through + 1)
             self._through, self._through_us = through, result.through_us or self._through_us

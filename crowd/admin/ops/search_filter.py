@@ -14,8 +14,8 @@ import msgspec
 from crowd.model.body_search import (
     CONTENT_ENCODING_HEADER,
     DECODED_BYTES_MAX,
-    body_or_query,
     search_text_encodings,
+    searchable_content,
 )
 from crowd.model.content_encoding import WBITS_BY_CODING, TooLargeError, decode
 from crowd.model.message import INTERNAL_HEADER_NAMES, decode_message
@@ -167,4 +167,4 @@ def _decoded_body(message: Message) -> bytes:
                 return decode(message.body, coding.lower(), DECODED_BYTES_MAX)
             except (TooLargeError, ValueError):
                 break
-    return body_or_query(message)
+    return searchable_content(message)

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from crowd.admin.ops.search_filter import MessageMatcher, MessageSummary, SearchCriteria
-from crowd.model.command import Accept, decode_logged_command, split_time_and_command
+from crowd.model.command import AcceptMessages, decode_logged_command, split_time_and_command
 from crowd.model.errors import MalformedError
 from crowd.raft.interfaces import REGULAR
 from crowd.sockets.child_main import describe_internal_error, run_helper_process
@@ -28,7 +28,7 @@ HITS_MAX: Final = 200
 """Maximum hits per result: about 100 KB, which the reactor processes in a few milliseconds."""
 
 _ACCEPT: Final = 3
-"""The tag of `Accept`, which follows the array header (`crowd.model.command`)."""
+"""The tag of `AcceptMessages`, which follows the array header (`crowd.model.command`)."""
 
 
 class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -155,7 +155,7 @@ def _search_log_entry(
     """Search a log entry, except its first `skipped` messages; add up to `HITS_MAX` to `result`."""
     accepted_us, body = split_time_and_command(entry, len(REGULAR))
     command = decode_logged_command(body)
-    assert isinstance(command, Accept)
+    assert isinstance(command, AcceptMessages)
     for offset in range(skipped, len(command.messages)):
         found = matcher.match(command.messages[offset])
         if found is not None:

@@ -152,7 +152,7 @@ class DeliveryStateExplainer:
             with suppress(CorruptEntryError, LookupError, MalformedMessageError):
                 run = engine.ledger.message_run_containing(position)
                 stored = engine.reader.read_message(run.index, run.offset + position - run.first)
-                return MessageView.of(decode_message(stored), route)
+                return MessageView.from_message(decode_message(stored), route)
         return None
 
     async def _explain_for_all_consumers(
@@ -185,7 +185,7 @@ class DeliveryStateExplainer:
         if consumer not in ledger.consumers:
             return None  # removed while this coroutine yielded
         try:
-            is_own = has_letter or ledger.is_subscribed_to(consumer, position)
+            is_own = has_letter or ledger.is_recipient_of(consumer, position)
         except LookupError:
             is_own = False
         return consumer_status_of(ledger, consumer, position) if is_own else None

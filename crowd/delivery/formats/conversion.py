@@ -35,7 +35,7 @@ _encode: Final = msgspec.json.Encoder().encode
 
 def convert_body(message: Message, template: str | BodyTemplate) -> Message:
     """Convert the body to JSON, whole or by a template. Raises MalformedMessageError on failure."""
-    view = MessageView.of(message)
+    view = MessageView.from_message(message)
     try:
         if isinstance(template, str):
             return _convert_whole_body(message, view)
@@ -51,7 +51,9 @@ def form_as_json(view: MessageView) -> bytes | None:
         return None
     if view.form_has_files():
         raise UnreadableBodyError("the form has an uploaded file")
-    return _encode({name: _field_value(name, values) for name, values in view.form().items()})
+    return _encode(
+        {name: _field_value(name, values) for name, values in view.form_fields().items()}
+    )
 
 
 def _convert_whole_body(message: Message, view: MessageView) -> Message:
@@ -90,10 +92,10 @@ def _fill_template(template: BodyTemplate, view: MessageView) -> bytes:
         if not isinstance(source, Selector):
             value = _fill_template(source, view)
         elif source.source in {"form", "query"}:
-            values = view.texts(source)
+            values = view.select_all_texts(source)
             value = _encode(_field_value(source.name, values)) if values else None
         else:
-            value = view.json(source)
+            value = view.select_json(source)
         if value is not None:
             size_bytes += len(value)
             _check_size(size_bytes)

@@ -19,7 +19,7 @@ from crowd.model.backoff import exponential_delay_s
 
 if TYPE_CHECKING:
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.model.definition import Retry
+    from crowd.model.definition import RetryPolicy
 
 DEFAULT_MAX_AGE_US: Final = 86_400_000_000
 """The default of `retry.for`. The log does not record whether it was set explicitly."""
@@ -47,7 +47,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
     is_bounded: bool = False
 
     @classmethod
-    def from_definition(cls, retry: Retry) -> Backoff:
+    def from_definition(cls, retry: RetryPolicy) -> Backoff:
         schedule_s = tuple(wait_us / 1e6 for wait_us in retry.schedule_us)
         limits = [retry.attempts] if retry.attempts else []
         if schedule_s:

@@ -74,7 +74,7 @@ class Order(msgspec.Struct, frozen=True):
         """
         if not self.key_depends_on_content:
             return None
-        view, selector = MessageView.of(message), Selector(self.by, self.argument)
+        view, selector = MessageView.from_message(message), Selector(self.by, self.argument)
         if self.by == "path" and not self.argument:
             return view.path
         if self.by == "header":
@@ -82,12 +82,12 @@ class Order(msgspec.Struct, frozen=True):
             return b", ".join(values) if values else None
         try:
             if self.by != "json":
-                text = view.text(selector)
+                text = view.select_text(selector)
                 return None if text is None else text.encode()
             try:
-                raw = view.json(selector)
+                raw = view.select_json(selector)
             except UnreadableBodyError:  # plain JSON with a wrong Content-Encoding has a key too
-                raw = MessageView(b"", (), message.body).json(selector)
+                raw = MessageView(b"", (), message.body).select_json(selector)
             return raw and msgspec.json.encode(msgspec.json.decode(raw), order="deterministic")
         except (UnreadableBodyError, ValueError, RecursionError):  # a number may be out of range
             return None

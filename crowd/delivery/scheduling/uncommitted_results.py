@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from crowd.model.message import Position, SkippedPositions
 
 SETTLE_MAX: Final = 4_096
-"""Positions in one `Settle`; a quarter of what a command may hold."""
+"""Positions in one `SettleMessages`; a quarter of what a command may hold."""
 
 DEAD_MAX: Final = 1_024
 """Unproposed dead letters at which attempts stop. Each holds up to 4 KiB of error text."""

@@ -96,7 +96,7 @@ class ApiKeyAuthenticator:
                 rejection = self._unreadable(f"the body exceeds {KEY_BODY_BYTES_MAX:,} bytes")
                 continue
             try:
-                key = view.text(selector)
+                key = view.select_text(selector)
             except UnreadableBodyError as error:
                 rejection = self._unreadable(str(error))
                 continue

@@ -90,8 +90,8 @@ def _read_selector_values(
 def _select(view: MessageView, selector: Selector) -> str | None:
     """Return the request's value for `selector`; a repeated field's values as a JSON array."""
     if selector.source == "json":
-        return view.text(selector)
-    values = view.texts(selector)
+        return view.select_text(selector)
+    values = view.select_all_texts(selector)
     if len(values) == 1:
         return values[0]
     return None if _PLACEHOLDERS.issuperset(values) else encode_json(values).decode()

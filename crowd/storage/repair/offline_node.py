@@ -2,7 +2,7 @@
 
 The node becomes the only voter, so its whole log is committed, including a tail that no quorum is
 known to have stored. The old cluster may have replaced that tail and given the same ids to other
-messages, so the messages in it get ids of the new cluster (`ForkClusterAt`).
+messages, so the messages in it get ids of the new cluster (`ForkClusterAtPosition`).
 
 Order of writes: the data, the entry that starts the new cluster, the node's Raft configuration.
 """
@@ -18,11 +18,11 @@ import msgspec
 from crowd.ledger import Ledger
 from crowd.model.command import (
     ForkCluster,
-    ForkClusterAt,
+    ForkClusterAtPosition,
     Index,
     Member,
-    RaiseFormat,
     Term,
+    UpgradeLogFormat,
     decode_logged_command,
     encode_command,
     encode_log_time,
@@ -51,7 +51,7 @@ T = TypeVar("T")
 
 FORK_FORMAT: Final = 2
 FORK_AT_FORMAT: Final = 3
-"""The log formats that introduced `ForkCluster` and `ForkClusterAt`. The lower one is used where it
+"""The log formats that introduced `ForkCluster` and `ForkClusterAtPosition`. The lower one is used where it
 suffices, so that older nodes can still join.
 """
 READ_BYTES: Final = 1 << 20
@@ -184,7 +184,9 @@ class OfflineNode:
         if ledger.tag is None:
             raise CrowdError(f"{self._directory}: the data directory contains no cluster data")
         members = {name: member.address for name, member in ledger.members.items()}
-        if raft_config.index > ledger.membership_index:  # a learner that had not caught up
+        if (
+            raft_config.index > ledger.last_membership_change_index
+        ):  # a learner that had not caught up
             members = {each.name: each.address for each in raft_config.members}
         return ReplayedLogState(ledger, commit_index, confirmed, members, is_voter)
 
@@ -199,10 +201,10 @@ class OfflineNode:
         log_format, fork = FORK_FORMAT, ForkCluster(self._cluster, tag, founder, learners)
         if state.uncommitted_message_count:
             log_format = FORK_AT_FORMAT
-            fork = ForkClusterAt(self._cluster, tag, founder, learners, state.confirmed)
+            fork = ForkClusterAtPosition(self._cluster, tag, founder, learners, state.confirmed)
         prefix = REGULAR + encode_log_time(max(state.ledger.log_time_us, now_us))
         index = journal.last_index + 2
-        raised = prefix + encode_command(RaiseFormat(log_format))
+        raised = prefix + encode_command(UpgradeLogFormat(log_format))
         self.append_entries(
             [(raised, index - 1, term), (prefix + encode_command(fork), index, term)]
         )

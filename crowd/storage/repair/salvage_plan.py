@@ -4,7 +4,7 @@ The log is applied as at startup. How a lost entry is handled depends on whether
 records how many messages it held:
 
 - If so, the same number of tombstones replaces them, so all other messages keep their positions and
-  ids. An `Erase` at the end of the log stops consumers from waiting for them.
+  ids. An `EraseMessages` at the end of the log stops consumers from waiting for them.
 - If not, the entry is after the newest checkpoint, and the positions assigned from there on are
   unknown. The log continues as that of a new cluster (`ForkCluster`) with different ids, and all
   later intact messages are accepted again. Consumers receive them again.
@@ -27,21 +27,21 @@ from crowd.model.command import (
     ERASE_BATCH_MAX,
     ERASE_SINCE,
     RANGES_MAX,
-    Accept,
-    Define,
-    Erase,
+    AcceptMessages,
+    AllowCompaction,
+    ApplyConfig,
+    EraseMessages,
     ForkCluster,
     Index,
     Member,
     OpenSession,
     OperatorRequest,
-    PauseOrResume,
-    RaiseFormat,
-    Release,
-    Relocate,
+    PauseOrResumeConsumer,
+    RelocateMessages,
     RemoveConsumer,
     SessionId,
-    Settle,
+    SettleMessages,
+    UpgradeLogFormat,
     encode_command,
     encode_log_time,
 )
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from crowd.storage.journal.metadata_file import JournalMetadata
 
 NOOP_COMMAND: Final = b"\x01"
-POSITION_FREE_COMMANDS: Final = (Define, PauseOrResume, RemoveConsumer)
+POSITION_FREE_COMMANDS: Final = (ApplyConfig, PauseOrResumeConsumer, RemoveConsumer)
 """Commands that name no message or dead letter, and so stay valid when those are renumbered."""
 
 
@@ -126,7 +126,7 @@ class LogSalvage:
         for segment in self._iter_segments("reading"):
             first_index = first_index or segment.header.next_index
             values = (decode_log_entry(command)[1] for command, _, _ in segment.entries)
-            sessions |= {value.session for value in values if isinstance(value, Accept)}
+            sessions |= {value.session for value in values if isinstance(value, AcceptMessages)}
         planner = _SalvagePlanner(self._metadata, self._checkpoints, first_index, sessions)
         self._changed.clear()
         for segment in self._iter_segments("applying"):
@@ -210,7 +210,7 @@ class _SalvagePlanner:
         """Append commands that stop delivery of lost messages; return whether any were added."""
         ledger, count = self._ledger, len(self._entries)
         before_log = Position(
-            ledger.position_index.first_position_at_or_after_offset(Index(self._first_index), 0) - 1
+            ledger.position_index.first_position_from_log_location(Index(self._first_index), 0) - 1
         )
         for each in list(ledger.consumers.values()):
             if before_log > each.watermark:
@@ -219,7 +219,7 @@ class _SalvagePlanner:
             if self.losses.other_entries and each.watermark:
                 # Record it so that a joining node reaches the same state from the log.
                 ranges = (Position(1), each.watermark), *each.settled
-                self._append_command(Settle(each.id, ranges[:RANGES_MAX]))
+                self._append_command(SettleMessages(each.id, ranges[:RANGES_MAX]))
         lost_copies = self._find_lost_relocated_messages(before_log)
         tombstones = (
             position
@@ -231,16 +231,18 @@ class _SalvagePlanner:
             pending_for = tuple(
                 each.definition.name
                 for each in ledger.consumers.values()
-                if ledger.is_subscribed_to(each.id, position)
+                if ledger.is_recipient_of(each.id, position)
                 and not ledger.is_settled(each.id, position)
             )
             self.losses.messages.append(
                 LostMessage(position, ledger.ids.id_for_position(position), pending_for)
             )
         if lost_positions:
-            self._append_command(RaiseFormat(ERASE_SINCE))
+            self._append_command(UpgradeLogFormat(ERASE_SINCE))
         for start in range(0, len(lost_positions), ERASE_BATCH_MAX):
-            self._append_command(Erase(tuple(lost_positions[start : start + ERASE_BATCH_MAX])))
+            self._append_command(
+                EraseMessages(tuple(lost_positions[start : start + ERASE_BATCH_MAX]))
+            )
         return len(self._entries) > count
 
     def _mark_compacted_messages_finished(self, consumer: ConsumerId, last: Position) -> None:
@@ -254,20 +256,24 @@ class _SalvagePlanner:
             if pending and pending[0] < after:
                 ranges.append((Position(before + 1), Position(after - 1)))
         for start in range(0, len(ranges), RANGES_MAX):
-            self._append_command(Settle(consumer, tuple(ranges[start : start + RANGES_MAX])))
+            self._append_command(
+                SettleMessages(consumer, tuple(ranges[start : start + RANGES_MAX]))
+            )
 
     def _find_lost_relocated_messages(self, before_log: Position) -> list[Position]:
         """Recover messages that compaction copied forward; return lost undelivered positions."""
         ledger = self._ledger
         if ledger.released_position < before_log and ledger.lowest_watermark < before_log:
-            self._append_command(Release(Index(self._first_index - 1)))  # the original was lost
+            self._append_command(
+                AllowCompaction(Index(self._first_index - 1))
+            )  # the original was lost
         lost = [
             position
             for position in ledger.relocations.positions_on_routes(1, ledger.last_position)
             if (copy := ledger.relocations.get(position)) is not None and copy.entry in self._lost
         ]
         if lost and lost[-1] > ledger.released_position:  # the originals remain: copy them again
-            self._append_command(Relocate(Position(0), Position(0), (), (), ()))
+            self._append_command(RelocateMessages(Position(0), Position(0), (), (), ()))
         return [
             position
             for position in lost
@@ -280,7 +286,7 @@ class _SalvagePlanner:
         index, first = ledger.applied_index + 1, ledger.last_position + 1
         self._entries.append((command, index, self._term))
         value = apply_entry(ledger, command, index, self._term)
-        if isinstance(value, Accept) and min(value.messages) < TOMBSTONE_UPPER_BOUND:
+        if isinstance(value, AcceptMessages) and min(value.messages) < TOMBSTONE_UPPER_BOUND:
             self._tombstones.update(
                 position
                 for position in map(Position, range(first, ledger.last_position + 1))
@@ -299,7 +305,7 @@ class _SalvagePlanner:
 
     def _message_positions(self, index: int) -> range:
         """Return the positions of an entry's messages, according to the newest checkpoint."""
-        position_from = self._newest.position_index.first_position_at_or_after_offset
+        position_from = self._newest.position_index.first_position_from_log_location
         return range(position_from(Index(index), 0), position_from(Index(index + 1), 0))
 
     def _replace_lost_entry(self, index: int) -> None:
@@ -314,7 +320,7 @@ class _SalvagePlanner:
             tombstones = tuple(
                 bytes(bytes_after(each - 1) - bytes_after(each)) for each in positions
             )
-            self._append_command(Accept(*free, free[1], routes, tombstones))
+            self._append_command(AcceptMessages(*free, free[1], routes, tombstones))
         else:
             self._append_and_apply(NOOP_COMMAND)
             self.losses.other_entries += 1
@@ -333,7 +339,7 @@ class _SalvagePlanner:
         self.losses.unknown_entries = 1
         self.losses.unknown_after_id = ledger.ids.id_for_position(ledger.last_position)
         self._kept_position = ledger.last_position
-        self._append_command(RaiseFormat(ERASE_SINCE))
+        self._append_command(UpgradeLogFormat(ERASE_SINCE))
         self._append_command(ForkCluster(ledger.cluster, secrets.token_hex(4), founder))
         self._open_proposer_session()
         self._session = SessionId(ledger.applied_index)
@@ -344,10 +350,10 @@ class _SalvagePlanner:
         ledger, replace = self._ledger, msgspec.structs.replace
         last_position, refused, kept = ledger.last_position, ledger.refused, self._kept_position
         self.losses.unknown_entries += command == LOST_COMMAND
-        if isinstance(value, Accept):
+        if isinstance(value, AcceptMessages):
             self._number = number = self._number + 1
             value = replace(value, session=self._session, number=number, low=number)
-        elif isinstance(value, Settle):
+        elif isinstance(value, SettleMessages):
             ranges = tuple((a, min(b, kept)) for a, b in value.ranges if a <= kept)
             value = replace(value, ranges=ranges) if ranges else None
         elif not isinstance(

@@ -11,15 +11,15 @@ from crowd.config.loader import read_consumer
 from crowd.ledger import Ledger
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     BootstrapCluster,
     CreateDeadLetters,
     DeadLetterPayload,
-    Define,
     Index,
     Member,
     OpenSession,
-    Settle,
+    SettleMessages,
     Term,
     encode_log_time,
 )
@@ -46,7 +46,7 @@ class Engine:
         self.session = self.apply(OpenSession("a", b"n" * 16))
         consumers = [read_consumer({"name": name, "url": "http://h"}, "t", None) for name in names]
         route = RouteDefinition("/x", ("POST",), "refuse", None)
-        self.apply(Define("a", b"h" * 32, (route,), tuple(consumers)))
+        self.apply(ApplyConfig("a", b"h" * 32, (route,), tuple(consumers)))
 
     def apply(self, command):
         index = Index(self.ledger.applied_index + 1)
@@ -55,7 +55,7 @@ class Engine:
         return index
 
     def accept(self, number):
-        return self.apply(Accept(self.session, number, number, (1,), (b"m",)))
+        return self.apply(AcceptMessages(self.session, number, number, (1,), (b"m",)))
 
     def entry(self, index):
         self.read.append(index)
@@ -78,9 +78,9 @@ def test_backlog_age_follows_the_oldest_unsettled_message():
     assert oldest.backlog_age_s_by_consumer() == {"api": 15}
     assert oldest.backlog_age_s_by_consumer() == {"api": 15}
     assert len(engine.read) == 1, "the oldest entry is read only once"
-    engine.apply(Settle(1, ((1, 1),)))
+    engine.apply(SettleMessages(1, ((1, 1),)))
     assert oldest.backlog_age_s_by_consumer() == {"api": 5}
-    engine.apply(Settle(1, ((2, 2),)))
+    engine.apply(SettleMessages(1, ((2, 2),)))
     assert oldest.backlog_age_s_by_consumer() == {"api": 0}
 
 
@@ -108,7 +108,7 @@ def test_each_poll_reads_a_limited_number_of_entries(count):
     for number in range(1, count + 1):
         engine.accept(number)
     for consumer in range(2, count + 1):  # each consumer is at a different entry
-        engine.apply(Settle(consumer, ((1, consumer - 1),)))
+        engine.apply(SettleMessages(consumer, ((1, consumer - 1),)))
     oldest = BacklogAgeCalculator(engine)
     for poll in range(1, 4):
         found = len(oldest.backlog_age_s_by_consumer())

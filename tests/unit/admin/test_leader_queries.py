@@ -17,7 +17,7 @@ from crowd.admin.leader_queries import (
 )
 from crowd.admin.ops.why import DeliveryStateExplainer
 from crowd.delivery.dispatcher import Dispatcher
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.message import Position, message_id
 from crowd.peers.wire import StatusQuery, StatusReply
 from tests.unit.delivery.rig import FakeSender, stored
@@ -124,7 +124,9 @@ def test_new_consumer_is_unknown_until_the_leaders_next_report(cluster):
     follower = cluster.followers[0]
     progress_on(cluster, follower)
     second = msgspec.structs.replace(REST_API, name="second")
-    cluster.engines[cluster.leader].propose(Define("a", b"g" * 32, (LEADS,), (REST_API, second)))
+    cluster.engines[cluster.leader].propose(
+        ApplyConfig("a", b"g" * 32, (LEADS,), (REST_API, second))
+    )
     cluster.run(0.2)
     queries = cluster.members[follower].queries
     first, new = queries.delivery_progress()

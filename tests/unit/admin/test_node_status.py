@@ -15,19 +15,19 @@ from crowd.ledger import Ledger
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
     FORMAT,
-    Accept,
+    AcceptMessages,
     AddMember,
+    ApplyConfig,
     BootstrapCluster,
     CreateDeadLetters,
     DeadLetterPayload,
-    Define,
     Index,
     Member,
     OpenSession,
-    Purge,
-    RaiseFormat,
-    Skip,
+    PurgeDeadLetters,
+    SkipMessages,
     Term,
+    UpgradeLogFormat,
 )
 from crowd.model.definition import IdempotencyKeyLimits, RouteDefinition
 from crowd.model.errors import ChangeRefusedError, UnknownMemberError
@@ -117,7 +117,7 @@ class Engine:
         self.ledger.apply(Index(self.ledger.applied_index + 1), Term(1), log_time_us, command)
 
     def enroll(self, name, address):
-        after = self.ledger.membership_index
+        after = self.ledger.last_membership_change_index
         self.apply(AddMember(name=name, address=address, after=after))
 
 
@@ -169,7 +169,7 @@ def test_format_is_raised_only_while_all_members_support_it():
     engine.housekeeper.propose_until = lambda name, done, make: engine.calls.append((done, make()))
     assert MemberAdmin(engine).upgrade_log_format() == FORMAT
     ((is_over, command),) = engine.calls
-    assert command == RaiseFormat(FORMAT)
+    assert command == UpgradeLogFormat(FORMAT)
     assert not is_over(engine.ledger)
     engine.formats.record_peer_format("b", 1)
     assert is_over(engine.ledger), (
@@ -306,7 +306,7 @@ def test_a_node_is_ready_once_the_log_has_its_routes():
 
     assert part() == ("routes", False, "2 of 2 not committed yet")
     leads = RouteDefinition("/leads", ("POST",), "refuse", None)
-    engine.apply(Define("a", bytes(32), (leads,), ()))
+    engine.apply(ApplyConfig("a", bytes(32), (leads,), ()))
     assert part() == ("routes", True, "1 of 2 not committed yet")
     paths.remove("/new")
     assert part() == ("routes", True, "all committed")
@@ -381,17 +381,17 @@ def test_consumers_letters_are_counted_by_state():
     engine.apply(OpenSession("a", b"n" * 16))
     session = engine.ledger.applied_index
     route = RouteDefinition("/x", ("POST",), "refuse", None)
-    engine.apply(Define("a", b"h" * 32, (route,), (definition,)))
-    engine.apply(Accept(session, 1, 1, (1,) * 15, (b"abc",) * 15))
+    engine.apply(ApplyConfig("a", b"h" * 32, (route,), (definition,)))
+    engine.apply(AcceptMessages(session, 1, 1, (1,) * 15, (b"abc",) * 15))
     states = ["parked", *["dead"] * 9]
     letter_payloads = tuple(
         DeadLetterPayload(number, state, "answer", 422, "no", 1, 1, 2, b"abc")
         for number, state in enumerate(states, 1)
     )
     engine.apply(CreateDeadLetters(1, letter_payloads))
-    engine.apply(Purge("operator", (2, 3, 4)))
-    engine.apply(Purge("age", (5, 6, 7, 8)), log_time_us=10**15)
-    engine.apply(Skip(1, 15))
+    engine.apply(PurgeDeadLetters("operator", (2, 3, 4)))
+    engine.apply(PurgeDeadLetters("age", (5, 6, 7, 8)), log_time_us=10**15)
+    engine.apply(SkipMessages(1, 15))
     values = view(engine).collect_metrics()
     assert values['crowd_consumer_paused{consumer="audit"}'] == 0
     assert values['crowd_consumer_letters{consumer="audit",state="dead"}'] == 2
@@ -413,16 +413,16 @@ def test_early_key_eviction_is_reported_for_one_window_and_node_is_ready():
     engine.apply(OpenSession("a", b"n" * 16))
     session = engine.ledger.applied_index
     route = RouteDefinition("/x", ("POST",), "refuse", None)
-    engine.apply(Define("a", b"h" * 32, (route,), (), IdempotencyKeyLimits(3_600_000_000, 32)))
+    engine.apply(ApplyConfig("a", b"h" * 32, (route,), (), IdempotencyKeyLimits(3_600_000_000, 32)))
     keys = b"".join(pack_idempotency_key_record(n, b"%02d" % n * 16) for n in range(40))
-    engine.apply(Accept(session, 1, 1, (1,) * 40, (b"m",) * 40, keys))
+    engine.apply(AcceptMessages(session, 1, 1, (1,) * 40, (b"m",) * 40, keys))
     detail = "30 of 32 keys stored; keys were evicted early within the last 1 h (10 in total)"
     assert lines(engine)["idempotency"] == (True, detail)
     counters = view(engine).collect_metrics()
     assert counters["crowd_idempotency_keys"] == 30
     assert counters["crowd_idempotency_keys_max"] == 32
     assert counters["crowd_idempotency_evicted_total"] == 10
-    late = Accept(session, 2, 2, (1,), (b"m",), pack_idempotency_key_record(0, b"39" * 16))
+    late = AcceptMessages(session, 2, 2, (1,), (b"m",), pack_idempotency_key_record(0, b"39" * 16))
     engine.apply(late, log_time_us=3_600_000_000)
     assert view(engine).collect_metrics()["crowd_idempotency_replays_total"] == 0
     assert lines(engine)["idempotency"] == (True, "1 of 32 keys stored")
@@ -430,7 +430,7 @@ def test_early_key_eviction_is_reported_for_one_window_and_node_is_ready():
 
 def test_key_limit_of_zero_is_reported_as_disabled():
     engine = Engine("a")
-    engine.apply(Define("a", b"h" * 32, (), (), IdempotencyKeyLimits(3_600_000_000, 0)))
+    engine.apply(ApplyConfig("a", b"h" * 32, (), (), IdempotencyKeyLimits(3_600_000_000, 0)))
     assert "Idempotency-Key is ignored" in lines(engine)["idempotency"][1]
 
 

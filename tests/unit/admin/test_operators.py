@@ -20,22 +20,22 @@ from crowd.ledger.definitions import route_and_consumer_limits
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
     NO_FILE_HASH,
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     BootstrapCluster,
     CreateDeadLetters,
     DeadLetterPayload,
-    Define,
     Index,
     Member,
     OpenSession,
-    PauseOrResume,
-    Purge,
-    RaiseFormat,
+    PauseOrResumeConsumer,
+    PurgeDeadLetters,
     RemoveConsumer,
-    Replay,
+    ReplayDeadLetters,
     SessionId,
-    Skip,
+    SkipMessages,
     Term,
+    UpgradeLogFormat,
 )
 from crowd.model.definition import RouteDefinition
 from crowd.model.errors import (
@@ -77,7 +77,7 @@ class Node:
                     cluster="c", tag="0123abcd", members=(member,), format=BOOTSTRAP_FORMAT
                 )
             )
-            self.apply(Define("a", b"h" * 32, (LEADS,), tuple(map(definition, consumers))))
+            self.apply(ApplyConfig("a", b"h" * 32, (LEADS,), tuple(map(definition, consumers))))
             self.apply(OpenSession("a", b"n" * 16))
 
     def apply(self, command, log_time_us=0):
@@ -86,7 +86,9 @@ class Node:
 
     def accept(self, count):
         self.entries += 1
-        self.apply(Accept(SessionId(4), self.entries, 1, (RouteId(1),) * count, (b"m",) * count))
+        self.apply(
+            AcceptMessages(SessionId(4), self.entries, 1, (RouteId(1),) * count, (b"m",) * count)
+        )
 
     def make_letters(self, number, consumer=1, state="dead", reason="answer", log_time_us=0):
         """Accept a message and turn it into a letter, which must get this number."""
@@ -141,7 +143,7 @@ def test_adding_a_consumer_leaves_file_hashes_unchanged(node, consumers):
     (command,) = node.applied
     assert (command.file_hash, command.routes, len(command.consumers)) == (NO_FILE_HASH, (), 1)
     assert [one["name"] for one in consumers.describe_all()] == ["first", "second"]
-    assert node.ledger.config_file_hashes == {"a": b"h" * 32}
+    assert node.ledger.config_hash_by_node == {"a": b"h" * 32}
     assert node.wanted == {}
 
 
@@ -170,7 +172,7 @@ def test_new_consumer_reports_earlier_undelivered_messages(clock):
 def test_restart_with_unchanged_file_keeps_operator_changes(node, consumers):
     consumers.create_or_update({"name": "first", "url": "http://h", "rate": "5/s"})
     node.commit()
-    node.apply(Define("a", b"h" * 32, (LEADS,), (definition("first"),)))
+    node.apply(ApplyConfig("a", b"h" * 32, (LEADS,), (definition("first"),)))
     (first,) = node.ledger.consumers.values()
     assert first.definition.rate == "5/s"
 
@@ -242,9 +244,9 @@ def test_number_of_consumers_is_limited_by_the_log_format(clock, version):
     """In format 1 the error names the older member that prevents a format upgrade."""
     most = route_and_consumer_limits(version)[1]
     node = Node()
-    node.apply(RaiseFormat(version))
+    node.apply(UpgradeLogFormat(version))
     node.formats.record_peer_format("b", version)
-    node.apply(Define("a", b"i" * 32, (), tuple(definition(f"c{n}") for n in range(most))))
+    node.apply(ApplyConfig("a", b"i" * 32, (), tuple(definition(f"c{n}") for n in range(most))))
     consumers = consumers_of(OperatorCommandProposer(node, clock.seconds, random.Random(1)))
     with pytest.raises(
         ChangeRefusedError,
@@ -262,8 +264,8 @@ def test_a_consumer_is_paused_and_resumed(node, consumers):
     consumers.pause_or_resume("first", "resume")
     node.commit()
     assert node.applied == [
-        PauseOrResume(ConsumerId(1), "pause"),
-        PauseOrResume(ConsumerId(1), "resume"),
+        PauseOrResumeConsumer(ConsumerId(1), "pause"),
+        PauseOrResumeConsumer(ConsumerId(1), "resume"),
     ]
     assert node.wanted == {}
 
@@ -272,7 +274,7 @@ def test_newest_pending_command_for_a_consumer_wins(node, consumers):
     consumers.pause_or_resume("first", "pause")
     consumers.pause_or_resume("first", "resume")
     node.commit()
-    assert node.applied == [PauseOrResume(ConsumerId(1), "resume")]
+    assert node.applied == [PauseOrResumeConsumer(ConsumerId(1), "resume")]
 
 
 def test_skip_is_limited_to_the_last_position(node, consumers):
@@ -286,7 +288,7 @@ def test_skip_is_limited_to_the_last_position(node, consumers):
     assert consumers.skip_messages("first", 4) == 4
     assert consumers.skip_messages("first", None) == 9
     ((done, make),) = node.wanted.values()
-    assert make().command == Skip(ConsumerId(1), Position(9))
+    assert make().command == SkipMessages(ConsumerId(1), Position(9))
     assert not done(node.ledger)
 
 
@@ -352,7 +354,7 @@ def test_proposal_is_abandoned_after_a_minute(node, consumers, clock):
 def test_invalid_command_is_rejected_before_it_is_proposed(node, clock):
     with pytest.raises(ChangeRefusedError, match="invalid command"):
         OperatorCommandProposer(node, clock.seconds, random.Random(1)).propose(
-            "x", Purge("operator", (2, 1))
+            "x", PurgeDeadLetters("operator", (2, 1))
         )
     assert node.wanted == {}
 
@@ -461,7 +463,7 @@ def test_read_waits_for_a_payload_that_is_missing_locally(clock):
 def test_letters_of_a_removed_consumer_of_the_same_name_are_not_skipped_silently(clock):
     setup = DeadLetterSetup(clock, OLD)
     old = msgspec.structs.replace(setup.node.ledger.consumers[1].definition, name="old")
-    setup.node.apply(Define("a", NO_FILE_HASH, (), (old,)))
+    setup.node.apply(ApplyConfig("a", NO_FILE_HASH, (), (old,)))
     setup.letters.start_replay_job(DeadLetterFilter(consumer="old"), to=None, rate=None)
     setup.turn()
     assert "1 more were not replayed because their consumer was removed" in setup.order()["problem"]
@@ -480,7 +482,10 @@ def test_letters_are_replayed_to_their_own_consumers(clock):
     order = setup.letters.start_replay_job((1, 2, 3), to=None, rate=None)
     setup.turn()
     setup.turn()
-    assert setup.calls == [Replay(ConsumerId(1), (1, 3)), Replay(ConsumerId(2), (2,))]
+    assert setup.calls == [
+        ReplayDeadLetters(ConsumerId(1), (1, 3)),
+        ReplayDeadLetters(ConsumerId(2), (2,)),
+    ]
     setup.turn()
     assert setup.order() == {
         "order": order, "kind": "replay", "rate": None, "done": 3, "ended": True, "problem": None,
@@ -494,7 +499,7 @@ def test_selection_covers_only_dead_letters_present_at_job_start(clock):
     setup.node.make_letters(4)
     for _ in range(3):
         setup.turn()
-    assert setup.calls == [Replay(ConsumerId(2), (1, 3))]
+    assert setup.calls == [ReplayDeadLetters(ConsumerId(2), (1, 3))]
     assert setup.order()["ended"]
 
 
@@ -549,7 +554,7 @@ def test_letters_of_a_removed_consumer_can_be_replayed_to_another(clock):
     setup = DeadLetterSetup(clock, OLD)
     setup.letters.start_replay_job(DeadLetterFilter(consumer="old"), to="first", rate=None)
     setup.turn()
-    assert setup.calls == [Replay(ConsumerId(1), (1,))]
+    assert setup.calls == [ReplayDeadLetters(ConsumerId(1), (1,))]
 
 
 def test_letter_job_fails_if_not_applied_within_60s(clock):

@@ -12,7 +12,7 @@ from twisted.logger import capturedLogs, formatEvent
 from crowd.admin.api.replays import ReplayApi
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.admin.ops.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
-from crowd.model.command import NO_FILE_HASH, Define, Release, Settle
+from crowd.model.command import NO_FILE_HASH, AllowCompaction, ApplyConfig, SettleMessages
 from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
 from crowd.model.units import format_utc_time
 from tests.unit.admin.port import (
@@ -154,7 +154,7 @@ def test_filter_match_count_is_reported_if_the_search_ends_in_time(
 
 
 def define(cluster, *definitions, routes=()):
-    cluster.engines["a"].propose(Define("a", NO_FILE_HASH, routes, definitions))
+    cluster.engines["a"].propose(ApplyConfig("a", NO_FILE_HASH, routes, definitions))
     cluster.run(0.5)
 
 
@@ -168,7 +168,7 @@ def test_messages_from_before_the_consumer_existed_are_counted_as_new(replays, c
         cluster, msgspec.structs.replace(REST_API, name="late", from_="position:9", order="path")
     )
     ledger = replays._engine.ledger
-    replays._engine.propose(Settle(ledger.consumer_id("late"), ((9, 13),)))
+    replays._engine.propose(SettleMessages(ledger.consumer_id("late"), ((9, 13),)))
     cluster.run(0.5)
     figures, (warning,) = risks(replays, "late")
     assert figures == (13, 8, 0, 0)
@@ -206,7 +206,7 @@ def test_a_period_that_starts_before_the_log_is_reported_as_truncated(replays, c
     ids, long_ago = engine.ledger.ids.id_for_position, "2000-01-01T00:00:00Z"
     assert not preview(replays, ReplayRequest(NAME, "1970-01-01T00:00:00Z"))["truncated"]
     fifth = format_utc_time(accepted_us(replays, 5))
-    engine.propose(Release(engine.ledger.locate_message(4).index))
+    engine.propose(AllowCompaction(engine.ledger.locate_message(4).index))
     cluster.run_until(lambda: engine.ledger.released_position == 4)
     for since, is_truncated in (
         (None, False),
@@ -239,7 +239,7 @@ def test_the_search_text_is_shown_only_with_the_token_and_never_logged(replays, 
 def test_invalid_replay_requests_are_rejected(replays, cluster):
     name = replays.start(ReplayRequest(NAME))["name"]
     engine = replays._engine
-    engine.propose(Define("a", NO_FILE_HASH, (OTHER,), (msgspec.structs.replace(REST_API, routes=("/leads",)),)))  # fmt: skip
+    engine.propose(ApplyConfig("a", NO_FILE_HASH, (OTHER,), (msgspec.structs.replace(REST_API, routes=("/leads",)),)))  # fmt: skip
     cluster.run_until(lambda: engine.ledger.consumer_id(name) and engine.ledger.route_id("/other"))
     for selection, text in (
         (ReplayRequest("nobody"), "consumer 'nobody' does not exist"),

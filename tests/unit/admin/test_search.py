@@ -16,13 +16,13 @@ from crowd.admin.ops import search_process
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_manager import SEARCHES_MAX, SearchManager
 from crowd.model.command import (
+    AllowCompaction,
     CreateDeadLetters,
     DeadLetterPayload,
     Index,
-    Release,
-    Relocate,
+    RelocateMessages,
     RemoveConsumer,
-    Settle,
+    SettleMessages,
     encode_command,
     encode_log_time,
 )
@@ -156,7 +156,9 @@ def test_waiting_filter_reads_only_entries_with_pending_messages(world):
     for _ in range(200):
         world.cluster.accept(b"x")
     one = world.ledger.consumer_id("one")
-    world.cluster.append(Settle(one, ((Position(3), Position(99)), (Position(101), Position(200)))))
+    world.cluster.append(
+        SettleMessages(one, ((Position(3), Position(99)), (Position(101), Position(200))))
+    )
     assert world.find(state="waiting", consumer="one")[0] == [1, 2, 100]
     assert sum(len(request.extent.starts) // 4 for request in world.calls) <= 5
     assert world.find(state="waiting")[0] == list(range(1, 201)), (
@@ -179,10 +181,10 @@ def test_letters_are_found_once_whether_or_not_the_log_has_them(world):
     assert world.find(after=1, before=5)[0] == [2, 3, 4]
     both = [ConsumerId(1), ConsumerId(2)]
     for each in both:
-        world.cluster.append(Settle(each, ((Position(1), Position(6)),)))
+        world.cluster.append(SettleMessages(each, ((Position(1), Position(6)),)))
     assert world.find(state="waiting")[0] == [4, 7, 8]
     floor = world.ledger.locate_message(Position(6)).index
-    world.cluster.append(Release(floor))
+    world.cluster.append(AllowCompaction(floor))
     world.first_index = floor + 1
     world.ledger.compact_position_index(Index(floor + 1))
     assert world.ledger.position_index.first == 7
@@ -344,13 +346,13 @@ def test_a_relocated_message_is_found_after_its_entry_is_released(world):
         world.cluster.accept(b"x%d" % k)
     world.make_letters("one", 3)
     world.cluster.append(
-        Settle(ConsumerId(1), ((Position(1), Position(1)), (Position(5), Position(6))))
+        SettleMessages(ConsumerId(1), ((Position(1), Position(1)), (Position(5), Position(6))))
     )
-    world.cluster.append(Settle(ConsumerId(2), ((Position(1), Position(6)),)))
+    world.cluster.append(SettleMessages(ConsumerId(2), ((Position(1), Position(6)),)))
     copies = stored(b"x1"), stored(b"x3")
-    world.cluster.append(Relocate(0, 6, (2, 4), (5, 6), copies))
+    world.cluster.append(RelocateMessages(0, 6, (2, 4), (5, 6), copies))
     floor = world.ledger.locate_message(Position(6)).index
-    world.cluster.append(Release(floor))
+    world.cluster.append(AllowCompaction(floor))
     world.first_index = floor + 1
     assert world.find()[0] == [2, 3, 4, 7, 8]
     world.ledger.compact_position_index(Index(floor + 1))
@@ -410,9 +412,9 @@ def test_route_filter_matches_a_compacted_dead_letter_by_its_path(world):
     world.cluster.accept(b"y")
     world.make_letters("one", 1)
     for consumer_id in world.ledger.consumers:
-        world.cluster.append(Settle(consumer_id, ((Position(1), Position(2)),)))
+        world.cluster.append(SettleMessages(consumer_id, ((Position(1), Position(2)),)))
     released = world.ledger.locate_message(Position(2)).index
-    world.cluster.append(Release(released))
+    world.cluster.append(AllowCompaction(released))
     world.cluster.accept(b"z")
     world.first_index = released + 1
     world.ledger.compact_position_index(Index(released + 1))

@@ -15,15 +15,15 @@ from crowd.cli.commands import restore
 from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.offline import select_new_cluster_members
 from crowd.model.command import (
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     BootstrapCluster,
     CreateDeadLetters,
     DeadLetterPayload,
-    Define,
     Member,
     OpenSession,
-    Purge,
-    Settle,
+    PurgeDeadLetters,
+    SettleMessages,
 )
 from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from crowd.storage.journal import DiskFileSystem
@@ -34,10 +34,10 @@ from tests.unit.replica.cluster import LEADS, REST_API
 MEMBERS = tuple(Member(name, f"{name}.example:1", name.encode() * 16) for name in "abd")
 LOG = [
     entry(2, BootstrapCluster("crowd", A, MEMBERS, 1)),
-    entry(3, Define("a", b"f" * 32, (LEADS,), (REST_API,))),
+    entry(3, ApplyConfig("a", b"f" * 32, (LEADS,), (REST_API,))),
     entry(4, OpenSession("a", bytes(16))),
-    entry(5, Accept(4, 1, 1, (1,) * 7, (b"message",) * 7)),
-    entry(6, Settle(1, ((1, 2),))),
+    entry(5, AcceptMessages(4, 1, 1, (1,) * 7, (b"message",) * 7)),
+    entry(6, SettleMessages(1, ((1, 2),))),
     entry(
         7,
         CreateDeadLetters(
@@ -47,8 +47,8 @@ LOG = [
             ),
         ),
     ),
-    entry(8, Purge("operator", (1,))),
-    entry(9, Accept(4, 2, 1, (1,), (b"message",))),
+    entry(8, PurgeDeadLetters("operator", (1,))),
+    entry(9, AcceptMessages(4, 2, 1, (1,), (b"message",))),
 ]
 """Eight messages: two delivered, one purged, one dead letter, four pending."""
 

@@ -10,7 +10,7 @@ import pytest
 
 from crowd.cli.node_configs import print_config_warnings
 from crowd.config.loader import from_text
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.replica.format_version import required_log_format
 
@@ -119,7 +119,7 @@ def test_no_part_of_a_password_with_delimiters_is_shown():
 def test_only_what_older_members_cannot_run_requires_log_format_3(url, more, version):
     (consumer,) = load(url, more).consumers
     assert consumer.url == url.replace("postgres:", "postgresql:")
-    assert required_log_format(Define("a", bytes(32), (), (consumer,), None))[0] == version
+    assert required_log_format(ApplyConfig("a", bytes(32), (), (consumer,), None))[0] == version
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 from crowd.config import options
 from crowd.config.destinations.destination import Destination
 from crowd.config.loader import from_text
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.replica.format_version import required_log_format
 
@@ -57,7 +57,7 @@ def test_invalid_url_is_reported_with_an_example(url):
 
 
 def test_non_http_consumer_requires_log_format_2():
-    define = Define("a", bytes(32), (), (read(VOID),), None)
+    define = ApplyConfig("a", bytes(32), (), (read(VOID),), None)
     assert required_log_format(define) == (2, "the URL scheme of consumer a")
 
 

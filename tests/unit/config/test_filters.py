@@ -7,7 +7,7 @@ import re
 import pytest
 
 from crowd.config.loader import from_text, load_with_settings_report
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.replica.format_version import required_log_format
 
@@ -57,7 +57,7 @@ def test_invalid_or_contradictory_filter_is_reported(line, problem):
 )
 def test_new_selectors_and_filters_need_log_format_3(line, version):
     config = from_text(FILE + line, "crowd.toml")
-    assert required_log_format(Define("a", bytes(32), (), config.consumers))[0] == version
+    assert required_log_format(ApplyConfig("a", bytes(32), (), config.consumers))[0] == version
 
 
 @pytest.mark.parametrize(

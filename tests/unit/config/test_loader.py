@@ -20,7 +20,7 @@ from crowd.config.loader import (
 from crowd.config.node_tables import ProducerPortTLS
 from crowd.config.policy import SIGNATURE_SCHEMES
 from crowd.config.value_types import parse_listener
-from crowd.model.command import Define, decode_command, encode_command
+from crowd.model.command import ApplyConfig, decode_command, encode_command
 from crowd.model.definition import IdempotencyKeyLimits
 from crowd.model.errors import ConfigurationError
 
@@ -548,7 +548,7 @@ def test_file_hash_covers_schema_contents(tmp_path):
 def test_definitions_round_trip_through_the_command_encoding():
     configuration = from_text(COMPLETE_FILE, "node.toml")
     routes, consumers = configuration.routes, configuration.consumers
-    command = Define("a", configuration.file_hash, routes, consumers)
+    command = ApplyConfig("a", configuration.file_hash, routes, consumers)
     assert decode_command(encode_command(command)) == command
 
 

@@ -15,8 +15,8 @@ from crowd.model.codec import pack, unpack
 from crowd.model.command import (
     DEFINE_WITH_OPTIONS,
     FORMAT,
+    ApplyConfig,
     BootstrapCluster,
-    Define,
     Member,
     OperatorRequest,
     decode_command,
@@ -64,7 +64,7 @@ def declare():
 
 def file_of(text):
     configuration = from_text(text, "a")
-    return Define(
+    return ApplyConfig(
         "a",
         configuration.file_hash,
         configuration.routes,

@@ -13,25 +13,30 @@ from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.ledger import Ledger
 from crowd.model.command import (
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     BootstrapCluster,
-    Define,
     Index,
     Member,
     OpenSession,
     SessionId,
-    Settle,
+    SettleMessages,
     Term,
     decode_command,
     encode_command,
 )
-from crowd.model.definition import ConsumerDefinition, ResponseStatusRules, Retry, RouteDefinition
+from crowd.model.definition import (
+    ConsumerDefinition,
+    ResponseStatusRules,
+    RetryPolicy,
+    RouteDefinition,
+)
 from crowd.model.message import Message, RouteId, encode_message
 
 OK = ConsumerResponse(200)
 DOWN = AttemptFailure(FailureKind.CONNECT, "refused")
 REFUSES = ResponseStatusRules(dead=("400", "409", "410", "413", "415", "422"))
-RETRY = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+RETRY = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
 
 
 def consumer(
@@ -102,14 +107,16 @@ class Cluster:
 
     def define(self, *consumers):
         routes = tuple(RouteDefinition(path, ("POST",), "refuse", None) for path in ("/a", "/b"))
-        self.append(Define("a", random.Random(str(consumers)).randbytes(32), routes, consumers))
+        self.append(
+            ApplyConfig("a", random.Random(str(consumers)).randbytes(32), routes, consumers)
+        )
 
     def accept(self, *bodies, route=1):
         """Accept messages, given as bodies or already encoded."""
         self.number += 1
         routes = (RouteId(route),) * len(bodies)
         messages = tuple(body if body[:1] == b"\x88" else stored(body) for body in bodies)
-        self.append(Accept(self.session, self.number, self.number, routes, messages))
+        self.append(AcceptMessages(self.session, self.number, self.number, routes, messages))
 
     def commit(self):
         """Apply all pending proposals."""
@@ -121,7 +128,8 @@ class Cluster:
         return [
             (first, last)
             for command in self.log.values()
-            if isinstance(command, Settle) and command.consumer == self.ledger.consumer_id(name)
+            if isinstance(command, SettleMessages)
+            and command.consumer == self.ledger.consumer_id(name)
             for first, last in command.ranges
         ]
 

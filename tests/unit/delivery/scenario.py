@@ -21,13 +21,13 @@ from __future__ import annotations
 
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import PauseOrResume, Purge, Replay
+from crowd.model.command import PauseOrResumeConsumer, PurgeDeadLetters, ReplayDeadLetters
 from crowd.model.definition import (
     BatchLimits,
     BreakerSettings,
     DeadLetterRetention,
     ResponseStatusRules,
-    Retry,
+    RetryPolicy,
 )
 from tests.unit.delivery.rig import Cluster, Node, consumer, stored
 
@@ -36,7 +36,7 @@ def definition(name, words):
     """Return a consumer definition with a fixed 10 s backoff and no jitter."""
     options = dict(word.split("=") for word in words)
     take = lambda key, default: type(default)(options.pop(key, default))  # noqa: E731
-    retry = Retry(
+    retry = RetryPolicy(
         10_000_000, 1.0, 10_000_000, round(take("for", 86_400.0) * 1e6), take("attempts", 0), 0.0
     )
     answers = {
@@ -104,16 +104,18 @@ class Scenario:
         elif what == "pass":
             self.advance(float(words[0]))
         elif what in {"pause", "resume"}:
-            self.cluster.append(PauseOrResume(self.cluster.ledger.consumer_id(words[0]), what))
+            self.cluster.append(
+                PauseOrResumeConsumer(self.cluster.ledger.consumer_id(words[0]), what)
+            )
             self.advance(0)
         elif what == "replay":
             number = int(words[0])
             self.cluster.append(
-                Replay(self.cluster.ledger.dead_letters[number].consumer, (number,))
+                ReplayDeadLetters(self.cluster.ledger.dead_letters[number].consumer, (number,))
             )
             self.advance(0)
         elif what == "purge":
-            self.cluster.append(Purge("operator", (int(words[0]),)))
+            self.cluster.append(PurgeDeadLetters("operator", (int(words[0]),)))
             self.letters.discard(int(words[0]))
             self.advance(0)
         elif what == "leader":

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import Accept, Settle
-from crowd.model.definition import BatchLimits, BreakerSettings, ResponseStatusRules, Retry
+from crowd.model.command import AcceptMessages, SettleMessages
+from crowd.model.definition import BatchLimits, BreakerSettings, ResponseStatusRules, RetryPolicy
 from tests.unit.delivery.rig import DOWN, OK, RETRY, Cluster, Node, consumer, stored
 
 BY_THREE = BatchLimits("ndjson", 3, 1 << 20, 100_000)
@@ -159,7 +159,7 @@ def test_message_causing_500_is_isolated_and_dead_lettered():
     def answer(name, messages, metadatas):
         return ConsumerResponse(500) if any(m.body == b"7" for m in messages) else OK
 
-    retry = Retry(100_000, 1.0, 100_000, 10**12, 3)
+    retry = RetryPolicy(100_000, 1.0, 100_000, 10**12, 3)
     cluster, node = led(consumer("c", batch=MANY, retry=retry), answer=answer)
     cluster.accept(*[b"%d" % n for n in range(1, 101)])
     node.pass_s(10)
@@ -214,7 +214,7 @@ def test_settled_message_is_removed_from_the_open_batch():
     cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10)), answer=lambda *_: OK)
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.01)
-    cluster.append(Settle(cluster.ledger.consumer_id("c"), ((2, 2),)))
+    cluster.append(SettleMessages(cluster.ledger.consumer_id("c"), ((2, 2),)))
     node.pass_s(0.2)
     assert positions(node) == [[1, 3]]
     node.pass_s(0.1)
@@ -228,10 +228,10 @@ def test_message_settled_before_batching_is_not_read():
         cluster.accept(body)
     node.pass_s(0.1)
     assert positions(node) == [[1, 2]]
-    cluster.append(Settle(cluster.ledger.consumer_id("c"), ((1, 6),)))
-    for index in [index for index, command in cluster.log.items() if isinstance(command, Accept)][
-        :6
-    ]:
+    cluster.append(SettleMessages(cluster.ledger.consumer_id("c"), ((1, 6),)))
+    for index in [
+        index for index, command in cluster.log.items() if isinstance(command, AcceptMessages)
+    ][:6]:
         del cluster.log[index]
     node.end()
     node.pass_s(0.2)
@@ -276,7 +276,7 @@ def test_exactly_the_poison_messages_become_dead_letters(
         return ConsumerResponse(status) if any(int(m.body) in poison for m in messages) else OK
 
     batch = BatchLimits("ndjson", together, linger_us=10_000)
-    retry = Retry(100_000, 1.0, 100_000, 10**12, 2)
+    retry = RetryPolicy(100_000, 1.0, 100_000, 10**12, 2)
     cluster, node = led(
         consumer(
             "c",

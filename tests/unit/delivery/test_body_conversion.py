@@ -10,7 +10,7 @@ from crowd.config.loader import from_text
 from crowd.delivery.destinations.record import RecordEncoder
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.model.message import decode_message
 from crowd.replica.format_version import required_log_format
@@ -100,7 +100,7 @@ def test_queue_record_has_the_converted_body_and_the_original_key():
 
 
 def test_body_requires_log_format_3():
-    define = Define("a", bytes(32), (), (consumer('body = "json"'),))
+    define = ApplyConfig("a", bytes(32), (), (consumer('body = "json"'),))
     assert required_log_format(define) == (3, "option body of consumer c")
 
 

@@ -7,7 +7,7 @@ import pytest
 from crowd.delivery.scheduling.breaker_bypass import CLIENTS_FOR_OUTAGE, BreakerBypass
 from crowd.delivery.scheduling.outcome import AttemptFailure, Outcome
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import PauseOrResume
+from crowd.model.command import PauseOrResumeConsumer
 from tests.unit.delivery.front import API, BUFFERED, Front, response
 from tests.unit.delivery.rig import DOWN
 
@@ -88,7 +88,7 @@ def test_paused_consumer_is_not_bypassed():
     front = failing_for_ada(response(500))
     for _ in range(12):
         front.call(b"ada", user=b"ada")
-    front.cluster.append(PauseOrResume(API, "pause"))
+    front.cluster.append(PauseOrResumeConsumer(API, "pause"))
     assert front.call(b"bob", user=b"bob") == BUFFERED
     assert b"bob" not in front.received
 

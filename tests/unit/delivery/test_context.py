@@ -9,7 +9,7 @@ import pytest
 from crowd.config.loader import from_text
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.http.client.request import DeliveryMetadata, parse_destination
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.message import EVENT_MARK, Message, Position
 from crowd.replica.format_version import required_log_format
 
@@ -75,7 +75,7 @@ def test_pass_headers_keeps_configured_credentials():
 @pytest.mark.parametrize("listed", [[], ["X-Shop"]])
 def test_pass_headers_requires_log_format_3_for_http(listed):
     """A 0.2.0 leader would ignore the option and send the cookies."""
-    define = Define("a", bytes(32), (), (consumer(f"pass_headers = {listed}"),))
+    define = ApplyConfig("a", bytes(32), (), (consumer(f"pass_headers = {listed}"),))
     assert required_log_format(define) == (3, "option pass_headers of consumer a")
 
 

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
-from crowd.model.definition import BatchLimits, ResponseStatusRules, Retry
+from crowd.model.definition import BatchLimits, ResponseStatusRules, RetryPolicy
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer
 
-RETRY = Retry(1_000_000, 2.0, 30_000_000, 86_400_000_000)
+RETRY = RetryPolicy(1_000_000, 2.0, 30_000_000, 86_400_000_000)
 REFUSED = AttemptFailure(FailureKind.REFUSED, "violates a check constraint")
 DENIED = AttemptFailure(FailureKind.DENIED, "violates a row-level security policy")
 BATCH = BatchLimits("ndjson", 100, linger_us=10_000)

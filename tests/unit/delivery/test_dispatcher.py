@@ -23,25 +23,25 @@ from crowd.delivery.scheduling import pending_queue as backlog
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.scheduling.uncommitted_results import LETTER_RESULT_TIMEOUT_S
 from crowd.model.command import (
-    Accept,
+    AcceptMessages,
     CreateDeadLetters,
-    Erase,
-    PauseOrResume,
-    Purge,
-    RaiseFormat,
+    EraseMessages,
+    PauseOrResumeConsumer,
+    PurgeDeadLetters,
     RemoveConsumer,
-    Replay,
-    Settle,
+    ReplayDeadLetters,
     SettleDeadLetters,
-    Skip,
+    SettleMessages,
+    SkipMessages,
     StoreRetryStates,
+    UpgradeLogFormat,
 )
 from crowd.model.definition import (
     BatchLimits,
     BreakerSettings,
     DeadLetterRetention,
     ResponseStatusRules,
-    Retry,
+    RetryPolicy,
 )
 from crowd.model.errors import CorruptDataError, CorruptEntryError
 from crowd.model.message import Position, RouteId, message_id
@@ -249,12 +249,12 @@ def test_paused_consumer_gets_nothing_until_resumed():
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.start_delivering()
     identity = cluster.ledger.consumer_id("c")
-    cluster.append(PauseOrResume(identity, "pause"))
+    cluster.append(PauseOrResumeConsumer(identity, "pause"))
     cluster.accept(b"one")
     node.pass_s(2)
     assert node.attempts == []
     assert node.dispatcher.progress()[0].paused
-    cluster.append(PauseOrResume(identity, "resume"))
+    cluster.append(PauseOrResumeConsumer(identity, "resume"))
     node.pass_s(0.1)
     assert node.bodies("c") == [b"one"]
 
@@ -265,7 +265,7 @@ def test_outcomes_are_settled_in_batches():
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x"] * 2_000)
     node.pass_s(2)
-    settles = [command for command in cluster.log.values() if isinstance(command, Settle)]
+    settles = [command for command in cluster.log.values() if isinstance(command, SettleMessages)]
     assert cluster.ledger.lowest_watermark == 2_000
     assert len(settles) <= 2_000 // SETTLE_AT + 1
 
@@ -342,7 +342,9 @@ def test_undecodable_message_becomes_a_letter_and_blocks_nothing():
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.number += 1
-    cluster.append(Accept(cluster.session, 1, 1, (RouteId(1),) * 2, (b"\xff", stored(b"good"))))
+    cluster.append(
+        AcceptMessages(cluster.session, 1, 1, (RouteId(1),) * 2, (b"\xff", stored(b"good")))
+    )
     node.pass_s(1)
     assert node.bodies("c") == [b"good"]
     progress = node.dispatcher.progress()[0]
@@ -497,14 +499,14 @@ def test_replay_frees_capacity_in_a_full_dead_letter_queue(batch, breaker):
     assert node.dispatcher.progress()[0].alarm
     assert dict(cluster.ledger.dead_letters).keys() == {1, 2}
     cluster.accept(b"new")
-    order = Replay(cluster.ledger.consumer_id("c"), (1, 2))
+    order = ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1, 2))
     cluster.append(order)
     node.pass_s(5)
     again = dict(cluster.ledger.dead_letters)
     assert {letter.state for letter in again.values()} == {"dead"}, "refused again, and kept"
     assert node.dispatcher.progress()[0].alarm
     node.answer = lambda *_: OK
-    cluster.append(Replay(order.consumer, tuple(again)))
+    cluster.append(ReplayDeadLetters(order.consumer, tuple(again)))
     node.pass_s(5)
     assert not node.dispatcher.progress()[0].alarm
     assert not dict(cluster.ledger.dead_letters)
@@ -536,7 +538,7 @@ def test_retry_state_is_proposed_once_a_second_and_only_on_change():
 
 def test_settled_message_is_dropped_from_retry_state():
     """The retry state is limited in size, so settled messages would displace waiting ones."""
-    retry = Retry(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0)
+    retry = RetryPolicy(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0)
     cluster = Cluster(consumer("c", retry=retry))
     node = Node(cluster, answer=lambda *_: DOWN)
     node.dispatcher.start_delivering()
@@ -545,7 +547,7 @@ def test_settled_message_is_dropped_from_retry_state():
     node.dispatcher.stop_delivering()
     saved = proposed(cluster, StoreRetryStates)[-1]
     assert [retry.position for retry in saved.retry_states] == [1, 2]
-    cluster.append(Settle(saved.consumer, ((1, 1),)))
+    cluster.append(SettleMessages(saved.consumer, ((1, 1),)))
     successor = Node(cluster, answer=lambda *_: DOWN)
     successor.dispatcher.start_delivering()
     cluster.accept(b"three")
@@ -558,7 +560,9 @@ def test_settled_message_is_dropped_from_retry_state():
 
 def test_stopping_replicates_retry_state_for_the_next_leader():
     """A restart must not reset backoff."""
-    cluster = Cluster(consumer("c", retry=Retry(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0)))
+    cluster = Cluster(
+        consumer("c", retry=RetryPolicy(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0))
+    )
     node = Node(cluster, answer=lambda *_: ConsumerResponse(503))
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
@@ -588,7 +592,7 @@ def test_letter_waits_for_its_missing_payload():
     here = cluster.get_or_load_payload
     cluster.get_or_load_payload = lambda _: None
     node.answer = lambda *_: OK
-    cluster.append(Replay(cluster.ledger.consumer_id("c"), (1,)))
+    cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1,)))
     node.pass_s(5)
     assert len(node.attempts) == 2
     cluster.get_or_load_payload = here
@@ -619,7 +623,7 @@ def test_letters_are_attempted_as_soon_as_payloads_arrive():
     cluster.get_or_load_payload = letter
     node.answer = lambda *_: OK
     node.attempts.clear()
-    cluster.append(Replay(cluster.ledger.consumer_id("c"), tuple(range(1, 41))))
+    cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), tuple(range(1, 41))))
     node.pass_s(0.2)
     assert (len(asked), node.attempts) == (40, [])
     for number in asked:
@@ -639,7 +643,7 @@ def test_replayed_letter_rejected_again_returns_to_dead():
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
-    cluster.append(Replay(cluster.ledger.consumer_id("other"), (1,)))
+    cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("other"), (1,)))
     node.pass_s(1)
     assert [name for name, _, _ in node.attempts] == ["c", "other"]
     (letter,) = cluster.ledger.dead_letters.values()
@@ -647,7 +651,7 @@ def test_replayed_letter_rejected_again_returns_to_dead():
     assert (letter.number, letter.state, letter.status) == (2, "dead", 410)
     assert letter.consumer == first
     node.answer = lambda *_: OK
-    cluster.append(Replay(first, (2,)))
+    cluster.append(ReplayDeadLetters(first, (2,)))
     node.pass_s(1)
     assert dict(cluster.ledger.dead_letters) == {}
 
@@ -661,7 +665,7 @@ def letter_to_each(retry=RETRY):
     node.pass_s(1)
     node.answer = None
     ids = [cluster.ledger.consumer_id(name) for name in ("c", "other")]
-    cluster.append(Replay(ids[0], (1,)))
+    cluster.append(ReplayDeadLetters(ids[0], (1,)))
     node.pass_s(0.2)
     assert len(node.open) == 1
     return cluster, node, *ids
@@ -672,7 +676,7 @@ def test_letter_retargeted_in_flight_reaches_the_new_target(said):
     """The latest replay wins, whatever the previous target responds."""
     cluster, node, _, other = letter_to_each()
     node.end(said)
-    cluster.append(Replay(other, (1,)))
+    cluster.append(ReplayDeadLetters(other, (1,)))
     node.pass_s(1)
     assert [name for name, _, _ in node.attempts] == ["c", "c", "other"]
     assert dict(cluster.ledger.dead_letters).keys() == {1}
@@ -689,9 +693,9 @@ def test_letter_retargeted_and_back_is_still_delivered(said):
     node.end(said)
     node.pass_s(0.2)
     with cluster.one_turn():
-        cluster.append(Replay(other, (1,)))
+        cluster.append(ReplayDeadLetters(other, (1,)))
         cluster.commit()
-        cluster.append(Replay(first, (1,)))
+        cluster.append(ReplayDeadLetters(first, (1,)))
     node.answer = lambda *_: OK
     node.pass_s(LETTER_RESULT_TIMEOUT_S + 1)
     assert [name for name, _, _ in node.attempts] == ["c", "c", "c"]
@@ -700,14 +704,14 @@ def test_letter_retargeted_and_back_is_still_delivered(said):
 
 def test_letter_retargeted_during_backoff_goes_only_to_the_new_target():
     """This holds as soon as the ledger applies the replay, even between polls of the letters."""
-    cluster, node, first, other = letter_to_each(retry=Retry(10_000, 1.0, 10_000, 10**12))
+    cluster, node, first, other = letter_to_each(retry=RetryPolicy(10_000, 1.0, 10_000, 10**12))
     with cluster.one_turn():
-        cluster.append(Replay(other, (1,)))
+        cluster.append(ReplayDeadLetters(other, (1,)))
         node.end(ConsumerResponse(503))
     node.pass_s(0.05)
     assert [name for name, _, _ in node.attempts].count("c") == 2
     with cluster.one_turn():
-        cluster.append(Replay(first, (1,)))
+        cluster.append(ReplayDeadLetters(first, (1,)))
         node.end(ConsumerResponse(503))
     node.pass_s(0.2)
     assert [name for name, _, _ in node.attempts].count("c") == 3
@@ -724,10 +728,10 @@ def test_letter_retargeted_while_queued_is_not_sent_to_the_previous_target():
     node.pass_s(1)
     node.answer = None
     node.attempts.clear()
-    cluster.append(Replay(cluster.ledger.consumer_id("c"), (1, 2)))
+    cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1, 2)))
     node.pass_s(0.02)
     assert node.bodies("c") == [b"1"]
-    cluster.append(Replay(cluster.ledger.consumer_id("other"), (2,)))
+    cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("other"), (2,)))
     node.end()
     node.pass_s(1)
     assert (node.bodies("c"), node.bodies("other")) == ([b"1"], [b"2"])
@@ -740,11 +744,11 @@ def test_delivery_continues_after_an_overflow_letter_is_purged():
     cluster.accept(b"one")
     node.pass_s(1)
     cluster.ledger.dead_letters.has_capacity = lambda *_: False
-    cluster.append(Replay(cluster.ledger.consumer_id("c"), (1,)))
+    cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1,)))
     node.pass_s(1)
     assert dict(cluster.ledger.dead_letters).keys() == {1}
     node.answer = lambda *_: OK
-    cluster.append(Purge("operator", (1,)))
+    cluster.append(PurgeDeadLetters("operator", (1,)))
     cluster.accept(b"two")
     node.pass_s(1)
     assert node.bodies("c") == [b"one", b"one", b"two"]
@@ -757,7 +761,7 @@ def test_skipped_messages_are_not_attempted():
     cluster.accept(*[b"%d" % n for n in range(1, 9)])
     node.pass_s(0.02)
     node.answer = lambda *_: OK
-    cluster.append(Skip(cluster.ledger.consumer_id("c"), Position(6)))
+    cluster.append(SkipMessages(cluster.ledger.consumer_id("c"), Position(6)))
     tried = len(node.attempts)
     node.pass_s(30)
     assert node.bodies("c")[tried:] == [b"7", b"8"]
@@ -766,13 +770,13 @@ def test_skipped_messages_are_not_attempted():
 
 def test_messages_erased_after_they_were_loaded_are_not_attempted():
     cluster = Cluster(consumer("c", concurrency=1))
-    cluster.append(RaiseFormat(2))
+    cluster.append(UpgradeLogFormat(2))
     node = Node(cluster)
     node.dispatcher.start_delivering()
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.02)
     assert node.bodies("c") == [b"1"]
-    cluster.append(Erase((2,)))
+    cluster.append(EraseMessages((2,)))
     node.answer = lambda *_: OK
     node.end()
     node.pass_s(1)
@@ -786,7 +790,7 @@ def test_skipped_messages_are_not_settled_again(ended):
     node.dispatcher.start_delivering()
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.02)
-    skip = Skip(cluster.ledger.consumer_id("c"), Position(2))
+    skip = SkipMessages(cluster.ledger.consumer_id("c"), Position(2))
     if ended == "after":
         cluster.append(skip)
     for _, answered, _ in node.open:
@@ -817,7 +821,7 @@ def test_i7_skipped_messages_are_dropped_from_memory(order, batch):
         )
 
     assert held() > 1
-    cluster.append(Skip(cluster.ledger.consumer_id("c"), Position(500)))
+    cluster.append(SkipMessages(cluster.ledger.consumer_id("c"), Position(500)))
     node.pass_s(0.01)
     assert (held(), scheduler.in_flight_count) == (0, 0)
     assert backlog.key_queues is None or len(backlog.key_queues) == 0
@@ -835,7 +839,7 @@ def test_skipping_an_overflow_message_clears_the_alarm():
     cluster.accept(b"one")
     node.pass_s(1)
     assert node.dispatcher.progress()[0].alarm
-    cluster.append(Skip(cluster.ledger.consumer_id("c"), Position(1)))
+    cluster.append(SkipMessages(cluster.ledger.consumer_id("c"), Position(1)))
     node.answer = lambda *_: OK
     cluster.accept(b"two")
     node.pass_s(1)
@@ -943,7 +947,7 @@ def test_delivery_during_a_definition_change_is_not_repeated(before, after):
 def test_order_change_keeps_attempt_counts():
     """The new pipeline inherits the retry state, although it is not in the log yet."""
     tried = {
-        "retry": Retry(10_000, 1.0, 10_000, 10**12, attempts=20),
+        "retry": RetryPolicy(10_000, 1.0, 10_000, 10**12, attempts=20),
         "breaker": BreakerSettings(50, 2.0),
     }
     cluster = Cluster(consumer("c", **tried))
@@ -1005,7 +1009,7 @@ def test_existing_letters_block_their_keys_once_on_dead_is_hold():
     cluster.accept(stored(b"2", b"/a"), stored(b"3", b"/b"))
     node.pass_s(TAKEOVER_DELAY_S + 1)
     assert node.bodies("c") == [b"1", b"3"]
-    cluster.append(Purge("operator", (1,)))
+    cluster.append(PurgeDeadLetters("operator", (1,)))
     node.pass_s(1)
     assert node.bodies("c") == [b"1", b"3", b"2"]
 
@@ -1042,7 +1046,7 @@ def test_too_many_dead_letters_to_read_halt_an_ordered_consumer():
         second.dispatcher.progress()[0].held
         == "the ordering keys of the consumer's dead letters have not been loaded yet"
     )
-    cluster.append(Purge("operator", (1,)))
+    cluster.append(PurgeDeadLetters("operator", (1,)))
     second.pass_s(5)
     assert second.bodies("c") == [b"next"]
 

@@ -13,13 +13,13 @@ from crowd.ledger import Ledger, filtered
 from crowd.ledger.backlog import cluster_backlog
 from crowd.ledger.message_status import message_status_of
 from crowd.model.command import (
-    Define,
-    Erase,
-    PauseOrResume,
-    RaiseFormat,
-    Replay,
-    SettleFiltered,
-    Skip,
+    ApplyConfig,
+    EraseMessages,
+    PauseOrResumeConsumer,
+    ReplayDeadLetters,
+    SettleFilteredMessages,
+    SkipMessages,
+    UpgradeLogFormat,
 )
 from crowd.model.definition import BatchLimits, RouteDefinition
 from crowd.model.message import wait_for_consumer_header
@@ -44,7 +44,7 @@ INVOICE, CHARGE = event(b"invoice"), event(b"charge")
 class Stage:
     def __init__(self, *consumers):
         self.cluster = Cluster()
-        self.cluster.append(RaiseFormat(3))
+        self.cluster.append(UpgradeLogFormat(3))
         self.cluster.define(*consumers)
         self.ledger, self.response = self.cluster.ledger, OK
         self.crm = self.ledger.consumers[1]
@@ -84,13 +84,13 @@ def test_filtered_messages_leave_the_backlog_of_a_stopped_consumer(state, batch)
     stage = Stage(crm(batch=batch))
     stage.response = DOWN
     if state == "paused":
-        stage.cluster.append(PauseOrResume(1, "pause"))
+        stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
     stage.accept(*[INVOICE] * 20, wait_s=10)
     assert state == "paused" or stage.node.dispatcher.progress()[0].breaker != "closed"
     stage.accept(*[CHARGE, CHARGE, INVOICE] * 500, wait_s=0.5)
     assert stage.crm.backlog == cluster_backlog(stage.ledger).messages == 520
     stage.response = OK
-    stage.cluster.append(PauseOrResume(1, "resume"))
+    stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
     stage.node.pass_s(30, step=0.1)
     assert set(stage.positions()) == {*range(1, 21), *range(23, 1_521, 3)}
     assert (stage.crm.backlog, stage.crm.filtered.count) == (0, 1_000)
@@ -113,7 +113,7 @@ def test_erasing_one_filtered_message_does_not_release_the_uncommitted_others():
     stage = Stage(crm(order="all"))  # which loads nothing for 1.5 s
     stage.cluster.held = True
     stage.accept(CHARGE, CHARGE, wait_s=0.5)
-    stage.cluster.append(Erase((2,)))
+    stage.cluster.append(EraseMessages((2,)))
     stage.node.pass_s(3)
     stage.cluster.commit()
     assert (stage.positions(), stage.crm.filtered.count, stage.crm.skipped) == ([], 1, 1)
@@ -128,7 +128,7 @@ def test_unreadable_body_becomes_a_dead_letter_until_the_filter_can_decide(batch
         "cannot evaluate json:/type: the body is not valid" in stage.ledger.dead_letters[1].detail
     )
     stage.cluster.define(crm(None, batch=batch))
-    stage.cluster.append(Replay(1, (1,)))
+    stage.cluster.append(ReplayDeadLetters(1, (1,)))
     stage.node.pass_s(3)
     assert stage.positions() == [31, 1]
 
@@ -137,7 +137,7 @@ def test_unreadable_body_becomes_a_dead_letter_until_the_filter_can_decide(batch
 def test_replayed_dead_letter_that_the_filter_excludes_is_kept_and_not_sent(batch):
     stage = Stage(crm(), crm({"header:X": "*"}, "partner", batch=batch))
     stage.accept(b"<xml/>")
-    stage.cluster.append(Replay(2, (1,)))
+    stage.cluster.append(ReplayDeadLetters(2, (1,)))
     stage.node.pass_s(3)
     (letter,) = stage.ledger.dead_letters.values()
     assert (stage.positions("partner"), letter.state) == ([], "dead")
@@ -191,7 +191,7 @@ def test_filtered_positions_are_limited_and_survive_a_checkpoint():
     stage, count = Stage(crm()), filtered.RANGES_MAX + 1
     stage.node.dispatcher.stop_delivering()
     stage.cluster.accept(*[CHARGE] * (2 * count))
-    command = SettleFiltered(1, tuple((p, p) for p in range(1, 2 * count, 2)))
+    command = SettleFilteredMessages(1, tuple((p, p) for p in range(1, 2 * count, 2)))
     stage.cluster.append(command)
     stage.cluster.append(command)
     restored = Ledger()
@@ -205,7 +205,7 @@ def test_filtered_positions_are_limited_and_survive_a_checkpoint():
 def test_skipped_message_is_not_counted_as_filtered():
     stage = Stage(crm())
     stage.cluster.accept(CHARGE, CHARGE)
-    stage.cluster.append(Skip(1, 1))
+    stage.cluster.append(SkipMessages(1, 1))
     stage.node.pass_s(1)
     assert (stage.outcomes(), stage.crm.filtered.count) == (["settled", "filtered"], 1)
 
@@ -213,19 +213,19 @@ def test_skipped_message_is_not_counted_as_filtered():
 def test_path_variables_work_in_filters_and_ordering_keys():
     stage = Stage(crm({"path:shop": "eu-*"}, order="path:shop"))
     route = RouteDefinition("/shops/<shop>/<kind>", ("POST",), "refuse", None)
-    stage.cluster.append(Define("a", bytes(range(32)), (route,), ()))
+    stage.cluster.append(ApplyConfig("a", bytes(range(32)), (route,), ()))
     stage.node.answer = None
     targets = (b"/shops/eu-1/a", b"/shops/us-1/a", b"/shops/eu-1/b", b"/shops/eu-2/a")
     stage.accept(*(stored(b"", target) for target in targets), route=3)
     assert stage.positions() == [1, 4]
     outlived = MessageViewCache(stage.ledger).decode(99, stored(b"", targets[0]))
-    assert outlived.view.text(Selector.parse("path:shop")) == "eu-1"
+    assert outlived.view.select_text(Selector.parse("path:shop")) == "eu-1"
 
 
 def test_consumers_share_one_decoding_of_a_body():
     stage = Stage(crm(), crm(name="audit", order="json:/key"))
     stage.accept(stored(gzip.compress(INVOICE), headers=((b"Content-Encoding", b"gzip"),)))
-    one, other = (MessageView.of(message).body() for _, message, _ in stage.node.attempts)
+    one, other = (MessageView.from_message(message).body() for _, message, _ in stage.node.attempts)
     assert one is other
 
 

@@ -18,7 +18,7 @@ from crowd.delivery.http_sender import make_sender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
-from crowd.model.definition import BatchLimits, ConsumerDefinition, ResponseStatusRules, Retry
+from crowd.model.definition import BatchLimits, ConsumerDefinition, ResponseStatusRules, RetryPolicy
 from crowd.model.message import ConsumerId, Message, Position, wait_for_consumer_header
 from crowd.sockets.tls import make_certificate_options
 
@@ -45,7 +45,7 @@ def consumer(reactor):
 
 
 def definition(url, path=None, timeout_us=2_000_000):
-    retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+    retry = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
     return ConsumerDefinition(
         "c", url, path, (), 4, None, timeout_us, "none", "now", retry, 10**9, "refuse"
     )

@@ -22,7 +22,7 @@ from crowd.delivery.http_sender import make_sender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
-from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry
+from crowd.model.definition import BatchLimits, ConsumerDefinition, RetryPolicy
 from crowd.model.message import Message, Position, message_id
 from tests.bulk_format import read_bulk
 from tests.unit.delivery.rig import Cluster, stored
@@ -86,7 +86,7 @@ def consumer(reactor):
 
 
 def definition(url, **fields):
-    retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+    retry = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
     plain = ConsumerDefinition(
         "c", url, None, (), 4, None, 5_000_000, "none", "beginning", retry, 10**9, "refuse"
     )

@@ -18,7 +18,7 @@ from werkzeug.serving import make_server
 from crowd.delivery.http_sender import make_sender
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, outcome_of
 from crowd.http.client.request import DeliveryMetadata
-from crowd.model.definition import ConsumerDefinition, Retry, TlsFiles
+from crowd.model.definition import ConsumerDefinition, RetryPolicy, TlsFiles
 from crowd.model.message import Message, Position
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
 
@@ -28,7 +28,7 @@ MESSAGE = Message(b"POST", b"/orders", HEADERS, b"sku=17", 1, b"192.0.2.1", b"ht
 
 def attempt(reactor, url, target=b"/orders", *, awaited=False, **fields):
     """Run one attempt and return its result."""
-    retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+    retry = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
     made = ConsumerDefinition(
         "c", url, None, (), 4, None, 8_000_000, "none", "now", retry, 10**9, "refuse"
     )

@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import Purge, Replay
+from crowd.model.command import PurgeDeadLetters, ReplayDeadLetters
 from crowd.model.definition import BatchLimits, DeadLetterRetention, ResponseStatusRules
 from tests.unit.delivery import rig
 from tests.unit.delivery.front import API, BUFFERED, NOT_IDEMPOTENT, Front, response
@@ -94,7 +94,7 @@ def test_request_is_not_repeated_while_the_dead_letter_queue_is_full():
     front.pass_s(600, step=0.5)
     assert (front.received, len(front.ledger.dead_letters)) == ([b"one", b"two"], 1)
     assert front.node.dispatcher.progress()[0].alarm
-    front.cluster.append(Purge("operator", (1,)))
+    front.cluster.append(PurgeDeadLetters("operator", (1,)))
     front.pass_s(2)
     assert (front.received, front.ledger.final_outcome(API, 2)) == ([b"one", b"two"], "dead")
 
@@ -103,7 +103,7 @@ def test_replayed_dead_letter_is_sent_once():
     front = front_with(TIMEOUT)
     front.store(b"x")
     front.pass_s(1)
-    front.cluster.append(Replay(API, (1,)))
+    front.cluster.append(ReplayDeadLetters(API, (1,)))
     front.pass_s(600, step=0.5)
     assert (front.received, list(front.ledger.dead_letters)) == ([b"x", b"x"], [2])
 

@@ -26,7 +26,7 @@ from crowd.delivery.oauth2 import (
 from crowd.delivery.scheduling.outcome import describe_result
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.model.message import Message, Position
 from crowd.replica.format_version import required_log_format
@@ -309,7 +309,7 @@ CONSUMER = '[[consumer]]\nname = "a"\nurl = "http://a"\n'
 
 def test_oauth2_requires_log_format_3():
     consumers = from_text(CONSUMER + OAUTH2, "file").consumers
-    assert required_log_format(Define("a", bytes(32), (), consumers))[0] == 3
+    assert required_log_format(ApplyConfig("a", bytes(32), (), consumers))[0] == 3
 
 
 @pytest.mark.parametrize(

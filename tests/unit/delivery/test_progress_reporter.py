@@ -5,7 +5,7 @@ from __future__ import annotations
 from crowd.delivery.progress_reporter import LETTERS_TIMEOUT_S
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.ledger.dead_letter_records import DeadLetterRecords
-from crowd.model.command import Purge
+from crowd.model.command import PurgeDeadLetters
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer
 
 BAD = ConsumerResponse(400)
@@ -30,7 +30,7 @@ def test_message_waits_with_an_alarm_at_the_cluster_letter_limit():
     node.pass_s(1)
     assert len(cluster.ledger.dead_letters) == 2
     assert alarms(node) == {"c": True}
-    cluster.append(Purge("operator", (1,)))
+    cluster.append(PurgeDeadLetters("operator", (1,)))
     node.pass_s(10)
     assert len(cluster.ledger.dead_letters) == 2
     assert alarms(node) == {"c": True}
@@ -50,7 +50,7 @@ def test_two_consumers_competing_for_the_last_letter_slot_lose_nothing():
     assert alarms(node) == {"b": False, "c": False}
     node.pass_s(LETTERS_TIMEOUT_S)
     assert sorted(alarms(node).values()) == [False, True]
-    cluster.append(Purge("operator", (1,)))
+    cluster.append(PurgeDeadLetters("operator", (1,)))
     node.pass_s(5)
     assert len(cluster.ledger.dead_letters) == 1
     assert cluster.ledger.lowest_watermark == 1
@@ -63,7 +63,7 @@ def test_rest_of_a_partly_applied_dead_letter_proposal_is_retried():
     node.pass_s(1 + LETTERS_TIMEOUT_S)
     assert len(cluster.ledger.dead_letters) == 3
     assert True in alarms(node).values()
-    cluster.append(Purge("operator", (1, 2)))
+    cluster.append(PurgeDeadLetters("operator", (1, 2)))
     node.pass_s(5)
     assert cluster.ledger.lowest_watermark == 2
     assert [letter.consumer for letter in cluster.ledger.dead_letters.values()] == [2, 2]

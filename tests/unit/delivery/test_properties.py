@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
-from crowd.model.definition import BatchLimits, BreakerSettings, Retry
+from crowd.model.definition import BatchLimits, BreakerSettings, RetryPolicy
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 ANSWERS = [
@@ -84,7 +84,7 @@ def test_order_and_limits_hold_and_every_message_is_settled(given_consumers, ste
     definitions = {}
     for number, each in enumerate(given_consumers):
         fields = dict(each)
-        retry = Retry(500_000, 2.0, 5_000_000, 10**12, fields.pop("attempts"))
+        retry = RetryPolicy(500_000, 2.0, 5_000_000, 10**12, fields.pop("attempts"))
         definitions[f"c{number}"] = consumer(f"c{number}", retry=retry, **fields)
     cluster = Cluster(*definitions.values())
     keys = {}  # by position
@@ -242,7 +242,7 @@ NOBODY = [
 
 
 def retrying(attempts=0, for_s=10**6):
-    return Retry(200_000, 2.0, 2_000_000, round(for_s * 1e6), attempts)
+    return RetryPolicy(200_000, 2.0, 2_000_000, round(for_s * 1e6), attempts)
 
 
 @settings(max_examples=60, deadline=None)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from crowd.delivery.scheduling.outcome import ConsumerResponse
-from crowd.model.definition import BatchLimits, ResponseStatusRules, Retry
+from crowd.model.definition import BatchLimits, ResponseStatusRules, RetryPolicy
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
 
-RETRY = Retry(1_000_000, 2.0, 300_000_000, 86_400_000_000)
+RETRY = RetryPolicy(1_000_000, 2.0, 300_000_000, 86_400_000_000)
 TURN_S = 0.2
 
 

@@ -8,7 +8,7 @@ from crowd.config.replays import build_replay_consumer
 from crowd.delivery.client_response import TOO_LARGE
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.ledger.message_status import message_status_of
-from crowd.model.command import Replay
+from crowd.model.command import ReplayDeadLetters
 from crowd.model.definition import BatchLimits
 from tests.unit.delivery.front import API, BUFFERED, Front, response
 from tests.unit.delivery.rig import DOWN, consumer
@@ -58,7 +58,7 @@ def test_operator_can_replay_the_dead_letter_of_a_rejected_write():
     front = Front(shop)
     front.call(b"bad", own=False)
     front.respond = lambda _: response(201)
-    front.cluster.append(Replay(API, (1,)))
+    front.cluster.append(ReplayDeadLetters(API, (1,)))
     front.pass_s(1)
     assert front.ledger.final_outcome(API, 1) == "delivered"
 

@@ -6,7 +6,12 @@ import pytest
 
 from crowd.config.replays import build_replay_consumer
 from crowd.delivery import replay_barrier
-from crowd.model.command import Erase, PauseOrResume, RaiseFormat, RemoveConsumer
+from crowd.model.command import (
+    EraseMessages,
+    PauseOrResumeConsumer,
+    RemoveConsumer,
+    UpgradeLogFormat,
+)
 from crowd.model.definition import BatchLimits
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
 
@@ -65,7 +70,7 @@ def test_keys_that_are_not_in_the_replay_do_not_wait():
 
 def test_paused_replay_blocks_its_keys_until_it_is_cancelled():
     state = Replaying()
-    state.cluster.append(PauseOrResume(REPLAY, "pause"))
+    state.cluster.append(PauseOrResumeConsumer(REPLAY, "pause"))
     state.write(b"/a", 10)
     state.node.pass_s(10)
     assert state.versions(b"/a") == []
@@ -80,8 +85,8 @@ def test_key_stays_blocked_when_its_last_message_is_settled_out_of_turn(how):
     state.write(b"/a", 10)
     state.node.pass_s(0.5)
     if how == "erased":
-        state.cluster.append(RaiseFormat(2))
-        state.cluster.append(Erase((19,)))
+        state.cluster.append(UpgradeLogFormat(2))
+        state.cluster.append(EraseMessages((19,)))
     state.node.pass_s(10)
     assert state.versions(b"/a")[-2:] == [8, 10]
 

@@ -11,7 +11,12 @@ from crowd.config.replays import build_replay_consumer
 from crowd.delivery import replay_filter
 from crowd.delivery.replay_filter import SCAN_MESSAGES_MAX, ReplayTextFilter
 from crowd.delivery.scheduling.outcome import ConsumerResponse
-from crowd.model.command import Accept, Erase, PauseOrResume, RaiseFormat
+from crowd.model.command import (
+    AcceptMessages,
+    EraseMessages,
+    PauseOrResumeConsumer,
+    UpgradeLogFormat,
+)
 from crowd.model.definition import BatchLimits
 from crowd.model.errors import CorruptEntryError
 from crowd.model.message import RouteId
@@ -39,7 +44,7 @@ class Stage:
     def __init__(self, *, bodies=None, rate="10000/s", before=lambda cluster: None, **fields):
         self.crm = consumer("crm", **fields)
         self.cluster = Cluster(self.crm)
-        self.cluster.append(RaiseFormat(2))
+        self.cluster.append(UpgradeLogFormat(2))
         self.says = OK
         self.node = self.lead()
         bodies = bodies or [body(number) for number in range(1, COUNT + 1)]
@@ -141,12 +146,12 @@ def test_order_change_keeps_the_filter():
 def test_paused_replay_scans_nothing():
     stage = Stage(rate="20/s")
     stage.node.pass_s(0.5)
-    stage.cluster.append(PauseOrResume(stage.id, "pause"))
+    stage.cluster.append(PauseOrResumeConsumer(stage.id, "pause"))
     stage.node.pass_s(0.5)
     left = stage.backlog
     stage.node.pass_s(5)
     assert stage.backlog == left > 0
-    stage.cluster.append(PauseOrResume(stage.id, "resume"))
+    stage.cluster.append(PauseOrResumeConsumer(stage.id, "resume"))
     stage.node.pass_s(5)
     assert (sorted(set(stage.positions())), stage.backlog) == (MATCHING, 0)
 
@@ -170,7 +175,7 @@ def test_only_rejected_matches_become_dead_letters():
 
 
 def test_erased_messages_are_not_replayed():
-    stage = Stage(before=lambda cluster: cluster.append(Erase((7, 8, 14))))
+    stage = Stage(before=lambda cluster: cluster.append(EraseMessages((7, 8, 14))))
     stage.node.pass_s(5)
     assert (stage.positions(), stage.backlog) == (MATCHING[2:], 0)
 
@@ -179,7 +184,9 @@ def test_scan_waits_for_repair_of_a_corrupt_entry():
     stage = Stage()
     stage.node.dispatcher.stop_delivering()
     stage.cluster.listeners.clear()
-    accepted = [index for index, command in stage.cluster.log.items() if type(command) is Accept]
+    accepted = [
+        index for index, command in stage.cluster.log.items() if type(command) is AcceptMessages
+    ]
     read, asked = stage.cluster.read_messages, []
     damaged = {accepted[2]}  # positions 101 to 150
 
@@ -203,7 +210,7 @@ def test_undecodable_message_is_dead_lettered_if_its_bytes_match():
     def odd(cluster):
         cluster.number += 1
         cluster.append(
-            Accept(
+            AcceptMessages(
                 cluster.session, cluster.number, 1, (RouteId(1),) * 2, (b"\xffanna", b"\xffbert")
             )
         )

@@ -6,7 +6,7 @@ import pytest
 
 from crowd.config.replays import build_replay_consumer
 from crowd.delivery.dispatcher import TIME_SLICE_S
-from crowd.model.command import RaiseFormat
+from crowd.model.command import UpgradeLogFormat
 from crowd.model.definition import BatchLimits
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer
 from tests.unit.delivery.test_dispatcher import Worked
@@ -17,7 +17,7 @@ def test_new_messages_have_priority_over_a_replay():
     crm = consumer("crm", concurrency=10_000)
     cluster = Cluster(crm)
     clock = cluster.clock = Worked(look_s=TIME_SLICE_S / 50)
-    cluster.append(RaiseFormat(2))
+    cluster.append(UpgradeLogFormat(2))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"old"] * 1_000)
@@ -41,7 +41,7 @@ def test_open_breaker_of_a_replay_raises_no_alert():
     """An outage is reported for the live consumer instead."""
     crm = consumer("crm")
     cluster = Cluster(crm)
-    cluster.append(RaiseFormat(2))
+    cluster.append(UpgradeLogFormat(2))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x"] * 30)
@@ -59,7 +59,7 @@ def test_open_breaker_of_a_replay_raises_no_alert():
 def test_replay_is_flagged_and_live_delivery_continues(batch):
     crm = consumer("crm", batch=batch)
     cluster = Cluster(crm)
-    cluster.append(RaiseFormat(2))
+    cluster.append(UpgradeLogFormat(2))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"%d" % number for number in range(1, 21)])

@@ -8,7 +8,7 @@ from crowd.delivery.client_response import wait_result_from_response
 from crowd.delivery.response_passthrough import RECHECK_MAX, REGISTER_WAIT_S
 from crowd.delivery.response_waiters import UNKNOWN
 from crowd.delivery.scheduling.outcome import ConsumerResponse
-from crowd.model.command import PauseOrResume, Skip
+from crowd.model.command import PauseOrResumeConsumer, SkipMessages
 from crowd.model.definition import ResponseStatusRules
 from crowd.model.message import RESPONSE_MARK, ConsumerId, Position, wait_for_consumer_header
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
@@ -77,10 +77,10 @@ def test_i3_response_is_returned_only_after_commit(answer):
 def test_response_is_returned_even_if_ledger_reports_only_settled():
     """After a skip, the ledger no longer distinguishes delivered from settled."""
     node = started(lambda: REFUSED)
-    node.cluster.append(PauseOrResume(FIRST, "pause"))
+    node.cluster.append(PauseOrResumeConsumer(FIRST, "pause"))
     node.cluster.accept(b"x")
-    node.cluster.append(Skip(FIRST, 1))
-    node.cluster.append(PauseOrResume(FIRST, "resume"))
+    node.cluster.append(SkipMessages(FIRST, 1))
+    node.cluster.append(PauseOrResumeConsumer(FIRST, "resume"))
     node.cluster.accept(posted())
     notified = ask(node, 2)
     node.pass_s(0.1)
@@ -110,12 +110,12 @@ def test_rejection_at_the_deadline_is_not_returned():
 def test_rejection_of_an_old_message_does_not_wait_for_a_waiter():
     """Nobody waits for old messages, so their rejections must not occupy a concurrency slot."""
     node = started(lambda: REFUSED, concurrency=1)
-    node.cluster.append(PauseOrResume(FIRST, "pause"))
+    node.cluster.append(PauseOrResumeConsumer(FIRST, "pause"))
     node.cluster.accept(*(posted() for _ in range(5)))
     node.pass_s(3)
     node.cluster.accept(b"x")
     node.pass_s(3)
-    node.cluster.append(PauseOrResume(FIRST, "resume"))
+    node.cluster.append(PauseOrResumeConsumer(FIRST, "resume"))
     node.pass_s(0.1)
     assert len(node.attempts) >= 5
 
@@ -171,7 +171,7 @@ def test_pausing_the_consumer_releases_waiters():
     notified = ask(node, 2)
     node.pass_s(0.1)
     assert notified == []
-    node.cluster.append(PauseOrResume(FIRST, "pause"))
+    node.cluster.append(PauseOrResumeConsumer(FIRST, "pause"))
     assert notified == [UNKNOWN]
 
 
@@ -179,7 +179,7 @@ def test_i7_pause_releases_waiters_over_several_iterations():
     node = started(lambda: OK, rate="1/m")
     node.cluster.accept(b"x", *(posted() for _ in range(3 * RECHECK_MAX)))
     notified = [ask(node, position) for position in range(2, 3 * RECHECK_MAX + 2)]
-    node.cluster.append(PauseOrResume(FIRST, "pause"))
+    node.cluster.append(PauseOrResumeConsumer(FIRST, "pause"))
     assert notified.count([UNKNOWN]) == RECHECK_MAX
     node.pass_s(0.1)
     assert notified == [[UNKNOWN]] * 3 * RECHECK_MAX

@@ -19,7 +19,7 @@ from crowd.delivery.response_waiters import (
 )
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.ledger.dead_letter_records import DeadLetterRecords
-from crowd.model.command import RemoveConsumer, Settle, Skip
+from crowd.model.command import RemoveConsumer, SettleMessages, SkipMessages
 from crowd.model.definition import BatchLimits, ResponseStatusRules
 from crowd.model.message import ConsumerId, Position, wait_for_consumer_header
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
@@ -314,14 +314,14 @@ def test_unmarked_message_in_a_batch_is_reported_once_settled():
 def test_skipped_message_is_reported_as_settled():
     notified, node = delivered(lambda *_: DOWN)
     assert notified == []
-    node.cluster.append(Skip(FIRST, 1))
+    node.cluster.append(SkipMessages(FIRST, 1))
     node.pass_s(0.2)
     assert notified == [WaitResult("settled")]
 
 
 @pytest.mark.parametrize("registers", ["before the skip", "after the skip"])
 def test_rejection_that_a_skip_overtakes_is_not_reported_as_final(registers):
-    """The log ignores the late `Reject`, so other consumers and replays may get the write."""
+    """The log ignores the late `RecordRejectedWrites`, so other consumers and replays may get the write."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     cluster.accept(stored(b"x", headers=(wait_for_consumer_header(FIRST),)))
@@ -329,7 +329,7 @@ def test_rejection_that_a_skip_overtakes_is_not_reported_as_final(registers):
     if registers == "before the skip":
         notified = ask(waiters, now_s=now_s, until_s=now_s + 10)
     waiters.notify_waiters_after_commit(FIRST, Position(1), WaitResult("rejected", 422), now_s)
-    cluster.append(Skip(FIRST, 1))
+    cluster.append(SkipMessages(FIRST, 1))
     waiters.notify_committed(FIRST, cluster.ledger, now_s)
     if registers == "after the skip":
         notified = ask(waiters, now_s=now_s, until_s=now_s + 10, end="settled")
@@ -347,7 +347,7 @@ def test_message_settled_by_previous_leader_is_reported():
     notified = ask(node.dispatcher.awaited)
     with cluster.one_turn():
         cluster.accept(b"x")
-        cluster.append(Settle(FIRST, ((Position(1), Position(1)),)))
+        cluster.append(SettleMessages(FIRST, ((Position(1), Position(1)),)))
     node.pass_s(0.2)
     assert notified == [WaitResult("delivered")]
     assert node.attempts == []
@@ -360,7 +360,7 @@ def test_ledger_checks_for_waiters_are_throttled():
     cluster.accept(b"x", b"y")
     notified = [ask(node.dispatcher.awaited, position) for position in (1, 2)]
     for position in (1, 2):
-        cluster.append(Settle(FIRST, ((Position(position), Position(position)),)))
+        cluster.append(SettleMessages(FIRST, ((Position(position), Position(position)),)))
     assert notified == [[WaitResult("delivered")], []]
     node.pass_s(POLL_EVERY_S + 0.02)
     assert notified[1] == [WaitResult("delivered")]

@@ -10,7 +10,7 @@ from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.delivery.scheduling.retry_state import dead_letter_position
 from crowd.delivery.wait_reasons import QueriedMessage, explain_pending
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import Replay
+from crowd.model.command import ReplayDeadLetters
 from crowd.model.definition import BreakerSettings
 from crowd.model.message import MessageIds, message_id
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
@@ -118,7 +118,7 @@ def test_replayed_letter_in_flight():
     node = lead(b"one", answer=lambda *_: ConsumerResponse(400))
     node.pass_s(1)
     node.answer = None
-    node.cluster.append(Replay(consumer=1, letters=(1,)))
+    node.cluster.append(ReplayDeadLetters(consumer=1, letters=(1,)))
     node.pass_s(0.2)
     assert reason(node, 1, letter=1).kind == "under_way"
 

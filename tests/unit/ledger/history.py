@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 from crowd.ledger import Ledger
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     BootstrapCluster,
     CreateDeadLetters,
     DeadLetterPayload,
-    Define,
     Member,
     OpenSession,
-    Settle,
+    SettleMessages,
     decode_command,
     encode_command,
 )
@@ -23,7 +23,7 @@ from crowd.model.definition import (
     ConsumerDefinition,
     DeadLetterRetention,
     IdempotencyKeyLimits,
-    Retry,
+    RetryPolicy,
     RouteDefinition,
 )
 from crowd.model.idempotency import pack_idempotency_key_record
@@ -37,7 +37,7 @@ BOOTSTRAP = BootstrapCluster(
     tuple(Member(name, f"{name}:2104", name.encode() * 16) for name in "abc"),
     BOOTSTRAP_FORMAT,
 )
-RETRY = Retry(1_000_000, 2.0, 300_000_000, 86_400_000_000)
+RETRY = RetryPolicy(1_000_000, 2.0, 300_000_000, 86_400_000_000)
 
 
 def route(path: str, *, upstream: str | None = None) -> RouteDefinition:
@@ -97,13 +97,13 @@ class History:
         routes = tuple(d for d in definitions if isinstance(d, RouteDefinition))
         consumers = tuple(d for d in definitions if isinstance(d, ConsumerDefinition))
         file_hash = len(self.commands).to_bytes(32, "big")
-        self.apply(Define(node, file_hash, routes, consumers))
+        self.apply(ApplyConfig(node, file_hash, routes, consumers))
 
     def accept(self, session: int, *routes: int, size: int = 3) -> int:
         """Accept one message for each of `routes` under the session's next number."""
         number = self.numbers[session] = self.numbers.get(session, 0) + 1
         messages = tuple(b"m" * size for _ in routes)
-        self.apply(Accept(session, number, number, routes, messages))
+        self.apply(AcceptMessages(session, number, number, routes, messages))
         return number
 
     def accept_keyed(
@@ -126,16 +126,18 @@ class History:
                     both = both[:14] + owner.to_bytes(2, "big") + both[16:]
                 keys += pack_idempotency_key_record(len(routes), both, count)
             routes += (route,) * count
-        self.apply(Accept(session, number, number, routes, (b"m" * size,) * len(routes), keys))
+        self.apply(
+            AcceptMessages(session, number, number, routes, (b"m" * size,) * len(routes), keys)
+        )
         return number
 
     def bound(self, window_us: int, count_max: int, node: str = "a") -> None:
         """Apply a configuration file with these idempotency key limits."""
         file_hash = len(self.commands).to_bytes(32, "big")
-        self.apply(Define(node, file_hash, (), (), IdempotencyKeyLimits(window_us, count_max)))
+        self.apply(ApplyConfig(node, file_hash, (), (), IdempotencyKeyLimits(window_us, count_max)))
 
     def settle(self, consumer: int, *ranges: tuple[int, int]) -> None:
-        self.apply(Settle(consumer, ranges))
+        self.apply(SettleMessages(consumer, ranges))
 
     def create_dead_letters(
         self, consumer: int, *payloads: DeadLetterPayload | int, target: int = 0

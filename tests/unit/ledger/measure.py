@@ -22,13 +22,13 @@ from crowd.ledger import Ledger
 from crowd.ledger.dead_letter_records import RECORDS_MAX
 from crowd.model.command import (
     RETRY_STATES_MAX,
-    Accept,
+    AcceptMessages,
+    AllowCompaction,
+    ApplyConfig,
     CreateDeadLetters,
-    Define,
-    Release,
-    Replay,
-    Settle,
+    ReplayDeadLetters,
     SettleDeadLetters,
+    SettleMessages,
     StoredRetryState,
     StoreRetryStates,
 )
@@ -47,7 +47,7 @@ def filled(entries: int) -> tuple[Ledger, float]:
     history.define(*(consumer(f"c{n}", from_="beginning") for n in range(3)))
     ledger, session = history.ledger, history.open()
     commands = [
-        Accept(session, n, n, (1 + n % 7 % ROUTES,), (bytes(300 + n * 7919 % 97),))
+        AcceptMessages(session, n, n, (1 + n % 7 % ROUTES,), (bytes(300 + n * 7919 % 97),))
         for n in range(1, entries + 1)
     ]
     began_s = perf_counter()
@@ -78,7 +78,9 @@ def main() -> None:
     last = ledger.last_position
     settled = tuple((n, n) for n in range(last - WINDOW + 2, last, 2))
     for start in range(0, len(settled), 16_384):
-        ledger.apply(ledger.applied_index + 1, 1, 1, Settle(1, settled[start : start + 16_384]))
+        ledger.apply(
+            ledger.applied_index + 1, 1, 1, SettleMessages(1, settled[start : start + 16_384])
+        )
     print(f"  capture, {len(settled)} ranges settled: {held(ledger)}")
     sections = ledger.take_snapshot()
     print(f"  {len(sections)} sections, {sum(map(len, sections)) / 2**20:.1f} MiB")
@@ -86,11 +88,11 @@ def main() -> None:
     began_s = perf_counter()
     restored.restore(sections)
     print(f"  restore {perf_counter() - began_s:.2f} s")
-    settle = (Settle(number, ((1, last // 2),)) for number in (1, 2, 3))
+    settle = (SettleMessages(number, ((1, last // 2),)) for number in (1, 2, 3))
     print(f"  settle half, three times: {took(restored, *settle)}")
     floor = restored.locate_message(last // 2).index
-    print(f"  release that half: {took(restored, Release(floor))}")
-    one = Define("b", bytes(32), (), (consumer("one", "/1", from_="beginning"),))
+    print(f"  release that half: {took(restored, AllowCompaction(floor))}")
+    one = ApplyConfig("b", bytes(32), (), (consumer("one", "/1", from_="beginning"),))
     print(f"  a consumer of one route begins in the middle: {took(restored, one)}")
     with_letters()
     with_keys()
@@ -120,7 +122,7 @@ def with_letters() -> None:
     sections = ledger.take_snapshot()
     print(f"  {len(sections)} sections, {sum(map(len, sections)) / 2**20:.1f} MiB")
     numbers = tuple(range(1, 1_001))
-    print(f"  replay 1,000: {took(ledger, Replay(1, numbers))}")
+    print(f"  replay 1,000: {took(ledger, ReplayDeadLetters(1, numbers))}")
     print(f"  settle 1,000: {took(ledger, SettleDeadLetters(1, numbers))}")
     states = tuple(
         StoredRetryState(n, 0, 1, 1 << 50, 1 << 50) for n in range(1, RETRY_STATES_MAX + 1)
@@ -149,7 +151,7 @@ def with_keys() -> None:
             pack_idempotency_key_record(offset, rng.randbytes(32)) for offset in range(250)
         )
         messages = (bytes(300),) * 250
-        command = Accept(session, number, number, (1,) * 250, messages, keys)
+        command = AcceptMessages(session, number, number, (1,) * 250, messages, keys)
         ledger.apply(ledger.applied_index + 1, 1, 1, command)
     after, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
@@ -163,7 +165,7 @@ def with_keys() -> None:
                 pack_idempotency_key_record(offset, rng.randbytes(32)) for offset in some
             )
             number_now = 2 * number + with_key
-            command = Accept(session, number_now, number_now, (1,) * 250, messages, keys)
+            command = AcceptMessages(session, number_now, number_now, (1,) * 250, messages, keys)
             began_s = perf_counter()
             ledger.apply(ledger.applied_index + 1, 1, 1, command)
             took_s = perf_counter() - began_s
@@ -180,10 +182,12 @@ def with_keys() -> None:
     began_s = perf_counter()
     restored.restore(sections)
     print(f"  restore {perf_counter() - began_s:.2f} s")
-    bound = Define("a", b"b" * 32, (), (), IdempotencyKeyLimits(1, 16))
+    bound = ApplyConfig("a", b"b" * 32, (), (), IdempotencyKeyLimits(1, 16))
     print(f"  a bound of next to none: {took(restored, bound)}")
     number = 10 * count
-    later = Accept(session, number, number, (1,), (b"",), pack_idempotency_key_record(0, bytes(32)))
+    later = AcceptMessages(
+        session, number, number, (1,), (b"",), pack_idempotency_key_record(0, bytes(32))
+    )
     began_s = perf_counter()
     restored.apply(restored.applied_index + 1, 1, 2, later)
     print(

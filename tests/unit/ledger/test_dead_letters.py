@@ -23,11 +23,11 @@ from crowd.model.command import (
     DEAD_LETTER_BATCH_MAX,
     RETRY_STATES_MAX,
     CreateDeadLetters,
-    Purge,
+    PurgeDeadLetters,
     RemoveConsumer,
-    Replay,
-    Settle,
+    ReplayDeadLetters,
     SettleDeadLetters,
+    SettleMessages,
     StoredRetryState,
     StoreRetryStates,
 )
@@ -110,7 +110,7 @@ def test_pending_letter_that_fails_gets_a_new_number():
     history, _ = with_messages()
     ledger = history.ledger
     history.create_dead_letters(1, dead_letter_payload(1, "parked"), dead_letter_payload(2))
-    history.apply(Replay(2, (2,)))
+    history.apply(ReplayDeadLetters(2, (2,)))
     changes_nothing(
         history,
         CreateDeadLetters(1, (dead_letter_payload(1, "parked"), dead_letter_payload(2, "parked"))),
@@ -165,7 +165,7 @@ def test_i7_message_stays_in_backlog_at_the_letter_limit():
     history.create_dead_letters(2, dead_letter_payload(1, detail=detail))
     assert history.ledger.pending_positions(2, 0, 1) == [1]
     assert not history.ledger.dead_letters.has_capacity(1, len(detail.encode()))
-    history.apply(Purge("operator", (7,)))
+    history.apply(PurgeDeadLetters("operator", (7,)))
     assert history.ledger.dead_letters.has_capacity(1, len(detail.encode()))
     history.create_dead_letters(2, dead_letter_payload(1, detail=detail))
     assert history.ledger.pending_positions(2, 0, 1) == [2]
@@ -186,12 +186,12 @@ def test_dead_letters_are_replayed_to_any_consumer_and_settled():
     history, _ = with_messages()
     ledger = history.ledger
     history.create_dead_letters(1, 1, 2, dead_letter_payload(3, "parked"))
-    history.apply(Replay(2, (1, 2, 3, 99)))
+    history.apply(ReplayDeadLetters(2, (1, 2, 3, 99)))
     assert ledger.dead_letters.numbers_to_deliver(2, 0, 9) == [1, 2]
     assert ledger.dead_letters.numbers_to_deliver(1, 0, 9) == [
         3
     ]  # a parked letter is already being retried
-    history.apply(Replay(1, (2,)))
+    history.apply(ReplayDeadLetters(1, (2,)))
     assert ledger.dead_letters.numbers_to_deliver(1, 0, 9) == [2, 3]
     assert ledger.dead_letters.counts_by_state(1) == {"dead": 0, "parked": 1, "replay": 2}
     history.apply(SettleDeadLetters(2, (1, 3, 99)))
@@ -199,14 +199,14 @@ def test_dead_letters_are_replayed_to_any_consumer_and_settled():
     assert list(ledger.dead_letters) == [2]
     assert ledger.dead_letters.pop_added_and_removed_payloads()[1] == [1, 3]
     assert ledger.dead_letters.consumer_counters(1).delivered == 2
-    changes_nothing(history, Replay(9, (2,)), SettleDeadLetters(1, (1,)))
+    changes_nothing(history, ReplayDeadLetters(9, (2,)), SettleDeadLetters(1, (1,)))
 
 
 def test_previous_target_cannot_settle_a_retargeted_letter():
     history, _ = with_messages()
     history.create_dead_letters(1, 1, 2)
-    history.apply(Replay(1, (1, 2)))
-    history.apply(Replay(2, (1, 2)))
+    history.apply(ReplayDeadLetters(1, (1, 2)))
+    history.apply(ReplayDeadLetters(2, (1, 2)))
     changes_nothing(
         history,
         SettleDeadLetters(1, (1,)),
@@ -226,7 +226,7 @@ def test_letter_retargeted_and_back_is_settled_by_the_first_delivery():
     history, _ = with_messages()
     history.create_dead_letters(1, 1)
     for target in (1, 2, 1):
-        history.apply(Replay(target, (1,)))
+        history.apply(ReplayDeadLetters(target, (1,)))
     history.apply(SettleDeadLetters(1, (1,)))
     assert not history.ledger.dead_letters
 
@@ -241,23 +241,26 @@ def test_only_old_dead_letters_expire():
     history, _ = with_messages(10, consumer("c", dead_for_us=5_000_000), consumer("d"))
     ledger = history.ledger
     history.create_dead_letters(1, 1, dead_letter_payload(2, "parked"), 3)
-    history.apply(Replay(1, (3,)))
+    history.apply(ReplayDeadLetters(1, (3,)))
     history.create_dead_letters(2, 1)
-    changes_nothing(history, Purge("age", (1, 2, 3, 4)))
+    changes_nothing(history, PurgeDeadLetters("age", (1, 2, 3, 4)))
     assert ledger.expired_dead_letters(ledger.log_time_us, 9) == []
     while not ledger.expired_dead_letters(ledger.log_time_us, 9):
         ledger.apply(
-            ledger.applied_index + 1, 1, ledger.log_time_us + 1_000_000, Settle(9, ((1, 1),))
+            ledger.applied_index + 1,
+            1,
+            ledger.log_time_us + 1_000_000,
+            SettleMessages(9, ((1, 1),)),
         )
     assert ledger.log_time_us == ledger.dead_letters[1].created_us + 5_000_000
     assert ledger.expired_dead_letters(ledger.log_time_us, 9) == [1]
-    ledger.apply(ledger.applied_index + 1, 1, 0, Purge("age", (1, 2, 3, 4)))
+    ledger.apply(ledger.applied_index + 1, 1, 0, PurgeDeadLetters("age", (1, 2, 3, 4)))
     assert list(ledger.dead_letters) == [2, 3, 4]
     assert (
         ledger.dead_letters.consumer_counters(1).expired,
         ledger.dead_letters.consumer_counters(1).purged,
     ) == (1, 0)
-    history.apply(Purge("operator", (2, 3, 4)))
+    history.apply(PurgeDeadLetters("operator", (2, 3, 4)))
     assert not ledger.dead_letters
     assert (
         ledger.dead_letters.consumer_counters(1).expired,
@@ -314,13 +317,13 @@ def test_removed_consumers_letters_remain_and_pending_ones_become_dead():
     ledger = history.ledger
     history.create_dead_letters(1, 1, dead_letter_payload(2, "parked"))
     history.create_dead_letters(2, 3)
-    history.apply(Replay(1, (3,)))
+    history.apply(ReplayDeadLetters(1, (3,)))
     history.apply(StoreRetryStates(1, 0, 0, 0, ()))
     history.apply(RemoveConsumer(1, "drop"))
     assert {known.state for known in ledger.dead_letters.values()} == {"dead"}
     assert ledger.dead_letters.stored_bytes(1) == 6
     assert ledger.saved_retry_states(1) is None
-    history.apply(Replay(2, (2, 3)))
+    history.apply(ReplayDeadLetters(2, (2, 3)))
     assert ledger.dead_letters.numbers_to_deliver(2, 0, 9) == [2, 3]
     old = ledger.log_time_us + 30 * 86_400_000_000
     assert ledger.expired_dead_letters(old, 9) == [1]
@@ -330,7 +333,7 @@ def test_removed_consumers_letter_can_fail_again_at_its_replay_target():
     history, _ = with_messages()
     history.create_dead_letters(1, 1, 2)
     history.apply(RemoveConsumer(1, "drop"))
-    history.apply(Replay(2, (1,)))
+    history.apply(ReplayDeadLetters(2, (1,)))
     history.create_dead_letters(1, 1, 2, 3, target=2)
     assert {number: known.state for number, known in history.ledger.dead_letters.items()} == {
         2: "dead",
@@ -348,7 +351,7 @@ def test_i7_oldest_removed_consumer_without_letters_is_forgotten():
         history.define(consumer(f"c{number + 1}"))
         history.apply(RemoveConsumer(number, "drop"))
     assert list(history.ledger.removed_consumers) == [1, *range(3, REMOVED_CONSUMERS_MAX + 2)]
-    history.apply(Purge("operator", (1,)))
+    history.apply(PurgeDeadLetters("operator", (1,)))
     history.apply(RemoveConsumer(REMOVED_CONSUMERS_MAX + 2, "drop"))
     assert list(history.ledger.removed_consumers) == list(range(3, REMOVED_CONSUMERS_MAX + 3))
 

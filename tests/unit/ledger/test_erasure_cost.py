@@ -7,14 +7,14 @@ import tracemalloc
 
 import pytest
 
-from crowd.model.command import Erase, RaiseFormat
+from crowd.model.command import EraseMessages, UpgradeLogFormat
 from tests.unit.ledger.history import History, consumer, route
 
 
 def backlog(routes: list[int]) -> History:
     """Return a history with a pending message for each of `routes`, and two consumers."""
     history = History(chunk_rows=64)
-    history.apply(RaiseFormat(2))
+    history.apply(UpgradeLogFormat(2))
     history.define(route("/x"), route("/y"), consumer("all"), consumer("x", "/x"))
     session = history.open()
     for start in range(0, len(routes), 500):
@@ -25,11 +25,11 @@ def backlog(routes: list[int]) -> History:
 def test_an_erasure_does_not_copy_the_earlier_ones():
     history = backlog([1] * 20_002)
     for start in range(2, 20_002, 250):
-        history.apply(Erase(tuple(range(start, start + 250))))
+        history.apply(EraseMessages(tuple(range(start, start + 250))))
     ledger = history.ledger
     tracemalloc.start()
     try:
-        history.apply(Erase((20_002,)))
+        history.apply(EraseMessages((20_002,)))
         history.define(consumer("late", from_="beginning"))
         snapshots = [each.skipped_positions for each in ledger.consumers.values()]
         _, peak_bytes = tracemalloc.get_traced_memory()
@@ -45,9 +45,9 @@ def test_delivery_is_only_notified_when_one_of_its_pending_messages_is_erased():
     only_x = history.ledger.consumers[2]
     history.settle(2, (3, 3))
     before = only_x.skipped_positions
-    history.apply(Erase((2, 3)))
+    history.apply(EraseMessages((2, 3)))
     assert only_x.skipped_positions is before
-    history.apply(Erase((4,)))
+    history.apply(EraseMessages((4,)))
     after = only_x.skipped_positions
     assert (4 in before, 4 in after, 1 in after) == (False, True, False)
     history.define(route("/z"))
@@ -65,7 +65,7 @@ def test_erasing_together_gives_the_same_state_as_skipping_one_by_one(seed):
         positions = sorted(rng.sample(range(1, 81), 15))
         for history in (together, singly):
             history.settle(name, (first, first + 3))
-        together.apply(Erase(tuple(positions)))
+        together.apply(EraseMessages(tuple(positions)))
         for each in singly.ledger.consumers.values():
             for position in positions:
                 each.skip_range(position, position)

@@ -14,7 +14,7 @@ from crowd.ledger import Ledger
 from crowd.ledger.idempotency import DROP_BUDGET_KEYS, SEGMENTS_PER_WINDOW, IdempotencyTable
 from crowd.ledger.idempotency_index import RECORD_BYTES, SEGMENT_NUMBERS, IdempotencyKeyIndex
 from crowd.ledger.idempotency_partition import SEGMENT_KEYS_MAX
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.definition import IdempotencyKeyLimits
 from crowd.model.idempotency import (
     KEY_ID_BYTES,
@@ -171,7 +171,7 @@ def test_most_recently_applied_file_sets_the_key_limits():
     older = history.commands[-1]
     history.bound(9_000_000, 200, node="b")
     history.apply(older)
-    history.apply(Define("a", bytes(32), (), ()))
+    history.apply(ApplyConfig("a", bytes(32), (), ()))
     assert history.ledger.idempotency.limits == IdempotencyKeyLimits(9_000_000, 200)
     restored = Ledger()
     restored.restore(history.ledger.take_snapshot())
@@ -226,9 +226,9 @@ def test_deduplication_results_are_dropped_with_their_proposals():
     for _ in range(5):
         number = history.accept_keyed(session, (1, "k", "r"), (1, "k", "s"))
         assert (1, 1, 0) in unpack_duplicate_spans(
-            history.ledger.sessions.duplicate_ranges_in_proposal(session, number)
+            history.ledger.sessions.packed_duplicates_of_proposal(session, number)
         )
-        assert history.ledger.sessions.duplicate_ranges_in_proposal(session, number - 1) == b""
+        assert history.ledger.sessions.packed_duplicates_of_proposal(session, number - 1) == b""
 
 
 # --- Key index ---
@@ -384,7 +384,7 @@ def test_group_with_a_known_key_takes_no_position():
     number = history.accept_keyed(session, (1, "new", "r", 2), (1, "k", "r", 3), (1, "late", "r"))
     assert list(
         unpack_duplicate_spans(
-            history.ledger.sessions.duplicate_ranges_in_proposal(session, number)
+            history.ledger.sessions.packed_duplicates_of_proposal(session, number)
         )
     ) == [(2, 3, 2)]
     assert history.ledger.last_position == 8
@@ -392,7 +392,7 @@ def test_group_with_a_known_key_takes_no_position():
     number = history.accept_keyed(session, (1, "late", "r"), (1, "k", "s", 3))
     assert list(
         unpack_duplicate_spans(
-            history.ledger.sessions.duplicate_ranges_in_proposal(session, number)
+            history.ledger.sessions.packed_duplicates_of_proposal(session, number)
         )
     ) == [
         (0, 1, 8),

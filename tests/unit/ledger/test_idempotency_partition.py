@@ -16,7 +16,7 @@ from crowd.ledger.idempotency import (
     SHARED_PARTITION,
     IdempotencyTable,
 )
-from crowd.model.command import RaiseFormat
+from crowd.model.command import UpgradeLogFormat
 from crowd.model.definition import IdempotencyKeyLimits
 from crowd.model.errors import MalformedError
 from crowd.model.idempotency import (
@@ -156,7 +156,7 @@ def test_quiet_producer_loses_no_key_while_another_has_many(count_max, steps):
 def test_restored_ledger_has_the_same_partitions():
     history = History()
     history.define(route("/x"))
-    history.apply(RaiseFormat(2))
+    history.apply(UpgradeLogFormat(2))
     history.bound(10**12, 64)
     session, rng = history.open(), random.Random(3)
     for n in range(300):
@@ -182,7 +182,7 @@ def shared_key_counts(keys):
 def test_partitions_are_rejected_in_a_format_1_snapshot():
     history = History()
     history.define(route("/x"))
-    history.apply(RaiseFormat(2))
+    history.apply(UpgradeLogFormat(2))
     history.accept_keyed(history.open(), (1, "k", "r"), owner=4)
     sections = history.ledger.take_snapshot()
     assert sections[0][1] == 2

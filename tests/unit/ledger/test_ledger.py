@@ -14,17 +14,17 @@ from crowd.ledger.time_index import TimeIndex
 from crowd.model.command import (
     FORMAT,
     NO_FILE_HASH,
-    Accept,
+    AcceptMessages,
     AddMember,
-    Define,
+    AllowCompaction,
+    ApplyConfig,
     OpenSession,
     OperatorRequest,
-    PauseOrResume,
-    RaiseFormat,
-    Release,
+    PauseOrResumeConsumer,
     RemoveConsumer,
-    Settle,
-    Skip,
+    SettleMessages,
+    SkipMessages,
+    UpgradeLogFormat,
 )
 from crowd.model.errors import MalformedError, UnsupportedFormatError
 from tests.unit.ledger.history import BOOTSTRAP, History, consumer, route
@@ -57,7 +57,7 @@ def test_out_of_order_entry_is_rejected_and_changes_nothing():
     index = history.ledger.applied_index
     for wrong, term in ((index, 1), (index + 2, 1), (index + 1, 0)):
         with pytest.raises(AssertionError):
-            history.ledger.apply(wrong, term, 0, Accept(session, 1, 1, (1,), (b"",)))
+            history.ledger.apply(wrong, term, 0, AcceptMessages(session, 1, 1, (1,), (b"",)))
         with pytest.raises(AssertionError):
             history.ledger.apply_noop(wrong, term)
     assert history.ledger.state_digest() == digest
@@ -66,7 +66,7 @@ def test_out_of_order_entry_is_rejected_and_changes_nothing():
 def test_log_time_never_goes_back():
     history = History()
     before = history.ledger.log_time_us
-    history.ledger.apply(history.ledger.applied_index + 1, 1, before - 5, Release(1))
+    history.ledger.apply(history.ledger.applied_index + 1, 1, before - 5, AllowCompaction(1))
     assert history.ledger.log_time_us == before
 
 
@@ -75,13 +75,13 @@ def test_commands_before_bootstrap_have_no_effect():
     changes_nothing(
         history,
         OpenSession("a", bytes(16)),
-        Define("a", bytes(32), (route("/x"),), (consumer("c"),)),
-        Accept(2, 1, 1, (1,), (b"",)),
-        Settle(1, ((1, 1),)),
-        PauseOrResume(1, "pause"),
+        ApplyConfig("a", bytes(32), (route("/x"),), (consumer("c"),)),
+        AcceptMessages(2, 1, 1, (1,), (b"",)),
+        SettleMessages(1, ((1, 1),)),
+        PauseOrResumeConsumer(1, "pause"),
         AddMember("a", "a:1", 1),
-        Release(1),
-        RaiseFormat(1),
+        AllowCompaction(1),
+        UpgradeLogFormat(1),
     )
 
 
@@ -89,10 +89,12 @@ def test_cluster_is_bootstrapped_once():
     history = History()
     assert (history.ledger.cluster, history.ledger.tag) == ("leads", "0123abcd")
     assert history.ledger.members == {
-        name: MemberState(f"{name}:2104", name.encode() * 16, history.ledger.membership_index)
+        name: MemberState(
+            f"{name}:2104", name.encode() * 16, history.ledger.last_membership_change_index
+        )
         for name in "abc"
     }
-    assert history.ledger.membership_index == history.ledger.applied_index
+    assert history.ledger.last_membership_change_index == history.ledger.applied_index
     other = type(BOOTSTRAP)("other", "ffffffff", BOOTSTRAP.members[:1], 1)
     changes_nothing(history, other)
 
@@ -101,20 +103,20 @@ def test_a_newer_format_is_fatal_and_changes_nothing():
     history, _ = ready()
     digest = history.ledger.state_digest()
     with pytest.raises(UnsupportedFormatError):
-        history.apply(RaiseFormat(FORMAT + 1))
+        history.apply(UpgradeLogFormat(FORMAT + 1))
     assert history.ledger.state_digest() == digest
     with pytest.raises(UnsupportedFormatError):
         History(is_bootstrapped=False).apply(
             type(BOOTSTRAP)("leads", "0123abcd", BOOTSTRAP.members, FORMAT + 1)
         )
-    changes_nothing(history, RaiseFormat(1))
+    changes_nothing(history, UpgradeLogFormat(1))
 
 
 def test_the_format_rises_and_never_falls():
     history, _ = ready()
     assert history.ledger.format == 1
     for version in (FORMAT, 1):
-        history.apply(RaiseFormat(version))
+        history.apply(UpgradeLogFormat(version))
         assert history.ledger.format == FORMAT
 
 
@@ -123,7 +125,7 @@ def test_the_format_rises_and_never_falls():
 
 def test_i2_repeated_proposal_is_accepted_once():
     history, session = ready()
-    first = Accept(session, 1, 1, (1, 2), (b"one", b"two"))
+    first = AcceptMessages(session, 1, 1, (1, 2), (b"one", b"two"))
     history.apply(first)
     changes_nothing(history, first, first)
     assert history.ledger.last_position == 2
@@ -133,10 +135,10 @@ def test_i2_repeated_proposal_is_accepted_once():
 
 def test_i2_late_lower_number_is_not_treated_as_a_duplicate():
     history, session = ready()
-    history.apply(Accept(session, 3, 1, (1,), (b"three",)))
+    history.apply(AcceptMessages(session, 3, 1, (1,), (b"three",)))
     assert history.ledger.sessions.first_position_of_proposal(session, 1) is None
-    history.apply(Accept(session, 1, 1, (1, 1), (b"one", b"uno")))
-    history.apply(Accept(session, 2, 1, (1,), (b"two",)))
+    history.apply(AcceptMessages(session, 1, 1, (1, 1), (b"one", b"uno")))
+    history.apply(AcceptMessages(session, 2, 1, (1,), (b"two",)))
     assert [history.ledger.sessions.first_position_of_proposal(session, n) for n in (1, 2, 3)] == [
         2,
         4,
@@ -146,34 +148,36 @@ def test_i2_late_lower_number_is_not_treated_as_a_duplicate():
 
 def test_proposal_below_the_low_mark_is_rejected_and_forgotten():
     history, session = ready()
-    history.apply(Accept(session, 1, 1, (1,), (b"",)))
-    history.apply(Accept(session, 4, 3, (1,), (b"",)))
+    history.apply(AcceptMessages(session, 1, 1, (1,), (b"",)))
+    history.apply(AcceptMessages(session, 4, 3, (1,), (b"",)))
     assert history.ledger.sessions.first_position_of_proposal(session, 1) is None
-    changes_nothing(history, Accept(session, 2, 1, (1,), (b"",)))
+    changes_nothing(history, AcceptMessages(session, 2, 1, (1,), (b"",)))
     # The low mark never decreases, even if an older proposal carries a lower one.
-    history.apply(Accept(session, 3, 1, (1,), (b"",)))
-    changes_nothing(history, Accept(session, 2, 2, (1,), (b"",)))
+    history.apply(AcceptMessages(session, 3, 1, (1,), (b"",)))
+    changes_nothing(history, AcceptMessages(session, 2, 2, (1,), (b"",)))
     assert history.ledger.sessions.first_position_of_proposal(session, 3) == 3
 
 
 def test_a_refused_proposal_still_raises_the_low_mark():
     history, session = ready()
-    history.apply(Accept(session, 1, 1, (1,), (b"",)))
-    history.apply(Accept(session, 2, 1, (1,), (b"",)))
-    history.apply(Accept(session, 2, 2, (1,), (b"",)))
+    history.apply(AcceptMessages(session, 1, 1, (1,), (b"",)))
+    history.apply(AcceptMessages(session, 2, 1, (1,), (b"",)))
+    history.apply(AcceptMessages(session, 2, 2, (1,), (b"",)))
     assert history.ledger.sessions.first_position_of_proposal(session, 1) is None
     assert history.ledger.sessions.first_position_of_proposal(session, 2) == 2
 
 
 def test_a_newer_session_closes_the_older_and_late_proposals_are_refused():
     history, old = ready()
-    history.apply(Accept(old, 1, 1, (1,), (b"",)))
+    history.apply(AcceptMessages(old, 1, 1, (1,), (b"",)))
     new = history.open(nonce=b"2" * 16)
     assert history.ledger.sessions.find_open_session("a", b"n" * 16) is None
     assert history.ledger.sessions.find_open_session("a", b"2" * 16) == new
     assert not history.ledger.sessions.is_session_open(old)
     assert history.ledger.sessions.is_session_open(new)
-    changes_nothing(history, Accept(old, 2, 1, (1,), (b"",)), Accept(old, 1, 1, (1,), (b"",)))
+    changes_nothing(
+        history, AcceptMessages(old, 2, 1, (1,), (b"",)), AcceptMessages(old, 1, 1, (1,), (b"",))
+    )
     # The results of the previous session's proposals can still be queried.
     assert history.ledger.sessions.first_position_of_proposal(old, 1) == 1
     assert history.ledger.sessions.first_position_of_proposal(old, 2) is None
@@ -201,7 +205,9 @@ def test_other_nodes_sessions_stay_open_and_non_member_gets_none():
 def test_an_unknown_session_or_route_is_refused():
     history, session = ready()
     changes_nothing(
-        history, Accept(99, 1, 1, (1,), (b"",)), Accept(session, 1, 1, (1, 3), (b"", b""))
+        history,
+        AcceptMessages(99, 1, 1, (1,), (b"",)),
+        AcceptMessages(session, 1, 1, (1, 3), (b"", b"")),
     )
     assert history.ledger.refused == 2
 
@@ -239,32 +245,32 @@ def test_ids_are_stable_and_omitted_definitions_are_kept():
 
 def test_repeated_file_does_not_undo_another_nodes_changes():
     history = History()
-    old = Define("a", b"1" * 32, (), (consumer("c", url="http://old"),))
+    old = ApplyConfig("a", b"1" * 32, (), (consumer("c", url="http://old"),))
     history.apply(old)
-    history.apply(Define("b", b"2" * 32, (), (consumer("c", url="http://new"),)))
+    history.apply(ApplyConfig("b", b"2" * 32, (), (consumer("c", url="http://new"),)))
     changes_nothing(history, old)
     assert history.ledger.consumers[1].definition.url == "http://new"
-    assert history.ledger.config_file_hashes == {"a": b"1" * 32, "b": b"2" * 32}
+    assert history.ledger.config_hash_by_node == {"a": b"1" * 32, "b": b"2" * 32}
 
 
 def test_file_from_a_non_member_changes_nothing():
     history = History()
-    changes_nothing(history, Define("z", bytes(32), (route("/x"),), ()))
+    changes_nothing(history, ApplyConfig("z", bytes(32), (route("/x"),), ()))
 
 
 @pytest.mark.parametrize("version", [1, 2])
 def test_file_over_the_limits_changes_nothing_and_records_no_hash(version):
     """The limits depend on the log format, because older nodes apply the same entries."""
     history = History()
-    history.apply(RaiseFormat(version))
+    history.apply(UpgradeLogFormat(version))
     routes_max, consumers_max = route_and_consumer_limits(version)
     routes = tuple(route(f"/{n}") for n in range(routes_max))
     history.define(*routes)
-    changes_nothing(history, Define("b", b"b" * 32, (route("/more"),), ()))
+    changes_nothing(history, ApplyConfig("b", b"b" * 32, (route("/more"),), ()))
     many = tuple(consumer(f"c{n}") for n in range(consumers_max))
     history.define(*many[:-1])
-    changes_nothing(history, Define("b", b"b" * 32, (), (many[-1], consumer("more"))))
-    assert "b" not in history.ledger.config_file_hashes
+    changes_nothing(history, ApplyConfig("b", b"b" * 32, (), (many[-1], consumer("more"))))
+    assert "b" not in history.ledger.config_hash_by_node
     history.define(many[-1])
     assert len(history.ledger.consumers) == consumers_max
     restored = Ledger()
@@ -291,7 +297,7 @@ def test_start_position_is_clamped_to_the_retained_range():
     history.define(consumer("c", from_="beginning"))
     history.accept(session, 1, 2, 1)
     history.settle(1, (1, 3))
-    history.apply(Release(history.ledger.applied_index))
+    history.apply(AllowCompaction(history.ledger.applied_index))
     history.accept(session, 1, 1, 2, 1)
     for name, text in (("gone", "position:2"), ("six", "position:6"), ("later", "position:99")):
         history.define(consumer(name, from_=text))
@@ -318,14 +324,14 @@ def test_start_time_is_resolved_by_log_time():
 def test_operator_request_is_applied_at_most_once():
     """A duplicate does not restore a removed consumer. Request IDs are part of the digest."""
     history = History()
-    add = OperatorRequest(b"1" * 16, Define("a", NO_FILE_HASH, (), (consumer("c"),)))
+    add = OperatorRequest(b"1" * 16, ApplyConfig("a", NO_FILE_HASH, (), (consumer("c"),)))
     history.apply(add)
     history.apply(OperatorRequest(b"2" * 16, RemoveConsumer(1, "drop")))
-    changes_nothing(history, add, OperatorRequest(b"2" * 16, PauseOrResume(1, "pause")))
+    changes_nothing(history, add, OperatorRequest(b"2" * 16, PauseOrResumeConsumer(1, "pause")))
     assert not history.ledger.consumers
     assert history.ledger.has_applied_request(b"1" * 16)
     before = history.ledger.state_digest()
-    history.apply(OperatorRequest(b"3" * 16, PauseOrResume(1, "pause")))
+    history.apply(OperatorRequest(b"3" * 16, PauseOrResumeConsumer(1, "pause")))
     assert history.ledger.state_digest() != before
 
 
@@ -333,7 +339,7 @@ def test_i7_remembered_request_ids_are_limited():
     requests = AppliedOperatorRequests()
     for number in range(APPLIED_REQUESTS_MAX + 1):
         assert requests.record_request_if_new(
-            OperatorRequest(number.to_bytes(16, "big"), PauseOrResume(1, "pause"))
+            OperatorRequest(number.to_bytes(16, "big"), PauseOrResumeConsumer(1, "pause"))
         )
     assert bytes(16) not in requests
     assert len(requests.snapshot_state()) == 16 * APPLIED_REQUESTS_MAX
@@ -396,11 +402,11 @@ def test_consumer_receives_a_route_that_is_defined_later():
 def test_a_consumer_is_paused_and_resumed():
     history = History()
     history.define(consumer("c"))
-    history.apply(PauseOrResume(1, "pause"))
+    history.apply(PauseOrResumeConsumer(1, "pause"))
     assert history.ledger.consumers[1].paused
-    history.apply(PauseOrResume(1, "resume"))
+    history.apply(PauseOrResumeConsumer(1, "resume"))
     assert not history.ledger.consumers[1].paused
-    changes_nothing(history, PauseOrResume(2, "pause"))
+    changes_nothing(history, PauseOrResumeConsumer(2, "pause"))
 
 
 # --- Settling -----------------------------------------------------------------------------------
@@ -419,7 +425,7 @@ def test_i3_the_watermark_stops_at_the_first_unsettled_message():
     assert [p for p in range(1, 11) if ledger.is_settled(1, p)] == [2, 3, 4, 6, 7]
     history.settle(1, (1, 1))
     assert ledger.watermark(1) == 4
-    changes_nothing(history, Settle(1, ((1, 4),)), Settle(9, ((1, 9),)))
+    changes_nothing(history, SettleMessages(1, ((1, 4),)), SettleMessages(9, ((1, 9),)))
 
 
 def test_future_positions_cannot_be_settled():
@@ -453,16 +459,16 @@ def test_skipped_messages_are_settled_and_counted():
     history.define(consumer("c"), consumer("xs", "/x"))
     history.accept(session, 1, 2, 1, 2, 1)
     history.settle(2, (3, 3))
-    history.apply(Skip(1, 2))
-    history.apply(Skip(2, 4))
-    history.apply(Skip(2, 3))
+    history.apply(SkipMessages(1, 2))
+    history.apply(SkipMessages(2, 4))
+    history.apply(SkipMessages(2, 3))
     ledger = history.ledger
     assert [ledger.pending_positions(number, 0, 9) for number in (1, 2)] == [[3, 4, 5], [5]]
     assert [ledger.consumers[number].skipped for number in (1, 2)] == [2, 1]
-    history.apply(Skip(1, 2**62))
+    history.apply(SkipMessages(1, 2**62))
     history.accept(session, 1)
     assert ledger.pending_positions(1, 0, 9) == [6]
-    changes_nothing(history, Skip(9, 1))
+    changes_nothing(history, SkipMessages(9, 1))
 
 
 def test_i7_full_consumer_with_skip_misses_messages_until_it_has_capacity():
@@ -536,20 +542,26 @@ def test_i3_entries_are_released_once_no_consumer_needs_them():
     ledger = history.ledger
     history.accept(session, 1, 1)
     first = ledger.applied_index
-    changes_nothing(history, Release(first))  # no consumer exists yet, so nothing is settled
+    changes_nothing(
+        history, AllowCompaction(first)
+    )  # no consumer exists yet, so nothing is settled
     history.define(consumer("c", from_="beginning"))
     history.settle(1, (1, 1))
-    changes_nothing(history, Release(first))  # position 2 is in that entry too
-    history.apply(Release(first - 1))
+    changes_nothing(history, AllowCompaction(first))  # position 2 is in that entry too
+    history.apply(AllowCompaction(first - 1))
     assert (ledger.released_index, ledger.released_position) == (first - 1, 0)
     history.settle(1, (2, 2))
-    changes_nothing(history, Release(first - 1), Release(first - 2), Release(999))
+    changes_nothing(
+        history, AllowCompaction(first - 1), AllowCompaction(first - 2), AllowCompaction(999)
+    )
     history.accept(session, 1)
-    history.apply(Release(first))
+    history.apply(AllowCompaction(first))
     assert (ledger.released_index, ledger.released_position) == (first, 2)
-    changes_nothing(history, Release(ledger.applied_index))
+    changes_nothing(history, AllowCompaction(ledger.applied_index))
     history.settle(1, (3, 3))
-    history.apply(Release(ledger.applied_index + 1))  # the index of the Release entry itself
+    history.apply(
+        AllowCompaction(ledger.applied_index + 1)
+    )  # the index of the Release entry itself
     assert (ledger.released_index, ledger.released_position) == (ledger.applied_index, 3)
 
 
@@ -558,7 +570,7 @@ def test_from_beginning_starts_after_the_released_entries():
     history.define(consumer("c", from_="beginning"))
     history.accept(session, 1, 2, 1)
     history.settle(1, (1, 3))
-    history.apply(Release(history.ledger.applied_index))
+    history.apply(AllowCompaction(history.ledger.applied_index))
     history.accept(session, 2, 1, 2, 2)
     history.define(consumer("all", from_="beginning"), consumer("ys", "/y", from_="beginning"))
     assert history.ledger.pending_positions(2, 0, 9) == [4, 5, 6, 7]
@@ -576,7 +588,7 @@ def test_compaction_keeps_the_digest_and_all_unreleased_positions():
     needed = history.ledger.locate_message(11)
     with pytest.raises(AssertionError):
         history.ledger.compact_position_index(needed.index)
-    history.apply(Release(needed.index - 1))
+    history.apply(AllowCompaction(needed.index - 1))
     digest = history.ledger.state_digest()
     assert history.ledger.position_index.run_count == 20
     history.ledger.compact_position_index(needed.index)
@@ -600,6 +612,6 @@ def test_empty_ledger_has_no_state():
     )
     assert not ledger.consumers
     assert not ledger.routes
-    assert not ledger.config_file_hashes
+    assert not ledger.config_hash_by_node
     assert not ledger.sessions.is_session_open(1)
     assert ledger.sessions.first_position_of_proposal(1, 1) is None

@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 from crowd.ledger.members import MemberState
 from crowd.model.command import (
     MEMBERS_MAX,
-    Accept,
+    AcceptMessages,
     AddMember,
-    Define,
-    Demote,
+    ApplyConfig,
+    DemoteVoter,
     OpenSession,
-    Promote,
+    PromoteLearner,
     RemoveMember,
 )
 from tests.unit.ledger.history import History, route
@@ -23,23 +23,23 @@ JOURNALS = (b"1" * 16, b"2" * 16)
 
 def change(history: History, kind, *fields) -> bool:
     """Apply a change based on the current configuration; return whether it took effect."""
-    before = history.ledger.membership_index
+    before = history.ledger.last_membership_change_index
     index = history.apply(kind(*fields, before))
-    assert history.ledger.membership_index in {before, index}
-    return history.ledger.membership_index == index
+    assert history.ledger.last_membership_change_index in {before, index}
+    return history.ledger.last_membership_change_index == index
 
 
 def test_member_is_added_promoted_demoted_and_removed():
     history = History()
     members = history.ledger.members
     assert change(history, AddMember, "d", "d:2104")
-    joined = history.ledger.membership_index
+    joined = history.ledger.last_membership_change_index
     assert members["d"] == MemberState("d:2104", b"", joined)
     assert not members["d"].is_voter
-    assert change(history, Promote, "d", JOURNALS[0])
+    assert change(history, PromoteLearner, "d", JOURNALS[0])
     assert members["d"] == MemberState("d:2104", JOURNALS[0], joined)
     assert members["d"].is_voter
-    assert change(history, Demote, "d")
+    assert change(history, DemoteVoter, "d")
     assert members["d"] == MemberState("d:2104", b"", joined)
     assert change(history, RemoveMember, "d")
     assert "d" not in members
@@ -47,20 +47,20 @@ def test_member_is_added_promoted_demoted_and_removed():
 
 def test_address_change_keeps_the_vote():
     history = History()
-    joined = history.ledger.membership_index
+    joined = history.ledger.last_membership_change_index
     assert change(history, AddMember, "a", "elsewhere:2104")
     assert history.ledger.members["a"] == MemberState("elsewhere:2104", b"a" * 16, joined)
 
 
 def test_change_based_on_a_stale_configuration_has_no_effect():
     history = History()
-    seen = history.ledger.membership_index
+    seen = history.ledger.last_membership_change_index
     history.apply(AddMember("d", "d:2104", seen))
     before = history.ledger.snapshot_state()[3]
     for command in (
         AddMember("e", "e:2104", seen),
-        Promote("d", JOURNALS[0], seen),
-        Demote("a", seen),
+        PromoteLearner("d", JOURNALS[0], seen),
+        DemoteVoter("a", seen),
         RemoveMember("a", seen),
         RemoveMember("a", history.ledger.applied_index + 1),
     ):
@@ -71,33 +71,33 @@ def test_change_based_on_a_stale_configuration_has_no_effect():
 def test_redundant_change_has_no_effect():
     history = History()
     assert not change(history, AddMember, "a", "a:2104")
-    assert not change(history, Promote, "a", b"a" * 16)
-    assert change(history, Demote, "a")
-    assert not change(history, Demote, "a")
+    assert not change(history, PromoteLearner, "a", b"a" * 16)
+    assert change(history, DemoteVoter, "a")
+    assert not change(history, DemoteVoter, "a")
 
 
 def test_voter_must_be_demoted_before_its_journal_id_changes():
     """D14: replacing a voter's journal would be two membership changes at once."""
     history = History()
-    assert not change(history, Promote, "a", JOURNALS[0])
-    assert change(history, Demote, "a")
-    assert change(history, Promote, "a", JOURNALS[0])
+    assert not change(history, PromoteLearner, "a", JOURNALS[0])
+    assert change(history, DemoteVoter, "a")
+    assert change(history, PromoteLearner, "a", JOURNALS[0])
 
 
 def test_non_member_cannot_be_promoted_demoted_or_removed():
     history = History()
-    assert not change(history, Promote, "z", JOURNALS[0])
-    assert not change(history, Demote, "z")
+    assert not change(history, PromoteLearner, "z", JOURNALS[0])
+    assert not change(history, DemoteVoter, "z")
     assert not change(history, RemoveMember, "z")
 
 
 def test_last_voter_cannot_be_demoted_or_removed():
     history = History()
     assert change(history, RemoveMember, "c")
-    assert change(history, Demote, "b")
-    assert not change(history, Demote, "a")
+    assert change(history, DemoteVoter, "b")
+    assert not change(history, DemoteVoter, "a")
     assert not change(history, RemoveMember, "a")
-    assert change(history, Promote, "b", JOURNALS[0])
+    assert change(history, PromoteLearner, "b", JOURNALS[0])
     assert change(history, RemoveMember, "a")
 
 
@@ -117,13 +117,13 @@ def test_removing_a_member_drops_its_sessions_and_file_hash():
     history.accept(session, 1)
     assert change(history, RemoveMember, "b")
     ledger = history.ledger
-    assert "b" not in ledger.config_file_hashes
+    assert "b" not in ledger.config_hash_by_node
     assert not ledger.sessions.is_session_open(session)
     assert ledger.sessions.find_open_session("b", b"n" * 16) is None
     history.accept(session, 1)
     assert (ledger.last_position, ledger.refused) == (1, 1)
     history.apply(OpenSession("b", b"m" * 16))
-    history.apply(Define("b", bytes(32), (route("/y"),), ()))
+    history.apply(ApplyConfig("b", bytes(32), (route("/y"),), ()))
     assert ledger.sessions.find_open_session("b", b"m" * 16) is None
     assert ledger.route_id("/y") is None
     assert ledger.sessions.is_session_open(other)
@@ -136,15 +136,15 @@ def test_learner_can_propose_messages_and_definitions():
     history = History()
     assert change(history, AddMember, "d", "d:2104")
     history.define(route("/x"), node="d")
-    history.apply(Accept(history.open("d"), 1, 1, (1,), (b"",)))
+    history.apply(AcceptMessages(history.open("d"), 1, 1, (1,), (b"",)))
     assert history.ledger.last_position == 1
 
 
 NAME = st.sampled_from("abcd")
 CHANGE = st.one_of(
     st.tuples(st.just(AddMember), NAME, st.sampled_from(["x:1", "y:1"])),
-    st.tuples(st.just(Promote), NAME, st.sampled_from(JOURNALS)),
-    st.tuples(st.just(Demote), NAME),
+    st.tuples(st.just(PromoteLearner), NAME, st.sampled_from(JOURNALS)),
+    st.tuples(st.just(DemoteVoter), NAME),
     st.tuples(st.just(RemoveMember), NAME),
 )
 
@@ -154,19 +154,19 @@ CHANGE = st.one_of(
 def test_membership_matches_a_dictionary_model(changes):
     history = History()
     model = {name: (f"{name}:2104", name.encode() * 16) for name in "abc"}
-    last = history.ledger.membership_index
+    last = history.ledger.last_membership_change_index
     for (kind, name, *rest), is_late in changes:
         index = history.apply(kind(name, *rest, last - 1 if is_late else last))
         known, after = model.get(name), dict(model)
         if kind is AddMember:
             after[name] = (rest[0], known[1] if known else b"")
-        elif kind is Promote and known and not known[1]:
+        elif kind is PromoteLearner and known and not known[1]:
             after[name] = (known[0], rest[0])
-        elif kind is Demote and known:
+        elif kind is DemoteVoter and known:
             after[name] = (known[0], b"")
         elif kind is RemoveMember:
             after.pop(name, None)
         if not is_late and after != model and any(journal for _, journal in after.values()):
             model, last = after, index
-        assert history.ledger.membership_index == last
+        assert history.ledger.last_membership_change_index == last
         assert {n: (m.address, m.journal_id) for n, m in history.ledger.members.items()} == model

@@ -15,14 +15,14 @@ from crowd.ledger import Ledger
 from crowd.ledger.snapshot_header import DIGEST_EVERY, DIGESTS_KEPT
 from crowd.model.command import (
     AddMember,
+    AllowCompaction,
     OperatorRequest,
-    PauseOrResume,
-    Purge,
-    Release,
+    PauseOrResumeConsumer,
+    PurgeDeadLetters,
     RemoveConsumer,
-    Replay,
+    ReplayDeadLetters,
     SettleDeadLetters,
-    Skip,
+    SkipMessages,
     StoredRetryState,
     StoreRetryStates,
 )
@@ -371,7 +371,7 @@ def play_one(history, model, session, what, *given_):
     elif what == "release":
         floor = history.ledger.applied_index - given_[0]
         if floor > 0:
-            history.apply(Release(floor))
+            history.apply(AllowCompaction(floor))
             model.release(floor)
     elif what == "conclude":
         consumer_id, numbers = given_
@@ -379,7 +379,7 @@ def play_one(history, model, session, what, *given_):
         model.remove(numbers, "delivered", lambda letter: letter[3] == consumer_id)
     elif what == "purge":
         reason, numbers = given_
-        history.apply(Purge(reason, tuple(numbers)))
+        history.apply(PurgeDeadLetters(reason, tuple(numbers)))
         if reason == "operator":
             model.remove(numbers, "purged", lambda letter: True)
         else:
@@ -399,7 +399,7 @@ def play_keyed(history, model, session, index, messages, repeats):
     number = history.accept_keyed(session, *messages)
     again = history.commands[-1]
     for _ in range(repeats + 1):
-        packed = history.ledger.sessions.duplicate_ranges_in_proposal(session, number)
+        packed = history.ledger.sessions.packed_duplicates_of_proposal(session, number)
         assert spread(unpack_duplicate_spans(packed)) == left_out
         assert (
             history.ledger.sessions.first_position_of_proposal(session, number)
@@ -442,7 +442,7 @@ def play_to_one(history, model, index, what, consumer_id, *given_):
         history.create_dead_letters(consumer_id, *letter_payloads, target=target)
         model.create_dead_letters(consumer_id, positions, state, target, index, messages)
     elif what == "replay":
-        history.apply(Replay(consumer_id, tuple(given_[0])))
+        history.apply(ReplayDeadLetters(consumer_id, tuple(given_[0])))
         if name is not None:
             model.replay(consumer_id, given_[0])
     elif what == "remember":
@@ -452,7 +452,7 @@ def play_to_one(history, model, index, what, consumer_id, *given_):
         if name is not None:
             model.remembered[consumer_id] = command
     elif what == "pass":
-        history.apply(Skip(consumer_id, given_[0]))
+        history.apply(SkipMessages(consumer_id, given_[0]))
         if name is not None:
             model.skip(name, given_[0])
     else:
@@ -662,13 +662,13 @@ def scripted() -> Ledger:
     steps.append(("keyed", [(2, 18, "r"), (1, 39, "s"), (3, 99, "r"), (3, 19, "r")], 0))
     *_, (history, _) = play(steps)
     assert history.ledger.released_position > 0
-    history.apply(AddMember("d", "d:2104", history.ledger.membership_index))
+    history.apply(AddMember("d", "d:2104", history.ledger.last_membership_change_index))
     for node in "cb":
         history.define(route("/more"), consumer("c3", "/more"), node=node)
         history.accept(history.open(node), 1, 4)
     for nonce in (b"2" * 16, b"3" * 16):
         history.accept(history.open("b", nonce), 2, 4)
-    history.apply(PauseOrResume(2, "pause"))
+    history.apply(PauseOrResumeConsumer(2, "pause"))
     make_some_letters(history)
     return history.ledger
 
@@ -683,13 +683,13 @@ def make_some_letters(history: History) -> None:
             4, *(dead_letter_payload(first + n, state, detail="w" * n) for n in range(begin, end))
         )
     history.create_dead_letters(5, first + 3, first + 7)
-    history.apply(Replay(2, (1, 2, 5)))
-    history.apply(Replay(5, (7, 76)))
+    history.apply(ReplayDeadLetters(2, (1, 2, 5)))
+    history.apply(ReplayDeadLetters(5, (7, 76)))
     history.apply(SettleDeadLetters(2, (2,)))
     history.apply(SettleDeadLetters(4, (51,)))
-    history.apply(Purge("operator", (10,)))
+    history.apply(PurgeDeadLetters("operator", (10,)))
     history.create_dead_letters(4, dead_letter_payload(first + 53))
-    history.apply(Skip(4, first + 90))
+    history.apply(SkipMessages(4, first + 90))
     for consumer_id, retry_states in ((1, ()), (4, (StoredRetryState(first + 95, 0, 3, 5, 9),))):
         history.apply(StoreRetryStates(consumer_id, 0, 5, 7, retry_states))
     for name in (b"1" * 16, b"2" * 16, b"1" * 16):

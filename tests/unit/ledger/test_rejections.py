@@ -7,12 +7,12 @@ import pytest
 from crowd.ledger import Ledger
 from crowd.ledger.rejections import RejectedWrites
 from crowd.model.command import (
-    Accept,
-    Define,
-    RaiseFormat,
-    Reject,
-    Release,
-    Settle,
+    AcceptMessages,
+    AllowCompaction,
+    ApplyConfig,
+    RecordRejectedWrites,
+    SettleMessages,
+    UpgradeLogFormat,
     decode_command,
     encode_command,
 )
@@ -24,8 +24,8 @@ from tests.unit.delivery.rig import Cluster, consumer, stored
 @pytest.fixture
 def cluster():
     made = Cluster(consumer("api"), consumer("audit"))
-    made.append(RaiseFormat(3))
-    made.append(Define("a", b"k" * 32, (), (), IdempotencyKeyLimits(count_max=320)))
+    made.append(UpgradeLogFormat(3))
+    made.append(ApplyConfig("a", b"k" * 32, (), (), IdempotencyKeyLimits(count_max=320)))
     return made
 
 
@@ -35,7 +35,7 @@ def accept(cluster, key, request=0):
     last, number = cluster.ledger.last_position, cluster.number
     digests = b"%014d" % key + b"me" + b"%016d" % request
     cluster.append(
-        Accept(
+        AcceptMessages(
             cluster.session,
             number,
             number,
@@ -60,7 +60,7 @@ def restart(cluster):
 def test_rejection_releases_its_key_and_no_other(cluster, rejected, request_number, restarts):
     """The key may be in a sealed or the open segment of either partition."""
     assert all(accept(cluster, key) for key in range(1, 56))
-    cluster.append(Reject(1, (rejected,), False))
+    cluster.append(RecordRejectedWrites(1, (rejected,), False))
     if restarts:
         restart(cluster)
     assert [key for key in range(1, 56) if accept(cluster, key, request_number)] == [rejected]
@@ -71,24 +71,24 @@ def test_rejection_releases_its_key_and_no_other(cluster, rejected, request_numb
 
 @pytest.mark.parametrize("position", range(1, 30))
 def test_position_is_not_mistaken_for_a_command_kind(position):
-    reject = Reject(1, (position,), False)
+    reject = RecordRejectedWrites(1, (position,), False)
     assert decode_command(encode_command(reject)) == reject
 
 
 def test_rejection_of_a_delivered_write_has_no_effect(cluster):
     accept(cluster, 1)
-    cluster.append(Settle(1, ((1, 1),)))
-    cluster.append(Reject(1, (1, 2), False))
+    cluster.append(SettleMessages(1, ((1, 1),)))
+    cluster.append(RecordRejectedWrites(1, (1, 2), False))
     assert [cluster.ledger.final_outcome(each, 1) for each in (1, 2)] == ["delivered", None]
     assert not accept(cluster, 1)
 
 
 def test_released_rejection_is_not_reported_as_delivered(cluster):
     accept(cluster, 1)
-    cluster.append(Reject(1, (1,), False))
+    cluster.append(RecordRejectedWrites(1, (1,), False))
     restart(cluster)
     assert [cluster.ledger.final_outcome(each, 1) for each in (1, 2)] == ["rejected"] * 2
-    cluster.append(Release(cluster.ledger.applied_index))
+    cluster.append(AllowCompaction(cluster.ledger.applied_index))
     restart(cluster)
     assert cluster.ledger.final_outcome(1, 1) == "settled"
     assert accept(cluster, 1)
@@ -97,7 +97,7 @@ def test_released_rejection_is_not_reported_as_delivered(cluster):
 def test_replays_cannot_start_before_rejections_that_were_dropped(cluster):
     cluster.ledger._rejections = RejectedWrites(ranges_max=100)
     cluster.accept(*[b"x"] * 202)
-    cluster.append(Reject(1, tuple(range(1, 202, 2)), False))
+    cluster.append(RecordRejectedWrites(1, tuple(range(1, 202, 2)), False))
     assert cluster.ledger.last_position_too_old_to_replay == 127
     cluster.define(consumer("new"))
     assert cluster.ledger.pending_positions(3, 0, 1000) == list(range(128, 203, 2))

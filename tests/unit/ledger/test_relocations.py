@@ -11,13 +11,13 @@ from crowd.ledger import Ledger
 from crowd.ledger.backlog import cluster_backlog, cluster_backlog_upper_bound
 from crowd.model.codec import pack, unpack
 from crowd.model.command import (
-    Accept,
-    Erase,
-    RaiseFormat,
-    Release,
-    Relocate,
+    AcceptMessages,
+    AllowCompaction,
+    EraseMessages,
+    RelocateMessages,
     RemoveConsumer,
-    Skip,
+    SkipMessages,
+    UpgradeLogFormat,
     decode_command,
     encode_command,
 )
@@ -36,14 +36,14 @@ EMPTY_DISK = SimpleNamespace(
 
 def copies(after, through, *positions):
     count = len(positions)
-    return Relocate(after, through, positions, (7,) * count, (b"mmm",) * count)
+    return RelocateMessages(after, through, positions, (7,) * count, (b"mmm",) * count)
 
 
 @pytest.fixture
 def history():
     """Return a history: positions 1 and 6 are pending for the mailer, and the rest are settled."""
     history = History(chunk_rows=1)
-    history.apply(RaiseFormat(3))
+    history.apply(UpgradeLogFormat(3))
     history.define(
         route("/mail"), route("/orders"), consumer("mailer", "/mail"), consumer("shop", "/orders")
     )
@@ -56,7 +56,7 @@ def history():
 
 
 def releases(history, floor):
-    history.apply(Release(floor))
+    history.apply(AllowCompaction(floor))
     return history.ledger.released_index == floor
 
 
@@ -128,7 +128,7 @@ def test_a_checkpoint_with_altered_records_is_rejected(history):
         copies(2, 5, 6),
         copies(0, 5, 3, 2),
         copies(5, 4),
-        Relocate(0, 5, (1,), (), (b"m",)),
+        RelocateMessages(0, 5, (1,), (), (b"m",)),
     ],
 )
 def test_an_inconsistent_command_is_rejected(command):
@@ -144,7 +144,7 @@ class Pair:
         self.history, self.compacted = History(), Ledger(chunk_rows=2)
         self.full = self.history.ledger
         self.compacted.apply_noop(1, 0)
-        self.history.apply(RaiseFormat(3))
+        self.history.apply(UpgradeLogFormat(3))
         self.history.define(route("/a"), route("/b"), route("/c"), consumer("c0", "/a"))
         self.session, self.number = self.history.open(), 0
         self.accepted = {}
@@ -174,7 +174,9 @@ class Pair:
         routes = tuple(self.rng.choices((1, 2, 3), (1, 5, 5), k=self.rng.randint(1, 5)))
         messages = tuple(b"m" + self.rng.randbytes(self.rng.randrange(40)) for _ in routes)
         self.number, first = self.number + 1, self.full.last_position + 1
-        index = self.history.apply(Accept(self.session, self.number, self.number, routes, messages))
+        index = self.history.apply(
+            AcceptMessages(self.session, self.number, self.number, routes, messages)
+        )
         for position, (on, message) in enumerate(zip(routes, messages, strict=True), first):
             self.accepted[position] = message, 1_000_000 * index
             for number, pending in self.pending.items():
@@ -184,8 +186,8 @@ class Pair:
     def accept_garbage(self):
         """Accept a large message that nobody needs, so that relocation pays off."""
         self.number, position = self.number + 1, self.full.last_position + 1
-        self.history.apply(Accept(self.session, self.number, self.number, (3,), (GARBAGE,)))
-        self.history.apply(Erase((position,)))
+        self.history.apply(AcceptMessages(self.session, self.number, self.number, (3,), (GARBAGE,)))
+        self.history.apply(EraseMessages((position,)))
         self.sync()
 
     def settle(self):
@@ -196,14 +198,14 @@ class Pair:
         last = first + self.rng.choice((0, 3, 30))
         if self.rng.random() < 0.05:
             first = 1
-            self.history.apply(Skip(number, last))
+            self.history.apply(SkipMessages(number, last))
         else:
             self.history.settle(number, (first, last))
         self.pending[number] -= set(range(first, last + 1))
 
     def erase(self):
         position = self.rng.randint(1, self.full.last_position + 1)
-        self.history.apply(Erase((position,)))
+        self.history.apply(EraseMessages((position,)))
         for pending in self.pending.values():
             pending.discard(position)
 
@@ -226,7 +228,7 @@ class Pair:
         floor = max(1, self.full.applied_index - self.rng.randrange(10))
         pinned = SimpleNamespace(
             index=floor,
-            last_position=self.full.position_index.first_position_at_or_after_offset(floor + 1, 0)
+            last_position=self.full.position_index.first_position_from_log_location(floor + 1, 0)
             - 1,
         )
         if floor > self.full.released_index:
@@ -235,7 +237,7 @@ class Pair:
                     self.rng.choice((self.accept, self.settle, self.define))()
                 self.history.apply(command)
                 self.sync()
-            self.history.apply(Release(floor))
+            self.history.apply(AllowCompaction(floor))
             assert self.full.released_index == floor
 
     def check(self):

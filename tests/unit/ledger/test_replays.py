@@ -7,7 +7,13 @@ import pytest
 
 from crowd.config.replays import build_replay_consumer
 from crowd.ledger import Ledger
-from crowd.model.command import Erase, PauseOrResume, RaiseFormat, Release, RemoveConsumer
+from crowd.model.command import (
+    AllowCompaction,
+    EraseMessages,
+    PauseOrResumeConsumer,
+    RemoveConsumer,
+    UpgradeLogFormat,
+)
 from tests.unit.ledger.history import History, consumer, route
 
 CRM = consumer("crm", "/x", from_="beginning")
@@ -17,7 +23,7 @@ CRM = consumer("crm", "/x", from_="beginning")
 def history():
     """Return a history of ten settled messages, the odd ones on /x."""
     history = History()
-    history.apply(RaiseFormat(2))
+    history.apply(UpgradeLogFormat(2))
     history.define(route("/x"), route("/y"), CRM)
     session = history.open()
     for _ in range(5):
@@ -57,9 +63,9 @@ def test_replay_range_is_clamped_to_the_log(history, first, last, taken):
 
 
 def test_preview_matches_the_initial_backlog(history):
-    history.apply(Erase((5,)))
+    history.apply(EraseMessages((5,)))
     definition = build_replay_consumer(CRM, "crm.replay-1", ("/x",), "50/s", 2, 8)
-    foreseen = history.ledger.build_preview_consumer(definition)
+    foreseen = history.ledger.build_dry_run_consumer(definition)
     before = history.ledger.state_digest()
     assert (foreseen.backlog, foreseen.backlog_bytes) == (2, 6)
     assert history.ledger.state_digest() == before
@@ -94,11 +100,11 @@ def test_removing_parent_removes_its_replays_but_not_the_reverse(history):
 def test_pausing_a_consumer_pauses_its_replays(history):
     """The service may be down on purpose. A replay can also be paused on its own."""
     first = begin(history, 3, 8)
-    history.apply(PauseOrResume(1, "pause"))
+    history.apply(PauseOrResumeConsumer(1, "pause"))
     second = begin(history, 1, 8, name="crm.replay-2")
     assert (first.paused, second.paused) == (True, True)
-    history.apply(PauseOrResume(1, "resume"))
-    history.apply(PauseOrResume(second.id, "pause"))
+    history.apply(PauseOrResumeConsumer(1, "resume"))
+    history.apply(PauseOrResumeConsumer(second.id, "pause"))
     known = history.ledger.consumers[1]
     assert (known.paused, first.paused, second.paused) == (False, False, True)
 
@@ -108,7 +114,7 @@ def test_replay_retains_messages_without_causing_backpressure(history):
     replay = begin(history, 3, 8)
     ledger = history.ledger
     assert (ledger.lowest_watermark, ledger.backlog_messages, ledger.backlog_bytes) == (2, 0, 0)
-    history.apply(PauseOrResume(replay.id, "pause"))
+    history.apply(PauseOrResumeConsumer(replay.id, "pause"))
     history.accept(history.session, 1)
     assert (ledger.backlog_messages, ledger.backlog_bytes, ledger.bytes_drained_from_backlog) == (
         1,
@@ -116,11 +122,11 @@ def test_replay_retains_messages_without_causing_backpressure(history):
         30,
     )
     assert not ledger.routes_with_full_backlog()
-    history.apply(Release(ledger.applied_index))
+    history.apply(AllowCompaction(ledger.applied_index))
     assert ledger.released_index == 0, "position 3 is needed"
     history.settle(replay.id, (3, 8))
     history.settle(1, (11, 11))
-    history.apply(Release(ledger.applied_index))
+    history.apply(AllowCompaction(ledger.applied_index))
     assert ledger.released_position == 11
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from crowd.ledger import Ledger
 from crowd.ledger.message_status import message_status_of
-from crowd.model.command import Define, RaiseFormat, Release, RemoveMember
+from crowd.model.command import AllowCompaction, ApplyConfig, RemoveMember, UpgradeLogFormat
 from crowd.model.definition import ROUTES_MAX
 from crowd.model.message import Position
 from tests.unit.ledger.history import History, consumer, route
@@ -22,7 +22,7 @@ def paths(week):
 @pytest.fixture
 def history():
     history = History()
-    history.apply(RaiseFormat(2))
+    history.apply(UpgradeLogFormat(2))
     history.define(consumer("all"))
     return history
 
@@ -52,10 +52,10 @@ def test_unreferenced_routes_are_evicted_at_the_limit(history):
 def test_route_referenced_by_one_file_is_kept(history):
     change(history, 1)
     change(history, 2, "ab")
-    changed = Define("a", b"3" * 32, tuple(map(route, paths(3))), ())
+    changed = ApplyConfig("a", b"3" * 32, tuple(map(route, paths(3))), ())
     assert history.ledger.count_routes_and_consumers_after_merge(changed) == (3 * MANY, 1)
     assert change(history, 3, "a") == 2 * MANY
-    history.apply(RemoveMember("c", history.ledger.membership_index))
+    history.apply(RemoveMember("c", history.ledger.last_membership_change_index))
     assert change(history, 3, "a") == 2 * MANY
     assert history.ledger.route_id("/1/0") is None
 
@@ -69,7 +69,7 @@ def test_route_is_kept_while_its_messages_are_retained(history):
     assert change(history, 3) == 2 * MANY + 2
     assert history.ledger.route_id("/1/4") == 5
     history.settle(1, (1, 3))
-    history.apply(Release(last))
+    history.apply(AllowCompaction(last))
     assert message_status_of(history.ledger, Position(1)).route == "/1/4"
     assert change(history, 4) == 2 * MANY
     assert history.ledger.route_id("/1/4") is None
@@ -86,7 +86,7 @@ def test_format_1_routes_are_kept_until_every_file_is_reapplied():
     few = [route(f"/old/{number}") for number in range(900)]
     for node in "abc":
         history.define(*few, node=node)
-    history.apply(RaiseFormat(2))
+    history.apply(UpgradeLogFormat(2))
     change(history, 1, "ab")
     change(history, 2, "ab")
     assert change(history, 3, "ab") == 900 + 2 * MANY

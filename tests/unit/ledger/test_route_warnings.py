@@ -10,7 +10,7 @@ from crowd.ledger.route_warnings import (
     no_consumer_warning_text,
     routes_without_consumer,
 )
-from crowd.model.command import OpenSession, Release, RemoveConsumer
+from crowd.model.command import AllowCompaction, OpenSession, RemoveConsumer
 from crowd.model.definition import RouteDefinition
 from tests.unit.ledger.history import History, consumer, route
 
@@ -68,7 +68,7 @@ def test_unconsumed_count_covers_messages_that_no_consumer_received(history):
 
 def test_unconsumed_count_excludes_released_messages(history):
     history.settle(1, (11, 14))
-    history.apply(Release(history.ledger.applied_index))
+    history.apply(AllowCompaction(history.ledger.applied_index))
     assert count_messages_no_consumer_will_get(history.ledger, consumer("new")) == 0
 
 

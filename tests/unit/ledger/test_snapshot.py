@@ -48,7 +48,7 @@ def query_results(ledger: Ledger) -> list[object]:
                 [
                     (
                         ledger.sessions.first_position_of_proposal(session, n),
-                        ledger.sessions.duplicate_ranges_in_proposal(session, n),
+                        ledger.sessions.packed_duplicates_of_proposal(session, n),
                     )
                     for n in range(90)
                 ],
@@ -68,10 +68,10 @@ def query_results(ledger: Ledger) -> list[object]:
         ledger.expired_dead_letters(2**62, 999),
         dict(ledger.members),
         dict(ledger.routes),
-        dict(ledger.config_file_hashes),
+        dict(ledger.config_hash_by_node),
         dict(ledger.digests),
         (
-            ledger.membership_index,
+            ledger.last_membership_change_index,
             ledger.released_index,
             ledger.released_position,
             ledger.position_index.run_count,

@@ -16,29 +16,29 @@ from crowd.model.command import (
     MESSAGES_MAX,
     NO_FILE_HASH,
     PROPOSALS_MAX,
-    Accept,
+    AcceptMessages,
     AddMember,
+    AllowCompaction,
+    ApplyConfig,
     BootstrapCluster,
     CreateDeadLetters,
     DeadLetterPayload,
-    Define,
-    Demote,
+    DemoteVoter,
     Member,
     OpenSession,
     OperatorRequest,
-    PauseOrResume,
-    Promote,
-    Purge,
-    RaiseFormat,
-    Release,
+    PauseOrResumeConsumer,
+    PromoteLearner,
+    PurgeDeadLetters,
     RemoveConsumer,
     RemoveMember,
-    Replay,
-    Settle,
+    ReplayDeadLetters,
     SettleDeadLetters,
-    Skip,
+    SettleMessages,
+    SkipMessages,
     StoredRetryState,
     StoreRetryStates,
+    UpgradeLogFormat,
     decode_command,
     encode_command,
     encode_log_time,
@@ -47,10 +47,10 @@ from crowd.model.command import (
 from crowd.model.definition import (
     ConsumerDefinition,
     ConsumerStartPoint,
-    Retry,
+    RetryPolicy,
     RouteDefinition,
     definition_as_cbor_values,
-    parse_start_point,
+    parse_consumer_start_point,
 )
 from crowd.model.errors import MalformedCommandError, UnsupportedFormatError
 from crowd.model.struct import INTEGER_MAX
@@ -82,7 +82,7 @@ CONSUMER = st.builds(
     NAME,
     st.sampled_from(["now", "beginning", "position:1", f"position:{INTEGER_MAX}"])
     | st.integers(0, 59).map("2026-11-24T12:00:{:02}Z".format),
-    st.builds(Retry, AMOUNT, st.floats(1, 1000) | st.integers(1, 1000), AMOUNT, AMOUNT),
+    st.builds(RetryPolicy, AMOUNT, st.floats(1, 1000) | st.integers(1, 1000), AMOUNT, AMOUNT),
     AMOUNT,
     st.sampled_from(["refuse", "skip"]),
     options=OPTIONS,
@@ -95,7 +95,7 @@ def accepts(draw):
     number = low + draw(st.integers(0, PROPOSALS_MAX - 1))
     messages = draw(st.lists(st.binary(max_size=30), min_size=1, max_size=6).map(tuple))
     routes = tuple(draw(COUNTED) for _ in messages)
-    return Accept(draw(COUNTED), number, low, routes, messages)
+    return AcceptMessages(draw(COUNTED), number, low, routes, messages)
 
 
 def increasing(values):
@@ -143,7 +143,7 @@ def retry_state_commands(draw):
 def settles(draw):
     bounds = draw(st.sets(COUNTED, min_size=2, max_size=8).map(sorted))
     ranges = tuple(zip(bounds[::2], bounds[1::2], strict=False))
-    return Settle(draw(COUNTED), ranges)
+    return SettleMessages(draw(COUNTED), ranges)
 
 
 COMMAND = st.one_of(
@@ -158,36 +158,36 @@ COMMAND = st.one_of(
     accepts(),
     settles(),
     st.builds(
-        Define,
+        ApplyConfig,
         NAME,
         st.binary(min_size=32, max_size=32),
         st.lists(ROUTE, max_size=2).map(tuple),
         st.lists(CONSUMER, max_size=2).map(tuple),
     ),
-    st.builds(Promote, NAME, BYTES_16, COUNTED),
-    st.builds(PauseOrResume, COUNTED, st.sampled_from(["pause", "resume"])),
-    st.builds(RaiseFormat, COUNTED),
+    st.builds(PromoteLearner, NAME, BYTES_16, COUNTED),
+    st.builds(PauseOrResumeConsumer, COUNTED, st.sampled_from(["pause", "resume"])),
+    st.builds(UpgradeLogFormat, COUNTED),
     st.builds(AddMember, NAME, ADDRESS, COUNTED),
-    st.builds(Demote, NAME, COUNTED),
+    st.builds(DemoteVoter, NAME, COUNTED),
     st.builds(RemoveMember, NAME, COUNTED),
-    st.builds(Release, COUNTED),
+    st.builds(AllowCompaction, COUNTED),
     dead_letter_commands(),
     st.builds(SettleDeadLetters, COUNTED, increasing(COUNTED)),
-    st.builds(Replay, COUNTED, increasing(COUNTED)),
-    st.builds(Purge, st.sampled_from(["operator", "age"]), increasing(COUNTED)),
+    st.builds(ReplayDeadLetters, COUNTED, increasing(COUNTED)),
+    st.builds(PurgeDeadLetters, st.sampled_from(["operator", "age"]), increasing(COUNTED)),
     retry_state_commands(),
     st.builds(RemoveConsumer, COUNTED, st.sampled_from(["drop", "refuse"])),
-    st.builds(Skip, COUNTED, COUNTED),
+    st.builds(SkipMessages, COUNTED, COUNTED),
     st.builds(
         OperatorRequest,
         BYTES_16,
         st.builds(RemoveConsumer, COUNTED, st.sampled_from(["drop", "refuse"]))
-        | st.builds(Replay, COUNTED, increasing(COUNTED))
-        | st.builds(Define, NAME, st.just(NO_FILE_HASH), st.just(()), st.tuples(CONSUMER)),
+        | st.builds(ReplayDeadLetters, COUNTED, increasing(COUNTED))
+        | st.builds(ApplyConfig, NAME, st.just(NO_FILE_HASH), st.just(()), st.tuples(CONSUMER)),
     ),
 )
 
-ACCEPT = Accept(5, 7, 6, (1, 2), (b"one", b"two"))
+ACCEPT = AcceptMessages(5, 7, 6, (1, 2), (b"one", b"two"))
 
 
 @given(COMMAND)
@@ -339,7 +339,7 @@ def test_command_with_invalid_fields_is_rejected(fields):
     ],
 )
 def test_consumer_start_position_is_parsed(text, start):
-    assert parse_start_point(text) == start
+    assert parse_consumer_start_point(text) == start
 
 
 @pytest.mark.parametrize(
@@ -355,7 +355,7 @@ def test_definition_with_invalid_start_position_is_rejected(text):
 
 def test_non_canonical_encoding_is_rejected():
     """Overlong integers are rejected, so equal commands always have equal bytes."""
-    good = encode_command(RaiseFormat(1))
+    good = encode_command(UpgradeLogFormat(1))
     assert good == b"\x82\x08\x01"
     for longer in (b"\x82\x08\x18\x01", b"\x98\x02\x08\x01", b"\x82\x18\x08\x01"):
         assert unpack(longer) == (8, 1)
@@ -365,17 +365,17 @@ def test_non_canonical_encoding_is_rejected():
 
 def test_integer_and_float_retry_factors_encode_identically():
     assert encode_both(2) == encode_both(2.0)
-    assert Retry(1, 2, 3, 4) == Retry(1, 2.0, 3, 4)
+    assert RetryPolicy(1, 2, 3, 4) == RetryPolicy(1, 2.0, 3, 4)
 
 
 def encode_both(factor):
-    definition = msgspec.structs.replace(defined(), retry=Retry(1_000_000, factor, 2, 3))
-    return encode_command(Define("a", bytes(32), (), (definition,)))
+    definition = msgspec.structs.replace(defined(), retry=RetryPolicy(1_000_000, factor, 2, 3))
+    return encode_command(ApplyConfig("a", bytes(32), (), (definition,)))
 
 
 def defined():
     return ConsumerDefinition(
-        "c", "http://x", None, (), 1, None, 1, "none", "now", Retry(1, 2, 3, 4), 0, "refuse"
+        "c", "http://x", None, (), 1, None, 1, "none", "now", RetryPolicy(1, 2, 3, 4), 0, "refuse"
     )
 
 

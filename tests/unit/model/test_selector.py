@@ -61,7 +61,7 @@ def test_invalid_selector_is_rejected(text):
 )
 def test_selector_finds_its_value(selector, text, texts):
     view, parsed = view_of(DOCUMENT.encode(), producer="shop"), Selector.parse(selector)
-    assert (view.text(parsed), list(view.texts(parsed))) == (text, texts)
+    assert (view.select_text(parsed), list(view.select_all_texts(parsed))) == (text, texts)
     assert Selector.parse(str(parsed)) == parsed
 
 
@@ -76,13 +76,13 @@ def test_selector_finds_its_value(selector, text, texts):
     ],
 )
 def test_json_is_read_in_any_encoding(view):
-    assert view.json(Selector.parse("json:/type")) == '"café"'.encode()
+    assert view.select_json(Selector.parse("json:/type")) == '"café"'.encode()
 
 
 def test_legacy_form_is_read_in_its_charset():
     name = Selector.parse("form:name")
-    assert view_of(b"name=M%FCller", FORM).text(name) == "Müller"
-    assert view_of(b"name=%E4%E0", FORM + b"; charset=windows-1251").text(name) == "да"
+    assert view_of(b"name=M%FCller", FORM).select_text(name) == "Müller"
+    assert view_of(b"name=%E4%E0", FORM + b"; charset=windows-1251").select_text(name) == "да"
 
 
 def test_fuzz_lookup_of_one_field_agrees_with_parsing_the_whole_form():
@@ -92,9 +92,11 @@ def test_fuzz_lookup_of_one_field_agrees_with_parsing_the_whole_form():
     )
     for _ in range(1_000):
         view = view_of("".join(rng.choices(pieces, k=rng.randrange(8))).encode(), FORM)
-        for name in filter(None, {*view.form(), "a", "+", "=", "%61"}):
+        for name in filter(None, {*view.form_fields(), "a", "+", "=", "%61"}):
             if name.isascii():
-                assert list(view.texts(Selector("form", name))) == view.form().get(name, [])
+                assert list(
+                    view.select_all_texts(Selector("form", name))
+                ) == view.form_fields().get(name, [])
 
 
 def test_multipart_form_has_text_fields_but_no_files():
@@ -103,7 +105,7 @@ def test_multipart_form_has_text_fields_but_no_files():
         part % (b"a", b"", b"1\r\n2") + part % (b"cv", b'; filename="cv.pdf"', b"\xff") + b"--x--"
     )
     view = view_of(body, MULTIPART)
-    assert (view.form(), view.form_has_files()) == ({"a": ["1\r\n2"]}, True)
+    assert (view.form_fields(), view.form_has_files()) == ({"a": ["1\r\n2"]}, True)
 
 
 @pytest.mark.parametrize(
@@ -123,13 +125,13 @@ def test_multipart_form_has_text_fields_but_no_files():
 def test_unreadable_body_is_an_error_every_time(selector, view, reason):
     for _ in range(2):
         with pytest.raises(UnreadableBodyError, match=reason):
-            view.text(Selector.parse(selector))
-    assert view.text(Selector.parse("header:x-tag")) == "a, b"
+            view.select_text(Selector.parse(selector))
+    assert view.select_text(Selector.parse("header:x-tag")) == "a, b"
 
 
 @pytest.mark.parametrize("selector", ["json:/a", "form:a"])
 def test_empty_body_has_no_values(selector):
-    assert view_of().text(Selector.parse(selector)) is None
+    assert view_of().select_text(Selector.parse(selector)) is None
 
 
 def test_fuzz_agrees_with_other_encoders_and_survives_corruption():
@@ -143,18 +145,18 @@ def test_fuzz_agrees_with_other_encoders_and_survives_corruption():
         name = rng.choice(list(fields))
         pointer = "json:/" + name.replace("~", "~0").replace("/", "~1")
         query = urlencode(fields)
-        assert view_of(query.encode(), FORM).form() == parse_qs(query)
+        assert view_of(query.encode(), FORM).form_fields() == parse_qs(query)
         for selector, body, content_type in (
             (pointer, json.dumps(fields, ensure_ascii=rng.random() < 0.5).encode(), b""),
             (f"form:{name}", query.encode(), FORM),
             (f"form:{name}", encode_multipart(fields, "x")[1], MULTIPART),
         ):
             parsed = Selector.parse(selector)
-            assert view_of(body, content_type).text(parsed) == fields[name]
+            assert view_of(body, content_type).select_text(parsed) == fields[name]
             corrupt = bytearray(body)
             corrupt[rng.randrange(len(body))] = rng.choice(b'\0\xff"\\{[,\r-%')
             try:
-                texts = view_of(bytes(corrupt), content_type).texts(parsed)
+                texts = view_of(bytes(corrupt), content_type).select_all_texts(parsed)
             except UnreadableBodyError:
                 continue
             assert all(text.encode() is not None for text in texts)

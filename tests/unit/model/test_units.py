@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from crowd.model.units import (
     DURATION_UNITS,
     SIZE_UNITS,
-    canonical_rate,
     format_utc_time,
+    normalize_rate_unit,
     parse_duration_us,
     parse_iso_time_us,
     parse_rate_per_s,
@@ -83,8 +83,8 @@ def test_ambiguous_size_is_rejected(text):
 
 def test_rates_and_times_are_normalized_for_the_log():
     """Older versions, which accept fewer spellings, must be able to read the log."""
-    assert canonical_rate("200 per second") == "200/s"
-    assert canonical_rate("36 / h") == "36 / h"
+    assert normalize_rate_unit("200 per second") == "200/s"
+    assert normalize_rate_unit("36 / h") == "36 / h"
     assert format_utc_time(parse_iso_time_us("2026-11-24T13:00:00+01:00")) == "2026-11-24T12:00:00Z"
     assert format_utc_time(parse_iso_time_us("2026-11-24 12:00:00.5Z")) == "2026-11-24T12:00:00.5Z"
 

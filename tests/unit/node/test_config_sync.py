@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from crowd.config.loader import from_text
-from crowd.model.command import NO_FILE_HASH, Define, RaiseFormat, RemoveConsumer
+from crowd.model.command import NO_FILE_HASH, ApplyConfig, RemoveConsumer, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_sync import ConfigSync, describe_config_drift, describe_overridden_consumers
 from tests.unit.ledger.history import History
@@ -25,7 +25,7 @@ def read(history, text, nodes="abc"):
     """Apply `text` to the ledger as each node's file and return the parsed configuration."""
     found = from_text(text, "f")
     for node in nodes:
-        file = Define(node, found.file_hash, found.routes, found.consumers, found.idempotency)
+        file = ApplyConfig(node, found.file_hash, found.routes, found.consumers, found.idempotency)
         history.apply(file)
     return found
 
@@ -53,11 +53,13 @@ def test_consumer_changed_or_removed_by_an_operator_is_reported():
     """Reloading the unchanged file would not undo the operator's change."""
     history = History()
     own = read(history, FILE)
-    history.apply(Define("a", NO_FILE_HASH, (), from_text(FILE + "concurrency = 1", "f").consumers))
+    history.apply(
+        ApplyConfig("a", NO_FILE_HASH, (), from_text(FILE + "concurrency = 1", "f").consumers)
+    )
     assert "but the cluster's definition of api was changed or removed" in describe_config_drift(
         own, history.ledger
     )
-    history.apply(Define("a", NO_FILE_HASH, (), own.consumers))
+    history.apply(ApplyConfig("a", NO_FILE_HASH, (), own.consumers))
     assert describe_config_drift(own, history.ledger) == "all nodes have the same configuration"
     history.apply(RemoveConsumer(history.ledger.consumer_id("api"), "drop"))
     assert "`crowd consumer apply`" in describe_overridden_consumers(own, history.ledger)
@@ -75,7 +77,7 @@ def test_consumer_missing_from_every_file_is_reported():
 def test_new_default_key_format_is_not_drift_during_an_upgrade():
     queue = FILE.replace("http:", "kafka:") + 'kafka.topic = "t"\norder = "json:/shop"\n'
     history = History()
-    history.apply(RaiseFormat(2))
+    history.apply(UpgradeLogFormat(2))
     read(history, queue + 'key_format = "json"')  # as 0.2.0 reads the file without this line
     upgraded = from_text(queue, "f")
     assert (
@@ -83,7 +85,7 @@ def test_new_default_key_format_is_not_drift_during_an_upgrade():
     )
     changed = from_text(queue + "concurrency = 1", "f")
     assert "groups of nodes: a / b, c." in describe_config_drift(changed, history.ledger)
-    history.apply(RaiseFormat(3))
+    history.apply(UpgradeLogFormat(3))
     assert "groups of nodes: a / b, c." in describe_config_drift(upgraded, history.ledger)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.loader import from_text
-from crowd.model.command import NO_FILE_HASH, Define, RemoveConsumer
+from crowd.model.command import NO_FILE_HASH, ApplyConfig, RemoveConsumer
 from crowd.node.consumer_warnings import FILE_NAME, ConsumerWarningTracker
 from tests.unit.ledger.history import History
 
@@ -38,10 +38,10 @@ class Node:
         if "a" in nodes:
             self.own = file
         for node in nodes:
-            self.apply(Define(node, file.file_hash, file.routes, file.consumers))
+            self.apply(ApplyConfig(node, file.file_hash, file.routes, file.consumers))
 
     def add_by_command(self, text):
-        self.apply(Define("a", NO_FILE_HASH, (), from_text(HEAD + text, "f").consumers))
+        self.apply(ApplyConfig("a", NO_FILE_HASH, (), from_text(HEAD + text, "f").consumers))
 
     @property
     def found(self):

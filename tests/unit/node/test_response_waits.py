@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from crowd.delivery.response_waiters import ResponseWaiters, WaitResult
-from crowd.model.command import Define, RaiseFormat, Reject, Settle
+from crowd.model.command import ApplyConfig, RecordRejectedWrites, SettleMessages, UpgradeLogFormat
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import ResponseReceiver
 from crowd.node.response_waits import WAITS_MAX, ConsumerResponseWaits
@@ -127,7 +127,7 @@ def test_wait_times_out_and_ignores_a_late_result(cluster):
 
 def test_wait_for_a_settled_message_returns_immediately(cluster):
     cluster.fill(1)
-    cluster.engines[cluster.leader].propose(Settle(consumer=FIRST, ranges=((1, 1),)))
+    cluster.engines[cluster.leader].propose(SettleMessages(consumer=FIRST, ranges=((1, 1),)))
     cluster.run(0.5)
     results = wait(cluster, cluster.followers[0], 1)
     cluster.run(0.1)
@@ -155,7 +155,9 @@ def test_wait_for_an_unknown_consumer_returns_immediately(cluster):
 def test_wait_ignores_results_of_other_consumers(cluster, leads):
     """An idempotency key may be reused after another consumer has become first in the file."""
     second = msgspec.structs.replace(REST_API, name="second")
-    cluster.engines[cluster.leader].propose(Define("a", b"g" * 32, (LEADS,), (REST_API, second)))
+    cluster.engines[cluster.leader].propose(
+        ApplyConfig("a", b"g" * 32, (LEADS,), (REST_API, second))
+    )
     cluster.run(0.1)
     cluster.fill(1)
     name = cluster.leader if leads else cluster.followers[0]
@@ -202,7 +204,10 @@ def test_wait_continues_with_the_next_leader(cluster):
 @pytest.mark.parametrize("fails_over", [True, False])
 @pytest.mark.parametrize(
     ("outcome", "expected"),
-    [(Settle(FIRST, ((1, 1),)), ("delivered", 502)), (Reject(FIRST, (1,), False), ("rejected", 0))],
+    [
+        (SettleMessages(FIRST, ((1, 1),)), ("delivered", 502)),
+        (RecordRejectedWrites(FIRST, (1,), False), ("rejected", 0)),
+    ],
 )
 def test_client_whose_response_is_lost_learns_the_outcome(cluster, outcome, expected, fails_over):
     """The outcome comes from the next leader, or from the local ledger when the wait ends.
@@ -211,7 +216,7 @@ def test_client_whose_response_is_lost_learns_the_outcome(cluster, outcome, expe
     """
     cluster.fill(1)
     leader = cluster.engines[cluster.leader]
-    leader.propose(RaiseFormat(3))
+    leader.propose(UpgradeLogFormat(3))
     results = wait(cluster, cluster.followers[0], 1, within_s=8.0)
     cluster.run(0.3)
     leader.propose(outcome)

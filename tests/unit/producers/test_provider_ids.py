@@ -7,7 +7,7 @@ import gzip
 import pytest
 
 from crowd.config.loader import from_text, load_with_settings_report
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.model.idempotency import NO_KEY, unpack_key_records
 from crowd.producers.admission.body_check import SMALL_BYTES, BodyCheck, body_check_settings
@@ -192,7 +192,7 @@ def test_only_small_bodies_are_parsed_in_the_reactor():
 @pytest.mark.parametrize(("value", "version"), [("'json:/id'", 3), ("'event'", 0), ("'header'", 0)])
 def test_selector_needs_log_format_3(value, version):
     file = from_text(f"{ROUTE}idempotency = {value}", "a")
-    command = Define("a", file.file_hash, file.routes, (), file.idempotency)
+    command = ApplyConfig("a", file.file_hash, file.routes, (), file.idempotency)
     assert required_log_format(command) == (
         version,
         f"option idempotency of route {PATH}" if version else "",

@@ -7,7 +7,7 @@ import pytest
 from crowd.admin.ops.search_filter import MessageMatcher, SearchCriteria
 from crowd.config.loader import from_text, load_with_settings_report
 from crowd.model.body_search import BodySearch
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError, NoQuorumError
 from crowd.model.idempotency import BulkRequestResult, DuplicateResult
 from crowd.model.message import Position
@@ -213,5 +213,5 @@ def test_surprising_combinations_get_a_warning(tmp_path, keys, expected):
 
 def test_stored_get_waits_for_every_member_to_support_it():
     configuration = from_text(ROUTE + PIXEL, "test")
-    define = Define("a", configuration.file_hash, configuration.routes, ())
+    define = ApplyConfig("a", configuration.file_hash, configuration.routes, ())
     assert required_log_format(define) == (3, "method GET of route /leads")

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.model.command import FORMAT, Demote, Promote
+from crowd.model.command import FORMAT, DemoteVoter, PromoteLearner
 from crowd.model.errors import CorruptDataError, MalformedError
 from crowd.peers.wire import PROTOCOL_VERSION, Hello
 from crowd.raft.membership import (
@@ -267,14 +267,14 @@ def test_no_change_while_all_journal_ids_match():
 def test_a_voter_with_another_journal_is_demoted_and_then_promoted():
     a = bootstrapped("a", RaftConfiguration(5, 0, CONFIG.members), present="c")
     a.on_peer_hello("b", hello("b", journal_id=ID["d"]))
-    assert a.next_promotion_or_demotion(caught_up("b")) == Demote(name="b", after=5)
+    assert a.next_promotion_or_demotion(caught_up("b")) == DemoteVoter(name="b", after=5)
     a.adopt_newer_config(
         RaftConfiguration(
             9, 0, (member_entry("a"), member_entry("b", votes=False), member_entry("c"))
         )
     )
     a.activate_persisted_config()
-    assert a.next_promotion_or_demotion(caught_up("b")) == Promote(
+    assert a.next_promotion_or_demotion(caught_up("b")) == PromoteLearner(
         name="b", journal_id=ID["d"], after=9
     )
     a.adopt_newer_config(
@@ -302,7 +302,7 @@ def test_learner_is_promoted_only_when_caught_up():
     )
     a.on_peer_hello("d", hello("d"))
     assert a.next_promotion_or_demotion(caught_up("b", "c")) is None
-    assert a.next_promotion_or_demotion(caught_up("d")) == Promote(
+    assert a.next_promotion_or_demotion(caught_up("d")) == PromoteLearner(
         name="d", journal_id=ID["d"], after=9
     )
 
@@ -327,7 +327,7 @@ def test_only_one_of_two_pending_changes_is_chosen():
     )
     a.on_peer_hello("b", hello("b", journal_id=ID["d"]))
     a.on_peer_hello("c", hello("c"))
-    assert a.next_promotion_or_demotion(lambda _: True) == Demote(name="b", after=9)
+    assert a.next_promotion_or_demotion(lambda _: True) == DemoteVoter(name="b", after=9)
 
 
 def test_no_demotion_before_bootstrap_entry_is_applied():

@@ -15,17 +15,17 @@ from twisted.internet.task import Clock
 
 from crowd.model.command import (
     AddMember,
+    ApplyConfig,
     CreateDeadLetters,
     DeadLetterPayload,
-    Define,
-    Demote,
-    Promote,
+    DemoteVoter,
+    PromoteLearner,
     RemoveMember,
-    Settle,
+    SettleMessages,
     decode_logged_command,
     split_time_and_command,
 )
-from crowd.model.definition import ConsumerDefinition, Retry, RouteDefinition
+from crowd.model.definition import ConsumerDefinition, RetryPolicy, RouteDefinition
 from crowd.peers.wire import handshake_mismatch_reason
 from crowd.raft import consensus
 from crowd.raft.interfaces import REGULAR
@@ -40,12 +40,12 @@ from tests.unit.storage.journal.fakes import FaultyFileSystem, ManualWriter
 LEADS = RouteDefinition(path="/leads", methods=("POST",), reads="refuse", upstream=None)
 REST_API = ConsumerDefinition(
     name="rest-api", url="http://127.0.0.1:9", path=None, routes=(), concurrency=1, rate=None,
-    timeout_us=1_000_000, order="none", from_="now", retry=Retry(1, 2.0, 10, 100),
+    timeout_us=1_000_000, order="none", from_="now", retry=RetryPolicy(1, 2.0, 10, 100),
     backlog_bytes=1 << 30, when_full="refuse",
 )  # fmt: skip
 BRISK = CheckpointInterval(entries=10, size_bytes=1 << 20)
 """Checkpoint frequency that is high enough for a short test."""
-CHANGES = (AddMember, Promote, Demote, RemoveMember)
+CHANGES = (AddMember, PromoteLearner, DemoteVoter, RemoveMember)
 
 
 class FakeLinks:
@@ -248,9 +248,9 @@ class Cluster:
             dependencies,
             EngineLimits(5.0, 1 << 30, self.retention_us, checkpoints=self.pace),
         )
-        define = Define(name, b"f" * 32, *self.definitions)
+        define = ApplyConfig(name, b"f" * 32, *self.definitions)
         engine.housekeeper.propose_until(
-            "file", lambda ledger: name in ledger.config_file_hashes, lambda: define
+            "file", lambda ledger: name in ledger.config_hash_by_node, lambda: define
         )
         engine.startService()
         self.engines[name] = engine
@@ -338,7 +338,7 @@ class Cluster:
         ledger = self.engines[self.leader].ledger
         first, last = ledger.watermark(1) + 1, ledger.last_position
         if first <= last:
-            self.engines[self.leader].propose(Settle(consumer=1, ranges=((first, last),)))
+            self.engines[self.leader].propose(SettleMessages(consumer=1, ranges=((first, last),)))
         if wait:
             self.run_until(
                 lambda: all(e.ledger.watermark(1) >= last for e in self.engines.values())

@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from crowd.ledger.relocations import RelocationIndex
-from crowd.model.command import Release
+from crowd.model.command import AllowCompaction
 from crowd.replica.dependencies import DiskSpace
 from crowd.storage.checkpoints import Checkpoint
 from crowd.storage.compaction import (
@@ -141,7 +141,7 @@ def test_i3_messages_needed_by_consumer_are_not_released():
     )
     for watermark, floor in ((0, None), (19, None), (20, 10), (39, 10), (40, 30), (95, 30)):
         made._ledger.lowest_watermark = watermark
-        assert made.next_compaction_command() == (floor and Release(floor=floor))
+        assert made.next_compaction_command() == (floor and AllowCompaction(floor=floor))
 
 
 def test_i3_nothing_is_released_within_retention_period():
@@ -152,7 +152,7 @@ def test_i3_nothing_is_released_within_retention_period():
     made._ledger.lowest_watermark = 100
     for now_us, floor in ((1099, None), (1100, 10), (1199, 10), (1200, 30)):
         made._ledger.log_time_us = now_us
-        assert made.next_compaction_command() == (floor and Release(floor=floor))
+        assert made.next_compaction_command() == (floor and AllowCompaction(floor=floor))
 
 
 def test_retention_is_also_limited_by_bytes():
@@ -166,9 +166,9 @@ def test_retention_is_also_limited_by_bytes():
     made._retention_bytes = 700
     made._ledger.position_index.bytes_after = lambda position: 10 * (100 - position)
     made._ledger.lowest_watermark = 100
-    assert made.next_compaction_command() == Release(floor=10)
+    assert made.next_compaction_command() == AllowCompaction(floor=10)
     made._retention_bytes = 600
-    assert made.next_compaction_command() == Release(floor=30)
+    assert made.next_compaction_command() == AllowCompaction(floor=30)
     made._ledger.lowest_watermark = 19
     assert made.next_compaction_command() is None
 

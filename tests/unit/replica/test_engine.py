@@ -4,7 +4,13 @@ import msgspec
 import pytest
 from twisted.python.failure import Failure
 
-from crowd.model.command import Define, Demote, PauseOrResume, Settle, Skip
+from crowd.model.command import (
+    ApplyConfig,
+    DemoteVoter,
+    PauseOrResumeConsumer,
+    SettleMessages,
+    SkipMessages,
+)
 from crowd.model.errors import (
     BacklogFullError,
     DrainingError,
@@ -166,7 +172,7 @@ def test_commit_of_membership_change_is_sent_to_followers_immediately(cluster):
     """D14: followers need the new configuration even if the leader fails before its next heartbeat."""
     engine = cluster.engines[cluster.leader]
     other = next(name for name in cluster.engines if name != cluster.leader)
-    changed = engine.ledger.membership_index
+    changed = engine.ledger.last_membership_change_index
     engine._last_forwarded.clear()
     assert engine.has_producers_awaiting_commit(other, changed - 1)
     assert not engine.has_producers_awaiting_commit(other, changed)
@@ -331,7 +337,7 @@ def test_d13_leader_validates_own_commands_before_appending(cluster):
     engine = cluster.engines[cluster.leader]
     before = cluster.journals[cluster.leader].last_index
     with pytest.raises(MalformedError):
-        engine.propose(Demote(name="b", after=0))
+        engine.propose(DemoteVoter(name="b", after=0))
     cluster.run(0.5)
     assert cluster.journals[cluster.leader].last_index == before
     cluster.converge()
@@ -341,7 +347,7 @@ def test_leadership_transfer_waits_for_last_proposals(cluster):
     """The successor needs the stopping leader's final entries in its log to be elected."""
     leader, stopped = cluster.leader, []
     term = cluster.engines[leader].raft.term
-    assert cluster.engines[leader].propose(Settle(ConsumerId(1), ((1, 1),)))
+    assert cluster.engines[leader].propose(SettleMessages(ConsumerId(1), ((1, 1),)))
     cluster.engines[leader].stopService().addBoth(stopped.append)
     cluster.run(0.4)
     assert stopped == [None]
@@ -353,7 +359,7 @@ def test_leaving_hooks_run_before_leadership_transfer(cluster):
     """Delivery uses the hook to record its progress in the successor's log."""
     leader = cluster.leader
     engine, hook_results = cluster.engines[leader], []
-    command = PauseOrResume(ConsumerId(1), "pause")
+    command = PauseOrResumeConsumer(ConsumerId(1), "pause")
     engine.leaving_hooks.append(lambda: hook_results.append(engine.propose(command)))
     follower = next(name for name in cluster.names if name != leader)
     cluster.engines[follower].leaving_hooks.append(
@@ -372,7 +378,7 @@ def test_single_node_persists_final_proposals_before_stopping():
     cluster = Cluster(size=1).start().run(2).fill(3)
     (name,) = cluster.names
     engine = cluster.engines[name]
-    command = Settle(consumer=1, ranges=((1, 3),))
+    command = SettleMessages(consumer=1, ranges=((1, 3),))
     engine.leaving_hooks.append(lambda: engine.propose(command))
     ended = []
     engine.stopService().addBoth(ended.append)
@@ -459,7 +465,7 @@ def test_i7_full_backlog_blocks_consumers_routes_on_every_node(cluster):
     engine, names = cluster.engines[cluster.leader], list(cluster.engines)
     other = msgspec.structs.replace(LEADS, path="/other")
     small = msgspec.structs.replace(REST_API, routes=("/leads",), backlog_bytes=5)
-    engine.propose(Define(cluster.leader, bytes(32), (other,), (small,)))
+    engine.propose(ApplyConfig(cluster.leader, bytes(32), (other,), (small,)))
     cluster.run(0.3)
     replies = cluster.post("a", b"x" * 5)
     cluster.run(1)
@@ -469,7 +475,7 @@ def test_i7_full_backlog_blocks_consumers_routes_on_every_node(cluster):
         assert isinstance(error, BacklogFullError)
         assert "rest-api" in error.reason
     open_still = [cluster.post(name, route=2) for name in names]
-    engine.propose(Skip(1, 1))
+    engine.propose(SkipMessages(1, 1))
     cluster.run(1)
     replies = [cluster.post(name) for name in names]
     cluster.run(0.3)
@@ -480,7 +486,7 @@ def test_i7_rejection_starts_with_entry_that_fills_backlog(cluster):
     """Waiting for the periodic check could admit thousands more messages."""
     leader = cluster.leader
     small = msgspec.structs.replace(REST_API, routes=(), backlog_messages=10)
-    cluster.engines[leader].propose(Define(leader, bytes(32), (), (small,)))
+    cluster.engines[leader].propose(ApplyConfig(leader, bytes(32), (), (small,)))
     cluster.run(0.3)
     outcomes = []
     for _ in range(100):

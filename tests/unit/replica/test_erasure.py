@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from crowd.ledger import Ledger
 from crowd.ledger.erasures import ErasureTask
 from crowd.model.command import (
-    Accept,
-    Erase,
-    RaiseFormat,
+    AcceptMessages,
+    EraseMessages,
+    UpgradeLogFormat,
     decode_logged_command,
     encode_command,
     encode_log_time,
@@ -34,14 +34,14 @@ def begin(*names, **options):
     """Start a cluster whose log format supports erasure."""
     cluster = Cluster(**options).start(*names, peers=names or None)
     cluster.run_until(lambda: cluster.leader and cluster.engines[cluster.leader].ledger.tag)
-    cluster.engines[cluster.leader].propose(RaiseFormat(2))
+    cluster.engines[cluster.leader].propose(UpgradeLogFormat(2))
     cluster.run_until(lambda: all(e.ledger.format > 1 for e in cluster.engines.values()))
     return cluster
 
 
 def erase(cluster, *positions, but=()):
     """Propose an erasure and wait until all members except those in `but` have applied it."""
-    assert cluster.engines[cluster.leader].propose(Erase(positions))
+    assert cluster.engines[cluster.leader].propose(EraseMessages(positions))
     ledgers = [engine.ledger for name, engine in cluster.engines.items() if name not in but]
     cluster.run_until(lambda: all(ledger.erasures.is_erased(positions[-1]) for ledger in ledgers))
     return cluster
@@ -163,7 +163,7 @@ def test_checkpoint_does_not_cover_unfinished_erasure():
     cluster.fill(3, SECRET)
     engine = cluster.engines["a"]
     engine.journal.overwrite_entry = lambda entry, done: None  # a stalled disk
-    engine.propose(Erase((2,)))
+    engine.propose(EraseMessages((2,)))
     cluster.run(0.2)
     erase_index = engine.ledger.applied_index
     cluster.fill(40).run(2)
@@ -189,9 +189,9 @@ def test_duplicate_proposals_are_erased_too():
     (first,) = [
         value
         for index in range(2, leader.journal.last_index + 1)
-        if isinstance(value := command_at(leader, index), Accept)
+        if isinstance(value := command_at(leader, index), AcceptMessages)
     ]
-    again = Accept(first.session, first.number, first.low, first.routes, first.messages)
+    again = AcceptMessages(first.session, first.number, first.low, first.routes, first.messages)
     leader.raft.propose(b"\x82\x1b" + bytes(8), encode_command(again))
     leader.scheduler.schedule_tick()
     cluster.run(0.5)
@@ -226,7 +226,7 @@ def test_erasing_released_message_erases_all_released_entries():
     else:
         raise AssertionError("no rows were forgotten")
     assert len(files_containing(cluster)) == 3
-    cluster.engines[cluster.leader].propose(Erase((1,)))
+    cluster.engines[cluster.leader].propose(EraseMessages((1,)))
     cluster.run(0.2).run_until(lambda: settled(cluster))
     assert files_containing(cluster) == []
     cluster.converge()
@@ -263,7 +263,7 @@ def test_corrupt_entry_is_skipped_by_erasure_after_timeout():
     index = engine.ledger.locate_message(2).index
     segment, start, _ = engine.journal._entry_store._reader.locate_record(index)
     cluster.disks["a"].damage(f"/a/{segment.name}", start + 30, b"????")
-    engine.propose(Erase((1, 2, 3)))
+    engine.propose(EraseMessages((1, 2, 3)))
     cluster.run(5)
     assert engine.eraser.entries_left_to_scan
     cluster.run(REPAIR_TIMEOUT_S + 2, step=0.1)
@@ -276,10 +276,10 @@ def test_corrupt_entry_is_skipped_by_erasure_after_timeout():
 
 def test_duplicates_are_erased_when_original_entry_was_compacted():
     """Their original is unknown and they are never read. Messages with a position are kept."""
-    batch = Accept(1, 1, 1, (1, 1, 1), (SECRET,) * 3, b"")
+    batch = AcceptMessages(1, 1, 1, (1, 1, 1), (SECRET,) * 3, b"")
     entry = REGULAR + encode_log_time(1) + encode_command(batch), 9, 1
     positions = SimpleNamespace(
-        first_position_at_or_after_offset=lambda index, _: index - 1,
+        first_position_from_log_location=lambda index, _: index - 1,
         is_message_stored_at=lambda _, place: place == 2,
     )
     ledger = SimpleNamespace(position_index=positions)
@@ -334,12 +334,12 @@ def test_i5_replaying_erased_log_yields_same_ledger(steps, data):
         disk.take(history, index)
         index = ledger.applied_index + 1
         if ledger.format == 1:
-            history.apply(RaiseFormat(2))
+            history.apply(UpgradeLogFormat(2))
         elif ledger.last_position and data.draw(st.integers(0, 3)) == 0:
             positions = data.draw(
                 st.sets(st.integers(1, ledger.last_position), min_size=1, max_size=4)
             )
-            history.apply(Erase(tuple(sorted(positions))))
+            history.apply(EraseMessages(tuple(sorted(positions))))
             gone |= positions
         disk.take(history, index)
         index = ledger.applied_index + 1

@@ -9,12 +9,12 @@ from crowd.ledger import Ledger
 from crowd.model.command import (
     FORMAT,
     NO_FILE_HASH,
+    ApplyConfig,
     BootstrapCluster,
-    Define,
     Member,
     OperatorRequest,
-    RaiseFormat,
-    Settle,
+    SettleMessages,
+    UpgradeLogFormat,
     decode_command,
     decode_logged_command,
     encode_command,
@@ -33,7 +33,7 @@ def using(*names):
     """Return an operator's command that defines a consumer with these options."""
     given = tuple((name, "true") for name in names)
     consumer = msgspec.structs.replace(REST_API, name="audit", options=given)
-    return OperatorRequest(b"o" * 16, Define("a", NO_FILE_HASH, (), (consumer,)))
+    return OperatorRequest(b"o" * 16, ApplyConfig("a", NO_FILE_HASH, (), (consumer,)))
 
 
 @pytest.fixture
@@ -55,10 +55,10 @@ def formats(ledger):
 
 def test_command_unsupported_by_member_waits_and_names_member(formats):
     """Other commands are not blocked."""
-    settle = Settle(1, ((1, 1),))
+    settle = SettleMessages(1, ((1, 1),))
     assert formats.select_proposable_commands([using("keep_host"), settle]) == [
         settle,
-        RaiseFormat(2),
+        UpgradeLogFormat(2),
     ]
     formats.record_peer_format("b", 1)
     assert formats.rejection_reason(using("keep_host")) == (
@@ -71,8 +71,8 @@ def test_command_unsupported_by_member_waits_and_names_member(formats):
     assert formats.select_proposable_commands([using("keep_host")]) == []
     assert "b is unreachable" in formats.waiting
     formats.record_peer_format("b", LATER)
-    assert formats.select_proposable_commands([using("keep_host"), RaiseFormat(FORMAT)]) == [
-        RaiseFormat(FORMAT)
+    assert formats.select_proposable_commands([using("keep_host"), UpgradeLogFormat(FORMAT)]) == [
+        UpgradeLogFormat(FORMAT)
     ]
     assert formats.waiting == ("requesting log format 2 for option keep_host of consumer audit")
     assert formats.select_proposable_commands([settle]) == [settle]
@@ -89,7 +89,7 @@ def test_command_in_current_format_needs_no_upgrade(formats):
 def paths(first, last):
     """Return a Define command with routes numbered from `first` up to `last`, exclusive."""
     names = (f"/{number}" for number in range(first, last))
-    return Define(
+    return ApplyConfig(
         "a", b"f" * 32, tuple(RouteDefinition(name, (), "refuse", None) for name in names), ()
     )
 
@@ -99,20 +99,20 @@ def test_exceeding_old_route_limit_requires_next_format(formats, ledger):
     ledger.apply(3, 1, 6, paths(0, 1_000))
     more = paths(990, 1_030)
     assert formats.select_proposable_commands([paths(990, 1_024)]) == [paths(990, 1_024)]
-    assert formats.select_proposable_commands([more]) == [RaiseFormat(2)]
+    assert formats.select_proposable_commands([more]) == [UpgradeLogFormat(2)]
     assert "1030 routes and 0 consumers" in formats.waiting
     assert not formats.can_append(more)
     formats.record_peer_format("b", 1)
     assert "b runs an older version of crowd" in formats.rejection_reason(more)
     assert formats.select_proposable_commands([more]) == []
     formats.record_peer_format("b", 2)
-    ledger.apply(4, 1, 6, RaiseFormat(2))
+    ledger.apply(4, 1, 6, UpgradeLogFormat(2))
     assert formats.select_proposable_commands([more]) == [more]
     assert formats.can_append(more)
 
 
 def test_definition_exceeding_every_route_limit_is_reported_and_not_proposed(formats, ledger):
-    ledger.apply(3, 1, 6, RaiseFormat(2))
+    ledger.apply(3, 1, 6, UpgradeLogFormat(2))
     ledger.apply(4, 1, 6, paths(0, ROUTES_MAX))
     more = paths(ROUTES_MAX, ROUTES_MAX + 1)
     assert formats.select_proposable_commands([more]) == []
@@ -131,11 +131,11 @@ def test_definition_with_many_routes_uses_tag_unknown_to_older_nodes():
 
 def test_leader_rechecks_member_versions(formats, ledger):
     """The proposer may not know that a member was downgraded."""
-    assert formats.can_append(RaiseFormat(FORMAT))
+    assert formats.can_append(UpgradeLogFormat(FORMAT))
     assert not formats.can_append(using("keep_host")), "the log's format comes first"
     formats.record_peer_format("c", 1)
-    assert not formats.can_append(RaiseFormat(FORMAT))
-    ledger.apply(3, 1, 6, RaiseFormat(FORMAT))
+    assert not formats.can_append(UpgradeLogFormat(FORMAT))
+    ledger.apply(3, 1, 6, UpgradeLogFormat(FORMAT))
     assert formats.can_append(using("keep_host"))
     assert formats.select_proposable_commands([using("keep_host")]) == [using("keep_host")]
 
@@ -143,12 +143,12 @@ def test_leader_rechecks_member_versions(formats, ledger):
 def test_option_unknown_to_leader_is_admitted_by_format(formats, ledger):
     """The proposer is newer; a leader that lacks the option suspends the consumer and reports it."""
     assert not formats.can_append(using("later"))
-    ledger.apply(3, 1, 6, RaiseFormat(FORMAT))
+    ledger.apply(3, 1, 6, UpgradeLogFormat(FORMAT))
     assert formats.can_append(using("later"))
 
 
 def test_future_format_is_rejected(formats):
-    assert "a runs an older version of crowd" in formats.rejection_reason(RaiseFormat(LATER))
+    assert "a runs an older version of crowd" in formats.rejection_reason(UpgradeLogFormat(LATER))
 
 
 def test_connected_member_not_yet_in_ledger_blocks_upgrade(formats):
@@ -193,7 +193,7 @@ def test_format_is_raised_when_any_member_uses_new_option(cluster):
         assert engine.ledger.format == 2
         definition = engine.ledger.consumers[engine.ledger.consumer_id("audit")].definition
         assert definition.options == (("keep_host", "true"),)
-    assert known(cluster, "a") == [RaiseFormat(2), using("keep_host")]
+    assert known(cluster, "a") == [UpgradeLogFormat(2), using("keep_host")]
 
 
 def test_old_member_receives_no_unsupported_command_until_upgraded(cluster):
@@ -211,5 +211,5 @@ def test_old_member_receives_no_unsupported_command_until_upgraded(cluster):
     assert f"{old} is unreachable" in cluster.engines[requester].formats.waiting
     cluster.start(old)
     cluster.converge(6)
-    assert known(cluster, old) == [RaiseFormat(2), using("keep_host")]
+    assert known(cluster, old) == [UpgradeLogFormat(2), using("keep_host")]
     assert cluster.engines[requester].formats.waiting == ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.definition import IdempotencyKeyLimits
 from crowd.model.idempotency import DIGESTS_BYTES, DuplicateResult
 from crowd.peers.wire import VoteGranted
@@ -20,9 +20,9 @@ WINDOW_S = 60
 def cluster():
     cluster = Cluster().start().run(3)
     bounds = IdempotencyKeyLimits(WINDOW_S * 1_000_000, 100_000)
-    define = Define("a", b"g" * 32, (LEADS,), (REST_API,), bounds)
+    define = ApplyConfig("a", b"g" * 32, (LEADS,), (REST_API,), bounds)
     cluster.engines["a"].housekeeper.propose_until(
-        "keys", lambda ledger: ledger.config_file_hashes.get("a") == b"g" * 32, lambda: define
+        "keys", lambda ledger: ledger.config_hash_by_node.get("a") == b"g" * 32, lambda: define
     )
     return cluster.run(1)
 

@@ -3,7 +3,7 @@
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.model.command import Accept, OpenSession, decode_command
+from crowd.model.command import AcceptMessages, OpenSession, decode_command
 from crowd.model.errors import (
     BacklogFullError,
     DrainingError,
@@ -49,7 +49,7 @@ class FakeLedger:
     def first_position_of_proposal(self, session, number):
         return self.accepted.get((session, number))
 
-    def duplicate_ranges_in_proposal(self, session, number):
+    def packed_duplicates_of_proposal(self, session, number):
         return pack_duplicate_spans(self.without.get((session, number), []))
 
     def find_duplicates(self, keys, messages):
@@ -317,7 +317,7 @@ def test_low_is_oldest_pending_proposal_number():
     for _ in range(IN_FLIGHT_MAX):
         node.accept()
         node.pump(BATCH_DELAY_S)
-    assert [(a.number, a.low) for a in node.offered if isinstance(a, Accept)] == [
+    assert [(a.number, a.low) for a in node.offered if isinstance(a, AcceptMessages)] == [
         (number + 1, 1) for number in range(IN_FLIGHT_MAX)
     ]
 

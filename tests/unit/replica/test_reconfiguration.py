@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from crowd.model.command import AddMember, Promote, RemoveMember
+from crowd.model.command import AddMember, PromoteLearner, RemoveMember
 from crowd.peers.wire import PreVote, PreVoteResponse, RequestVote, TimeoutNow, VoteGranted
 from crowd.raft.interfaces import Role
 from tests.unit.replica.cluster import BRISK, Cluster
@@ -155,7 +155,7 @@ def test_a_member_with_a_new_disk_is_demoted_and_then_promoted(cluster):
     cluster.wipe(wiped)
     cluster.start(wiped).run(4)
     names = [(type(change).__name__, change.name) for _, change in cluster.changes(wiped)]
-    assert names == [("Demote", wiped), ("Promote", wiped)]
+    assert names == [("DemoteVoter", wiped), ("PromoteLearner", wiped)]
     assert voters(cluster) == set(cluster.names)
     cluster.converge()
 
@@ -179,7 +179,7 @@ def steps(cluster):
     for index, change in cluster.changes(cluster.leader):
         if change.after < effective:
             continue
-        if isinstance(change, Promote):
+        if isinstance(change, PromoteLearner):
             now.add(change.name)
         elif not isinstance(change, AddMember):
             now.discard(change.name)

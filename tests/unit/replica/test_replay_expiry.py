@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.replays import build_replay_consumer
-from crowd.model.command import Purge, RaiseFormat, RemoveConsumer, Replay
+from crowd.model.command import (
+    PurgeDeadLetters,
+    RemoveConsumer,
+    ReplayDeadLetters,
+    UpgradeLogFormat,
+)
 from crowd.replica.replay_expiry import replay_removal_commands
 from tests.unit.ledger.history import History, consumer, route
 
@@ -16,7 +21,7 @@ CRM = consumer("crm", from_="beginning")
 def history():
     """A ledger in which consumer 3 replays positions 1 to 3 of `crm`'s four messages."""
     history = History()
-    history.apply(RaiseFormat(2))
+    history.apply(UpgradeLogFormat(2))
     history.define(route("/x"), CRM, consumer("other"))
     history.accept(history.open(), 1, 1, 1, 1)
     history.settle(1, (1, 4))
@@ -32,9 +37,9 @@ def test_replay_is_removed_when_no_messages_or_letters_remain(history):
     assert replay_removal_commands(ledger, is_disk_nearly_full=False) == [], (
         "its dead letter is found under its name"
     )
-    history.apply(Replay(3, (1,)))
+    history.apply(ReplayDeadLetters(3, (1,)))
     assert replay_removal_commands(ledger, is_disk_nearly_full=True) == []
-    history.apply(Purge("operator", (1,)))
+    history.apply(PurgeDeadLetters("operator", (1,)))
     assert replay_removal_commands(ledger, is_disk_nearly_full=False) == [
         RemoveConsumer(3, "refuse")
     ]
@@ -45,7 +50,7 @@ def test_replay_is_kept_while_other_consumers_letters_are_replayed_to_it(history
     history.settle(3, (2, 3))
     history.define(build_replay_consumer(CRM, "crm.replay-2", (), "9/s", 4, 4))
     history.settle(4, (4, 4))
-    history.apply(Replay(4, (1,)))
+    history.apply(ReplayDeadLetters(4, (1,)))
     assert replay_removal_commands(history.ledger, is_disk_nearly_full=False) == []
 
 

@@ -12,7 +12,7 @@ from crowd.config.replays import (
 )
 from crowd.model.command import (
     NO_FILE_HASH,
-    Define,
+    ApplyConfig,
     OperatorRequest,
     RemoveConsumer,
     encode_command,
@@ -27,7 +27,7 @@ NAME = f"{REST_API.name}.replay-1"
 def request(text=TEXT, order=b"o" * 16):
     return OperatorRequest(
         order,
-        Define(
+        ApplyConfig(
             "a", NO_FILE_HASH, (), (build_replay_consumer(REST_API, NAME, (), "1/s", 1, 3, text),)
         ),
     )
@@ -100,7 +100,7 @@ def test_a_replay_whose_text_is_already_erased_is_ended():
     cluster = begin()
     cluster.fill(3)
     (replay,) = request().command.consumers
-    propose(cluster, Define("a", NO_FILE_HASH, (), (erase_replay_text_filter(replay),)))
+    propose(cluster, ApplyConfig("a", NO_FILE_HASH, (), (erase_replay_text_filter(replay),)))
     for engine in cluster.engines.values():
         assert [each.name for each in engine.ledger.removed_consumers.values()] == [NAME]
         assert engine.ledger.can_compare_state_digest
@@ -111,7 +111,8 @@ def test_an_erased_definition_has_the_same_length_and_still_filters(text):
     (replay,) = request(text).command.consumers
     erased = erase_replay_text_filter(replay)
     sizes = {
-        len(encode_command(Define("a", NO_FILE_HASH, (), (each,)))) for each in (replay, erased)
+        len(encode_command(ApplyConfig("a", NO_FILE_HASH, (), (each,))))
+        for each in (replay, erased)
     }
     assert len(sizes) == 1
     assert (is_replay_text_filter_erased(replay), is_replay_text_filter_erased(erased)) == (

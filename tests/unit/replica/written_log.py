@@ -6,12 +6,12 @@ import random
 
 from crowd.ledger import Ledger
 from crowd.model.command import (
-    Accept,
+    AcceptMessages,
+    ApplyConfig,
     BootstrapCluster,
-    Define,
     Member,
     OpenSession,
-    Settle,
+    SettleMessages,
     decode_logged_command,
     encode_command,
     encode_log_time,
@@ -50,7 +50,7 @@ class Log:
         """Accepted messages by position."""
         self.checkpoints = []
         self.put(BootstrapCluster("leads", "0000000a", (Member("a", "", bytes(16)),), 2))
-        self.put(Define("a", b"f" * 32, (LEADS,), (REST_API,)))
+        self.put(ApplyConfig("a", b"f" * 32, (LEADS,), (REST_API,)))
         self.session = None
 
     def put(self, command):
@@ -82,14 +82,14 @@ class Log:
             for place in range(first, first + count)
         )
         low = max(1, self.number - self.chance.randrange(3))
-        self.put(Accept(self.session, self.number, low, (1,) * count, messages))
+        self.put(AcceptMessages(self.session, self.number, low, (1,) * count, messages))
         self.messages |= dict(enumerate(messages, first))
 
     def deliver(self):
         pending = self.ledger.pending_positions(1, 0, 40)
         if pending:
             first, last = sorted(self.chance.choices(pending, k=2))
-            self.put(Settle(1, ((first, last),)))
+            self.put(SettleMessages(1, ((first, last),)))
 
     def live(self, entries):
         self.start()
@@ -152,7 +152,7 @@ class Log:
                 ledger.apply_noop(index, term)
             else:
                 ledger.apply(index, term, time_us, value)
-            if isinstance(value, Accept):
+            if isinstance(value, AcceptMessages):
                 messages |= {
                     each: value.messages[ledger.locate_message(each).offset]
                     for each in range(first, ledger.last_position + 1)

@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from crowd.delivery.destinations.amqp import NACKED_CONNECTION_AGE_MAX_S
 from crowd.delivery.destinations.credentials import CONNECTION_AGE_MAX_S
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.definition import EgressRules
 from crowd.replica.format_version import required_log_format
 from tests.unit.delivery.destinations.test_amqp import Harness, kinds
@@ -109,5 +109,5 @@ def test_nothing_is_published_if_leadership_ends_during_failover():
 
 @pytest.mark.parametrize(("url", "version"), [(URL, 3), ("amqp://a/b,c", 2)])
 def test_several_hosts_require_log_format_3(url, version):
-    define = Define("a", bytes(32), (), (consumer("c", url=url),), None)
+    define = ApplyConfig("a", bytes(32), (), (consumer("c", url=url),), None)
     assert required_log_format(define)[0] == version

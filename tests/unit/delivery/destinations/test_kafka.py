@@ -22,7 +22,7 @@ from crowd.delivery.scheduling.outcome import CONFIRMED
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
-from crowd.model.definition import ConsumerDefinition, EgressRules, Retry, TlsFiles
+from crowd.model.definition import ConsumerDefinition, EgressRules, RetryPolicy, TlsFiles
 from crowd.model.message import Message, Position
 from crowd.model.units import format_timestamp
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
@@ -50,7 +50,7 @@ def sender(reactor, brokers):
     made = []
 
     def make(address=None, *, options=(), may_send=lambda: True, scheme="kafka", **fields):
-        retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+        retry = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
         url = f"{scheme}://{address or brokers.address}"
         definition = ConsumerDefinition(
             "c", url, None, (), 4, None, 4_000_000, "none", "now", retry, 10**9, "refuse",

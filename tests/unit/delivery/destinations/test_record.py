@@ -12,7 +12,7 @@ from crowd.delivery.destinations.record import RecordEncoder
 from crowd.delivery.scheduling.outcome import CONFIRMED, Outcome, describe_result, outcome_of
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata
-from crowd.model.command import Define
+from crowd.model.command import ApplyConfig
 from crowd.model.message import Message
 from crowd.replica.format_version import required_log_format
 
@@ -77,7 +77,7 @@ def test_keys_change_only_once_no_member_is_older_than_log_format_3():
     """Otherwise leaders of two versions would send one key to two partitions in turn."""
 
     def log_format(definition):
-        return required_log_format(Define("a", bytes(32), (), (definition,)))[0]
+        return required_log_format(ApplyConfig("a", bytes(32), (), (definition,)))[0]
 
     released = replace(consumer(), order="json:/shop")  # as stored by 0.2.0
     assert (

@@ -25,7 +25,7 @@ from crowd.delivery.scheduling.outcome import (
 )
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata, parse_destination
-from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry
+from crowd.model.definition import BatchLimits, ConsumerDefinition, RetryPolicy
 from crowd.model.message import EVENT_MARK, Message, Position, message_id
 from tests.bulk_format import read_bulk
 
@@ -49,7 +49,7 @@ def items(*bodies, content_type=b"application/json", extra=()):
 
 
 def form(kind, *, url="http://es:9200", path=None, **fields):
-    retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+    retry = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
     definition = ConsumerDefinition(
         "c", url, path, (), 4, None, 10**6, "none", "now", retry, 10**9, "refuse"
     )

@@ -16,7 +16,7 @@ from crowd.delivery.formats.compression import BYTES_MAX, gzip_if_smaller, gzip_
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.delivery.formats.signing import Secret, parse_signing_key
 from crowd.http.client.request import DeliveryMetadata, build_request_head, parse_destination
-from crowd.model.definition import ConsumerDefinition, Retry
+from crowd.model.definition import ConsumerDefinition, RetryPolicy
 from crowd.model.message import Message, Position
 
 METADATA = DeliveryMetadata("0123abcd-0000000000000007", Position(7), 2)
@@ -30,7 +30,7 @@ def message(body=b'{"text": "' + b"ab" * 200 + b'"}', *headers):
 
 
 def form(**fields):
-    retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+    retry = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
     definition = ConsumerDefinition(
         "c", "http://api.internal", None, (), 4, None, 10**6, "none", "now", retry, 10**9, "refuse"
     )

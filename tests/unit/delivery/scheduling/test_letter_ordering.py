@@ -8,7 +8,7 @@ from crowd.delivery.scheduling.order import ALL, Order
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.scheduling.pending_queue import LETTER_LOOKUPS_MAX
 from crowd.delivery.scheduling.retry_state import dead_letter_number
-from crowd.model.command import Replay
+from crowd.model.command import ReplayDeadLetters
 from tests.unit.delivery.rig import Cluster, Node, consumer, stored
 from tests.unit.delivery.scheduling.test_scheduler import OK, make_scheduler
 
@@ -56,7 +56,7 @@ def test_letter_with_missing_payload_delays_others_only_briefly():
     here = cluster.get_or_load_payload
     cluster.get_or_load_payload = lambda number: here(number) if number != 1 else None
     node.answer = lambda *_: OK
-    cluster.append(Replay(cluster.ledger.consumer_id("c"), (1, 2)))
+    cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1, 2)))
     node.pass_s(TAKEOVER_DELAY_S - 0.1)
     assert node.bodies("c") == [b"lost", b"there"]
     node.pass_s(0.3)

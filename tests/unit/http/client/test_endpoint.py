@@ -26,7 +26,13 @@ from crowd.http.client.endpoint import FilteredEndpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.http.client.tls import FILE_BYTES_MAX, RELOAD_CHECK_S
-from crowd.model.definition import ConsumerDefinition, EgressRules, Retry, RouteDefinition, TlsFiles
+from crowd.model.definition import (
+    ConsumerDefinition,
+    EgressRules,
+    RetryPolicy,
+    RouteDefinition,
+    TlsFiles,
+)
 from crowd.model.message import Message, Position
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
 from crowd.producers.proxy.upstream import UpstreamRegistry
@@ -100,7 +106,7 @@ def consumer(reactor):
 
 
 def create_sender(reactor, url, *, proof=None, reach=None):
-    retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
+    retry = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
     definition = ConsumerDefinition(
         "c", url, None, (), 4, None, 5_000_000, "none", "now", retry, 10**9, "refuse",
         proof=proof or TlsFiles(), reach=reach or EgressRules(),

@@ -13,7 +13,7 @@ import msgspec
 
 from crowd.delivery.response_waiters import WaitResult
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, describe_result, outcome_of
-from crowd.http.client.layout_cache import HeaderLayoutCache
+from crowd.http.client.rewrite_plans import HeaderRewritePlanCache
 from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, problem_reply
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.response_waiters import Field, State
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.http.client.layout_cache import HeaderNames
+    from crowd.http.client.rewrite_plans import HeaderNames
     from crowd.model.definition import ConsumerDefinition
 
 BODY_BYTES_MAX: Final = 16 << 20
@@ -90,7 +90,7 @@ def _build_relayed_header_layout(names: HeaderNames) -> _RelayedHeaderLayout:
     )
 
 
-_LAYOUTS: Final = HeaderLayoutCache(_build_relayed_header_layout)
+_LAYOUTS: Final = HeaderRewritePlanCache(_build_relayed_header_layout)
 
 
 def wait_result_from_response(

@@ -237,7 +237,9 @@ def make_sender(
 ) -> HTTPSender:
     """Return an HTTP sender; raise ValueError for a bad address. Secrets are read on first use."""
     destination = parse_destination(
-        definition.url, definition.path, keeps_host=options.KEEP_HOST.value_in(definition)
+        definition.url,
+        definition.path,
+        preserves_host_header=options.KEEP_HOST.value_in(definition),
     )
     pool = make_pool(reactor, destination, definition, may_send, charge_time)
     keyring: Keyring[Key] = Keyring(definition.secrets, reactor.seconds)

@@ -27,7 +27,7 @@ from zope.interface import directlyProvides, providedBy
 from crowd.model.errors import ConfigurationError, PeerRejectedError
 from crowd.peers.certificates import node_dns_name
 from crowd.sockets.tls import (
-    ReloadableContext,
+    ReloadableTLSContext,
     describe_verify_error,
     key_matches_certificate,
     make_certificate_options,
@@ -171,7 +171,7 @@ class MutualTLS:
         return _has_dns_name(certificate, identity)
 
 
-class _CertificateErrorReporter(ReloadableContext):
+class _CertificateErrorReporter(ReloadableTLSContext):
     """TLS connection factory that reports why a certificate was rejected; OpenSSL omits that."""
 
     def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:  # noqa: N802, N803  Twisted's names

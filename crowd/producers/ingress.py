@@ -14,8 +14,8 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.config.value_types import parse_listener
 from crowd.delivery.secrets import Keyring
-from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerFactory, ProducerListener, WrappedEndpoint
+from crowd.http.server.limits import HTTPServerLimits
+from crowd.http.server.listener import FactoryWrappingEndpoint, HTTPChannelFactory, ProducerListener
 from crowd.http.server.proxy_protocol import ProxyProtocolFactory
 from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
@@ -124,14 +124,14 @@ def build_signature_keyrings(
     }
 
 
-def per_process_limits(configuration: Configuration, share: int = 1) -> WebLimits:
+def per_process_limits(configuration: Configuration, share: int = 1) -> HTTPServerLimits:
     """Return the limits for one of `share` processes that split the node's limits evenly.
 
     Each process can always hold one body, so with many processes the total may exceed
     `limits.in_flight`.
     """
-    limits, defaults = configuration.limits, WebLimits()
-    return WebLimits(
+    limits, defaults = configuration.limits, HTTPServerLimits()
+    return HTTPServerLimits(
         body_bytes_max=limits.body_bytes,
         in_flight_bytes_max=max(limits.body_bytes, limits.in_flight_bytes // share),
         connections_max=defaults.connections_max // share,
@@ -258,7 +258,7 @@ class LocalIngress(Service):
         )
         self._routes = RouterBuilder(reactor, backend, limits.reads, name, share, self._slots)
         router = self._routes.build_router(configuration)
-        self._producers = ProducerFactory(
+        self._producers = HTTPChannelFactory(
             reactor, router, per_process_limits(configuration, share), time.time
         )
         ports = [
@@ -274,7 +274,7 @@ class LocalIngress(Service):
 
     @property
     def connections(self) -> int:
-        return self._producers.connections
+        return self._producers.connection_count
 
     def counters(self) -> dict[str, float]:
         producers = self._producers
@@ -286,7 +286,7 @@ class LocalIngress(Service):
             "crowd_http_requests_total": producers.requests,
             "crowd_http_accepting": producers.connection_limit.is_accepting,
             "crowd_http_accept_pauses_total": producers.connection_limit.pauses,
-            "crowd_http_connections": producers.connections,
+            "crowd_http_connections": producers.connection_count,
             "crowd_http_connections_refused_total": producers.connections_refused,
             "crowd_idempotency_missing_total": self._routes.counters.missing_ids,
             "crowd_http_in_flight_bytes": producers.budget.used,
@@ -345,11 +345,13 @@ class LocalIngress(Service):
         port = parse_listener(text)
         # From the network inwards: PROXY protocol header, then TLS, then HTTP.
         if port.is_proxied:
-            endpoint = WrappedEndpoint(endpoint, self._with_proxy_protocol)
+            endpoint = FactoryWrappingEndpoint(endpoint, self._with_proxy_protocol)
         if port.is_tls:
             tls, reactor = self._tls, self._reactor
             assert tls is not None, "a TLS port requires node.tls"
-            endpoint = WrappedEndpoint(endpoint, lambda factory: tls.wrap_factory(factory, reactor))
+            endpoint = FactoryWrappingEndpoint(
+                endpoint, lambda factory: tls.wrap_factory(factory, reactor)
+            )
         return endpoint
 
     def _with_proxy_protocol(self, factory: Any) -> ProxyProtocolFactory:

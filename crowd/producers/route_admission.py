@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from werkzeug.routing import Map
 
     from crowd.http.server.headers import ClassifiedHeaders, Header
-    from crowd.http.server.request import Connection
+    from crowd.http.server.request import RequestConnection
     from crowd.http.server.response import Reply
     from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.producers.admission.body_check import BodyCheck, CheckedBody
@@ -109,7 +109,11 @@ class AdmissionRegistry:
         )  # fmt: skip
 
     def build_bodiless_request(
-        self, connection: Connection, method: bytes, fields: ClassifiedHeaders, target: bytes = b""
+        self,
+        connection: RequestConnection,
+        method: bytes,
+        fields: ClassifiedHeaders,
+        target: bytes = b"",
     ) -> AdmissionRequest:
         client = connection.client
         if self._proxies is not None:
@@ -147,7 +151,7 @@ class AdmissionRegistry:
             )
 
     def check_before_body(
-        self, endpoint: str, connection: Connection, method: bytes, fields: ClassifiedHeaders,
+        self, endpoint: str, connection: RequestConnection, method: bytes, fields: ClassifiedHeaders,
         *, expects_continue: bool,
     ) -> Reply | None:  # fmt: skip
         """Return a rejection to send before the body is read, or None."""

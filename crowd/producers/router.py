@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from klein import Klein
 
-    from crowd.http.server.channel import Channel, ErrorResponseAdapter
+    from crowd.http.server.channel import ErrorResponseAdapter, HTTPChannel
     from crowd.http.server.headers import ClassifiedHeaders, Header
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
@@ -102,7 +102,7 @@ class Router:
         return endpoint.removesuffix(PREFIX_ROOT_SUFFIX) in self._streamed
 
     def _check_before_body(
-        self, connection: Channel, method: bytes, target: bytes, fields: ClassifiedHeaders,
+        self, connection: HTTPChannel, method: bytes, target: bytes, fields: ClassifiedHeaders,
         *, expects_continue: bool,
     ) -> Reply | None:  # fmt: skip
         admissions = self._admissions

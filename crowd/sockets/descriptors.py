@@ -34,7 +34,7 @@ def raise_open_file_soft_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def soft_limit() -> int:
+def open_file_soft_limit() -> int:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
@@ -43,7 +43,7 @@ def is_near_open_file_limit(reserved: int = FILE_RESERVE + ADMIN_PORT_RESERVE) -
 
     The reserve is capped at half of the limit.
     """
-    limit = soft_limit()
+    limit = open_file_soft_limit()
     if limit == resource.RLIM_INFINITY:
         return False
     try:
@@ -63,7 +63,7 @@ class DescriptorMonitor:
 
     def may_resume_accepting(self) -> bool:
         """Return whether enough descriptors are free to resume. Counts them in /proc/self/fd."""
-        limit = soft_limit()
+        limit = open_file_soft_limit()
         reserved = min(FILE_RESERVE + ADMIN_PORT_RESERVE + ACCEPT_HEADROOM, limit // 2)
         used = sum(1 for _ in Path("/proc/self/fd").iterdir())
         return used < limit - reserved - min(ACCEPT_HEADROOM, limit // 16)

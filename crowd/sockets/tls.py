@@ -83,7 +83,7 @@ def describe_verify_error(error_code: int, depth: int) -> str:
 
 
 @implementer(IOpenSSLServerConnectionCreator, IOpenSSLClientConnectionCreator)
-class ReloadableContext:
+class ReloadableTLSContext:
     """TLS connection creator that calls `context` for each connection, so reloads take effect."""
 
     def __init__(self, context: Callable[[], SSL.Context]) -> None:

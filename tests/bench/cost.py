@@ -28,7 +28,7 @@ from zope.interface import implementer
 from crowd.config.loader import from_text
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import make_sender
-from crowd.http.server.listener import ProducerFactory
+from crowd.http.server.listener import HTTPChannelFactory
 from crowd.node.engine_adapters import EngineMessageLog, EngineMessageStatuses
 from crowd.node.response_waits import ConsumerResponseWaits
 from crowd.producers.ingress import IngressBackend, RouterBuilder, per_process_limits
@@ -167,7 +167,7 @@ class Workload:
         router = RouterBuilder(clock, behind, 1024, b"node", slots=slots).build_router(
             configuration
         )
-        return ProducerFactory(clock, router, per_process_limits(configuration), lambda: 0)
+        return HTTPChannelFactory(clock, router, per_process_limits(configuration), lambda: 0)
 
     def _connect(self, server, number):
         channel = server.buildProtocol(None)

@@ -25,8 +25,8 @@ from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import TCP4ServerEndpoint
 
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy
-from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerFactory, ProducerListener
+from crowd.http.server.limits import HTTPServerLimits
+from crowd.http.server.listener import HTTPChannelFactory, ProducerListener
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import MessageIds, Position, RouteId
 from crowd.node import gc_tuning, reactor_patch
@@ -117,7 +117,7 @@ def serve(candidate, seconds):
     )
     endpoint = TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
     router = Router(producer_api.app, admissions=admissions)
-    producers = ProducerFactory(reactor, router, WebLimits(), time.time)
+    producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=1.0)
     listener.startService()
     reactor_patch.patch_reactor_dispatch(reactor)

@@ -36,7 +36,7 @@ class EtcdLoad(VariedLoad):
         return self.traffic.request(target=self.paths[target_index], body=put)
 
 
-class VariedSink(sink.Sink):
+class VariedSink(sink.HTTPSinkServer):
     def record_and_build_response(self, status, keep_alive, record):
         plain = super().record_and_build_response(status, keep_alive, record)
         status_text = plain[len("HTTP/1.1 ") : plain.index(b"\r\n")]

@@ -94,14 +94,14 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     command.set_defaults(run=run_sink)
 
 
-def run_sink(options: argparse.Namespace, server: type[Sink] | None = None) -> int:
+def run_sink(options: argparse.Namespace, server: type[HTTPSinkServer] | None = None) -> int:
     """Run a sink until SIGINT or SIGTERM; return the exit status."""
     plan = SinkResponseSettings(options.status, options.fail, options.delay, options.fail_status)
     host, port, log = options.host, options.port, options.log
     loop = EpollLoop()
     loop.install_signal_handlers()
     try:
-        sink = (server or Sink)(loop, plan, host=host, port=port, log=log)
+        sink = (server or HTTPSinkServer)(loop, plan, host=host, port=port, log=log)
     except OSError as error:
         address = f"{host}:{port}" if log is None else f"{host}:{port} or write {log}"
         print_line(f"cannot listen on {address}: {error.strerror}")
@@ -215,7 +215,7 @@ def encode_response(status: int, *, keep_alive: bool) -> bytes:
     return f"HTTP/1.1 {status} {phrase}\r\nContent-Length: 0\r\n{close}\r\n".encode()
 
 
-class Sink:
+class HTTPSinkServer:
     """HTTP server that responds according to `settings`, and logs requests to `log` if given."""
 
     def __init__(
@@ -290,7 +290,7 @@ class Sink:
 class _Connection:
     """One client connection. Responses stay in order because all have the same delay."""
 
-    def __init__(self, sink: Sink, accepted: socket.socket) -> None:
+    def __init__(self, sink: HTTPSinkServer, accepted: socket.socket) -> None:
         self._sink = sink
         self._socket = accepted
         self._fd = accepted.fileno()

@@ -34,17 +34,17 @@ _RETRY_AFTER: Final = b"retry-after"
 _KEPT_HEADERS: Final = frozenset({_RETRY_AFTER, b"date", b"location"})
 
 
-SMALL_BYTES: Final = 1 << 20
+SMALL_RESPONSE_BYTES: Final = 1 << 20
 """A response up to this size needs no slot: 32 MiB in all at the default concurrency."""
 
-SLOTS: Final = 2
+LARGE_RESPONSES_MAX: Final = 2
 """Each holds up to 16 MiB."""
 
 
 class LargeResponseSemaphore:
     """Semaphore that limits how many large responses of one consumer are buffered at a time.
 
-    Only `SLOTS` responses may grow beyond `SMALL_BYTES`.
+    Only `LARGE_RESPONSES_MAX` responses may grow beyond `SMALL_RESPONSE_BYTES`.
 
     The other connections stop reading. A slot's holder has a deadline, so none waits forever.
     """
@@ -56,16 +56,16 @@ class LargeResponseSemaphore:
         """Let the connection buffer a large response, or pause it until it may. Idempotent."""
         if connection not in self._queue:
             self._queue.append(connection)
-            if len(self._queue) > SLOTS:
+            if len(self._queue) > LARGE_RESPONSES_MAX:
                 connection.pause_reading()
 
     def release(self, connection: ClientConnection) -> None:
         """Free the connection's slot, or remove the connection from the queue."""
         if connection in self._queue:
-            held_slot = self._queue.index(connection) < SLOTS
+            held_slot = self._queue.index(connection) < LARGE_RESPONSES_MAX
             self._queue.remove(connection)
-            if held_slot and len(self._queue) >= SLOTS:
-                self._queue[SLOTS - 1].resume_reading()
+            if held_slot and len(self._queue) >= LARGE_RESPONSES_MAX:
+                self._queue[LARGE_RESPONSES_MAX - 1].resume_reading()
 
 
 class BufferedResponse(BaseResponse):
@@ -135,7 +135,7 @@ class BufferedExchange(Exchange):
             connection.is_complete = connection.head_complete  # complete enough for the caller
             reason = f"the response headers exceed {RESPONSE_BYTES_MAX:,} bytes"
             connection.abort_with_error(FailureKind.MALFORMED, reason)
-        elif self.slots is not None and self._body_bytes > SMALL_BYTES:
+        elif self.slots is not None and self._body_bytes > SMALL_RESPONSE_BYTES:
             self.slots.acquire(connection)
 
     def _exceeds_size_limit(self, connection: ClientConnection) -> bool:
@@ -174,23 +174,19 @@ class BufferedExchange(Exchange):
 
     def on_connection_error(self, connection: ClientConnection, error: AttemptFailedError) -> None:
         """Succeed with the partial response if it decides the delivery; otherwise fail."""
-        if connection.is_complete or self._response_decides_delivery(connection):
+        if connection.is_complete or self._is_body_optional(connection):
             self.succeed(self._build_response(connection))
         else:
             self.fail(error)
 
-    def on_timeout_check_while_in_flight(self, connection: ClientConnection) -> None:
+    def on_response_still_pending(self, connection: ClientConnection) -> None:
         """Finish without waiting for a slow body, unless it is needed, as an error's text is."""
-        if (
-            connection.status < 400
-            and not self.awaited
-            and self._response_decides_delivery(connection)
-        ):
+        if connection.status < 400 and not self.awaited and self._is_body_optional(connection):
             self.succeed(self._build_response(connection))
         elif self.on_slow_body is not None and connection.status // 100 == 2:
             self.on_slow_body()
 
-    def _response_decides_delivery(self, connection: ClientConnection) -> bool:
+    def _is_body_optional(self, connection: ClientConnection) -> bool:
         is_enough = connection.status >= 300 or self.awaited or not self.body_max
         return connection.head_complete and is_enough
 

@@ -102,13 +102,13 @@ class Exchange:
     """The start of the error text for a timeout."""
     is_duplex = False
     """Whether more than `head` and `body` may follow, so that `on_request_sent` must be called."""
-    upgrades = False
+    is_websocket = False
     """Whether 101 (Switching Protocols) is a final response."""
     idle_s_max = float("inf")
     """Maximum idle time of a connection that this exchange may reuse."""
 
     @property
-    def waits_for_client(self) -> bool:
+    def awaits_request_body(self) -> bool:
         """Whether the upstream's timeout is suspended until the client sends more of the body."""
         return False
 
@@ -121,7 +121,7 @@ class Exchange:
     def on_connection_error(self, connection: ClientConnection, error: AttemptFailedError) -> None:
         raise NotImplementedError
 
-    def on_timeout_check_while_in_flight(self, connection: ClientConnection) -> None:
+    def on_response_still_pending(self, connection: ClientConnection) -> None:
         """Periodic hook, called each time the pool checks timeouts while this is in flight."""
 
     def succeed(self, response: Any) -> None:
@@ -135,7 +135,7 @@ class Exchange:
             deferred.errback(error)
 
 
-class ConnectionOwner(Protocol):
+class ClientConnectionPool(Protocol):
     """Interface of the connection pool, to which a connection reports its state changes."""
 
     def new_deadline_s(self) -> float: ...
@@ -167,7 +167,7 @@ class ClientConnection(TwistedProtocol):
     """Whether it is sending its last buffered bytes; see `close_after_writes`."""
 
     def __init__(
-        self, pool: ConnectionOwner, first_exchange: Exchange, seconds: Callable[[], float],
+        self, pool: ClientConnectionPool, first_exchange: Exchange, seconds: Callable[[], float],
         record_time: Callable[[float], None] | None, *, secure: bool,
     ) -> None:  # fmt: skip
         self.exchange: Exchange | None = first_exchange
@@ -378,7 +378,7 @@ class ClientConnection(TwistedProtocol):
             return
         status = self._parser.get_status_code()
         if status >= 200 or (
-            status == 101 and self.exchange is not None and self.exchange.upgrades
+            status == 101 and self.exchange is not None and self.exchange.is_websocket
         ):
             self.status = status
             self.version = self._parser.get_http_version()

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Protocol
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.streaming_exchange import StreamingExchange
+from crowd.http.client.streaming_exchange import StreamedResponseExchange
 
 if TYPE_CHECKING:
     from crowd.http.client.connection import ClientConnection
@@ -32,20 +32,20 @@ CONTINUE_AFTER_CHECKS: Final = 2
 class BodySource(Protocol):
     """Interface to a request body that is streamed from the client to the upstream.
 
-    Implemented by `crowd.http.server.upload.Upload`.
+    Implemented by `crowd.http.server.streamed_body.StreamedRequestBody`.
     """
 
     length: int | None
     expects_continue: bool
 
     @property
-    def waits_for_client(self) -> bool:
+    def awaits_request_body(self) -> bool:
         """Whether forwarding is stalled until the client sends more of the request body."""
 
-    def attach(self, sink: DuplexExchange) -> None:
+    def start_forwarding(self, sink: FullDuplexExchange) -> None:
         """Start passing the request body to `sink.write`, followed by `sink.finish`."""
 
-    def detach(self) -> None: ...
+    def stop_forwarding(self) -> None: ...
 
     def send_continue(self) -> None:
         """Send 100 (Continue) if the client is waiting for it."""
@@ -55,16 +55,16 @@ class BodySource(Protocol):
     def resume(self) -> None: ...
 
 
-def hop_by_hop_headers(source: BodySource, *, upgrades: bool) -> bytes:
+def framing_or_upgrade_header_lines(source: BodySource, *, is_websocket: bool) -> bytes:
     """Return the header lines that announce a streamed body or a WebSocket handshake."""
-    if upgrades:
+    if is_websocket:
         return b"Upgrade: websocket\r\nConnection: Upgrade\r\n"
     length = source.length
     framing = b"Transfer-Encoding: chunked" if length is None else b"Content-Length: %d" % length
     return framing + (b"\r\nExpect: 100-continue\r\n" if source.expects_continue else b"\r\n")
 
 
-class PassThroughExchange(StreamingExchange):
+class PassThroughExchange(StreamedResponseExchange):
     """A request proxied without being stored, and never retried. `body` is sent with the head."""
 
     is_duplex = True
@@ -74,37 +74,39 @@ class PassThroughExchange(StreamingExchange):
         self.no_retry = True
 
 
-class DuplexExchange(PassThroughExchange):
+class FullDuplexExchange(PassThroughExchange):
     """A proxied request whose body, or WebSocket frames, are streamed from the client `source`."""
 
     _streams_request = True
 
     def __init__(
         self, head: bytes, body: bytes, auth_client: object = None,
-        *, source: BodySource, upgrades: bool,
+        *, source: BodySource, is_websocket: bool,
     ) -> None:  # fmt: skip
         super().__init__(head, body, auth_client)
-        self.upgrades = upgrades
+        self.is_websocket = is_websocket
         self._source: BodySource | None = source  # until the body has ended
-        self._chunked = source.length is None and not upgrades
+        self._chunked = source.length is None and not is_websocket
         self._connection: ClientConnection | None = None  # while the body is being written to it
         self._response_complete = False
         self._checks_waited = 0
 
     @property
-    def waits_for_client(self) -> bool:
+    def awaits_request_body(self) -> bool:
         """Whether more request body is awaited. False for a WebSocket: it has an idle timeout."""
-        return not self.upgrades and self._source is not None and self._source.waits_for_client
+        return (
+            not self.is_websocket and self._source is not None and self._source.awaits_request_body
+        )
 
     # --- The request ------------------------------------------------------------------------------
 
     def on_request_sent(self, connection: ClientConnection) -> None:
         """Start streaming the request body."""
         super().on_request_sent(connection)
-        if not self.upgrades:
+        if not self.is_websocket:
             self._attach_body_source(connection)
 
-    def on_timeout_check_while_in_flight(self, connection: ClientConnection) -> None:
+    def on_response_still_pending(self, connection: ClientConnection) -> None:
         """Send 100 (Continue) to the client if the upstream has not sent it in time."""
         if self._connection is connection and self._source is not None and self._response is None:
             self._checks_waited += 1
@@ -125,7 +127,7 @@ class DuplexExchange(PassThroughExchange):
         connection.renew_deadline()
         if self._chunked:
             connection.write(b"0\r\n\r\n")
-        if self._response is not None and (self.upgrades or self._response_complete):
+        if self._response is not None and (self.is_websocket or self._response_complete):
             connection.close_after_writes()
             self._response.on_body_end(None)
 
@@ -154,13 +156,13 @@ class DuplexExchange(PassThroughExchange):
         if self._source is not None:
             self._connection = connection
             connection.transport.registerProducer(self, True)
-            self._source.attach(self)
+            self._source.start_forwarding(self)
 
     def _detach_body_source(self) -> None:
         source, self._source = self._source, None
         connection, self._connection = self._connection, None
         if source is not None:
-            source.detach()
+            source.stop_forwarding()
         if connection is not None and not connection.is_closed:
             connection.transport.unregisterProducer()
 
@@ -198,7 +200,7 @@ class DuplexExchange(PassThroughExchange):
         self, connection: ClientConnection, response: StreamedResponse
     ) -> None:
         source = self._source
-        if source is None or self.upgrades:
+        if source is None or self.is_websocket:
             self._detach_body_source()
             if self.auth_client is None:
                 # The next request would wait behind any of the body that is still buffered.

@@ -78,7 +78,7 @@ class _SharedDnsLookup:
 
 
 @implementer(IReactorPluggableNameResolver, IHostnameResolver, IHostResolution)
-class _PinnedResolverReactor:
+class _ReactorWithFixedAddresses:
     """A reactor proxy whose resolver returns a fixed list of permitted addresses."""
 
     def __init__(self, reactor: Any, host: str, addresses: list[Any]) -> None:
@@ -180,7 +180,7 @@ class FilteredEndpoint:
         return allowed[:ADDRESSES_MAX]
 
     def _connect_to_addresses(self, addresses: list[Any], factory: Any) -> Deferred[Any]:
-        pinned_reactor = _PinnedResolverReactor(self._reactor, self._host, addresses)
+        pinned_reactor = _ReactorWithFixedAddresses(self._reactor, self._host, addresses)
         # Pass an address, because Twisted rejects names with an underscore.
         host = addresses[0].host
         endpoint: Any = HostnameEndpoint(

@@ -350,8 +350,8 @@ class Pool:
                     connection.abort()
                 elif connection.deadline_s <= now_s:
                     connection.close_idle()
-            elif connection.deadline_s > now_s or active.waits_for_client:
-                active.on_timeout_check_while_in_flight(connection)
+            elif connection.deadline_s > now_s or active.awaits_request_body:
+                active.on_response_still_pending(connection)
             elif connection.is_ready:
                 reason = f"{active.timeout_text} within {self._timeout_s:g} s"
                 connection.abort_with_error(FailureKind.TIMEOUT, reason)

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.layout_cache import OMITTED, HeaderLayoutCache, header_line_format
 from crowd.http.client.request import build_forwarded_head
+from crowd.http.client.rewrite_plans import OMITTED, HeaderRewritePlanCache, header_line_format
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from crowd.http.client.layout_cache import HeaderNames
     from crowd.http.client.request import HTTPAddress
+    from crowd.http.client.rewrite_plans import HeaderNames
     from crowd.model.message import Message
 
 Header = tuple[bytes, bytes]
@@ -58,7 +58,7 @@ def has_header(headers: Iterable[Header], lowered_name: bytes) -> bool:
     return lowered_name in map(bytes.lower, map(_NAME, headers))
 
 
-def traversed_nodes(headers: Iterable[Header]) -> list[bytes]:
+def parse_crowd_through_header(headers: Iterable[Header]) -> list[bytes]:
     """Return the crowd nodes that already proxied a request, from its ``Crowd-Through``."""
     return [
         node.strip()
@@ -99,7 +99,9 @@ def build_upstream_request_head(
     `via_nodes` lists the nodes it has passed, ending with this one. `hop_by_hop` has additional
     header lines.
     """
-    lines, uses_connection_auth = build_forwarded_head(request, destination, sized=False)
+    lines, uses_connection_auth = build_forwarded_head(
+        request, destination, always_content_length=False
+    )
     head = b"%b%b%b: %b\r\n\r\n" % (lines, hop_by_hop, THROUGH, b", ".join(via_nodes))
     return head, uses_connection_auth
 
@@ -134,7 +136,7 @@ def serialize_headers(headers: Iterable[Header]) -> bytes:
     return b"".join([b"%b: %b\r\n" % header for header in headers])
 
 
-class _ResponseLayout(msgspec.Struct, frozen=True):
+class _ResponseRewritePlan(msgspec.Struct, frozen=True):
     """Cached plan for rewriting a response's headers. Indexes are positions in its header list.
 
     `lines` takes all values, and one more for a new Via header if the response has none.
@@ -152,13 +154,13 @@ class _ResponseLayout(msgspec.Struct, frozen=True):
 
 def _plan_response_header_rewrite(
     names: HeaderNames, dropped: frozenset[bytes] = _HOP_BY_HOP
-) -> _ResponseLayout:
+) -> _ResponseRewritePlan:
     lowered = [name.lower() for name in names]
     last = {name: index for index, name in enumerate(lowered) if name not in dropped}
     lines = [OMITTED if name.lower() in dropped else header_line_format(name) for name in names]
     if b"via" not in last:
         lines.append(header_line_format(b"Via"))
-    return _ResponseLayout(
+    return _ResponseRewritePlan(
         b"".join(lines),
         sum(map(len, names)) + len(b": \r\n") * len(names),
         b"date" in last,
@@ -169,7 +171,7 @@ def _plan_response_header_rewrite(
     )
 
 
-_LAYOUTS: Final = HeaderLayoutCache(_plan_response_header_rewrite)
+_PLANS: Final = HeaderRewritePlanCache(_plan_response_header_rewrite)
 
 
 def build_proxied_response_head(
@@ -186,34 +188,34 @@ def build_proxied_response_head(
             FailureKind.MALFORMED, f"unsupported version HTTP/{version}; expected 1.1 or 1.0"
         )
     names, untrimmed = zip(*headers) if headers else ((), ())  # noqa: B905  all pairs
-    layout, values = _LAYOUTS[names], [*map(bytes.rstrip, untrimmed)]
-    size = layout.fixed_bytes + sum(map(len, values))
+    plan, values = _PLANS[names], [*map(bytes.rstrip, untrimmed)]
+    size = plan.fixed_bytes + sum(map(len, values))
     if size > HEAD_BYTES_MAX or len(names) > HEADERS_MAX:
         detail = f"the response headers are too large: {size:,} bytes in {len(names)} headers"
         raise AttemptFailedError(FailureKind.LARGE, detail)
-    codings = layout.codings
+    codings = plan.codings
     if codings and (len(codings) > 1 or values[codings[0]].lstrip().lower() != b"chunked"):
         detail = "unsupported Transfer-Encoding in the response; expected chunked or none"
         raise AttemptFailedError(FailureKind.MALFORMED, detail)
     dropped = _HOP_BY_HOP
-    for index in layout.connections:
+    for index in plan.connections:
         if values[index].lower() not in _PROTECTED_OPTIONS:
             options = {option.strip() for option in values[index].lower().split(b",")}
             dropped |= options - _PROTECTED_OPTIONS
-    if status in {101, 204} and layout.length is not None:
+    if status in {101, 204} and plan.length is not None:
         dropped |= {b"content-length"}  # forbidden by RFC 9110, 8.6
     if dropped is not _HOP_BY_HOP:
-        layout = _plan_response_header_rewrite(names, dropped)
-    if layout.via is None:
+        plan = _plan_response_header_rewrite(names, dropped)
+    if plan.via is None:
         values.append(via)
     else:
-        values[layout.via] += b", " + via if values[layout.via] else via
+        values[plan.via] += b", " + via if values[plan.via] else via
     return ProxiedResponseHead(
         status,
         phrase if _PHRASE.match(phrase) else b"",
-        layout.lines % tuple(values),
+        plan.lines % tuple(values),
         # Any number of leading zeros is valid, but int() limits the number of digits.
-        None if layout.length is None else int(values[layout.length].lstrip(b"0") or b"0"),
+        None if plan.length is None else int(values[plan.length].lstrip(b"0") or b"0"),
         is_head_request or status in {204, 304},
-        layout.dated,
+        plan.dated,
     )

@@ -14,14 +14,14 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from crowd.http.client.layout_cache import OMITTED, HeaderLayoutCache, header_line_format
+from crowd.http.client.rewrite_plans import OMITTED, HeaderRewritePlanCache, header_line_format
 from crowd.model.message import INTERNAL_HEADER_NAMES, VERSION_HEADER
 from crowd.model.units import format_timestamp
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.http.client.layout_cache import HeaderNames
+    from crowd.http.client.rewrite_plans import HeaderNames
     from crowd.model.message import Message, Position
 
 _TOKEN = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+\Z")
@@ -51,7 +51,7 @@ class HTTPAddress(msgspec.Struct, frozen=True):
     """An HTTP consumer's address. `authority` is the value of its Host header.
 
     `prefix` is prepended to a message's target. `path`, if set, replaces the target's path, and
-    also its query if `path` has one. With `keeps_host`, the producer's Host header is sent instead,
+    also its query if `path` has one. With `preserves_host_header`, the producer's Host header is sent instead,
     if there was one.
     """
 
@@ -61,7 +61,7 @@ class HTTPAddress(msgspec.Struct, frozen=True):
     authority: bytes
     prefix: bytes
     path: bytes | None
-    keeps_host: bool = False
+    preserves_host_header: bool = False
 
 
 class DeliveryMetadata(msgspec.Struct, frozen=True, gc=False):
@@ -81,7 +81,9 @@ class DeliveryMetadata(msgspec.Struct, frozen=True, gc=False):
     on_slow_body: Callable[[], None] | None = None
 
 
-def parse_destination(url: str, path: str | None, *, keeps_host: bool = False) -> HTTPAddress:
+def parse_destination(
+    url: str, path: str | None, *, preserves_host_header: bool = False
+) -> HTTPAddress:
     """Parse an HTTP consumer's URL; raise ValueError with the reason if it is invalid."""
     parts = urlsplit(url)
     if parts.scheme not in _PORTS:
@@ -102,7 +104,7 @@ def parse_destination(url: str, path: str | None, *, keeps_host: bool = False) -
         parts.netloc.encode("ascii"),
         parts.path.rstrip("/").encode("ascii"),
         None if path is None else path.encode("ascii"),
-        keeps_host,
+        preserves_host_header,
     )
 
 
@@ -142,7 +144,7 @@ def build_request_head(
     )  # fmt: skip
 
 
-class _RequestLayout(msgspec.Struct, frozen=True):
+class _RequestRewritePlan(msgspec.Struct, frozen=True):
     """Cached plan for rewriting a request's headers. Indexes are positions in its header list.
 
     `lines` takes all values. `added` takes crowd's elements of the `_LIST_HEADERS`, the
@@ -159,7 +161,7 @@ class _RequestLayout(msgspec.Struct, frozen=True):
     authorizations: tuple[int, ...]
 
 
-def _plan_request_header_rewrite(names: HeaderNames) -> _RequestLayout:
+def _plan_request_header_rewrite(names: HeaderNames) -> _RequestRewritePlan:
     lowered = [name.lower() for name in names]
     last = {name: index for index, name in enumerate(lowered)}
     length = lowered.index(b"content-length") if b"content-length" in last else None
@@ -176,7 +178,7 @@ def _plan_request_header_rewrite(names: HeaderNames) -> _RequestLayout:
     # which saw the producer's own request.
     added.append(OMITTED if b"x-forwarded-host" in last else b"%b")
     added.append(OMITTED if b"x-forwarded-proto" in last else b"X-Forwarded-Proto: %b\r\n")
-    return _RequestLayout(
+    return _RequestRewritePlan(
         b"".join(lines),
         b"".join(added),
         tuple((index, element) for element, index in enumerate(lists) if index is not None),
@@ -187,41 +189,41 @@ def _plan_request_header_rewrite(names: HeaderNames) -> _RequestLayout:
     )
 
 
-_LAYOUTS: Final = HeaderLayoutCache(_plan_request_header_rewrite)
+_PLANS: Final = HeaderRewritePlanCache(_plan_request_header_rewrite)
 
 
 def build_forwarded_head(
-    message: Message, destination: HTTPAddress, *, sized: bool = True
+    message: Message, destination: HTTPAddress, *, always_content_length: bool = True
 ) -> tuple[bytes, bool]:
     """Return the serialized request head, and whether it uses NTLM or Negotiate authentication.
 
-    The blank line is not included. `sized` adds Content-Length to an empty body.
+    The blank line is not included. `always_content_length` adds Content-Length to an empty body.
     """
     names, values = zip(*message.headers) if message.headers else ((), ())  # noqa: B905  all pairs
-    layout = _LAYOUTS[names]
-    host = b"" if layout.host is None else values[layout.host]
+    plan = _PLANS[names]
+    host = b"" if plan.host is None else values[plan.host]
     client, scheme = message.client or b"unknown", message.scheme
     node = client if _TOKEN.match(client) else _format_forwarded_for_value(client)
     host_and_proto, host_line = _format_original_host(host, scheme)
-    via = b"1.1 crowd" if layout.version is None else values[layout.version] + b" crowd"
+    via = b"1.1 crowd" if plan.version is None else values[plan.version] + b" crowd"
     elements = client, b"for=" + node + host_and_proto, via, host_line, scheme
     rewritten, length_line = [*values], b""
-    if layout.length is not None:
-        rewritten[layout.length] = b"%d" % len(message.body)
-    elif sized or message.body:
+    if plan.length is not None:
+        rewritten[plan.length] = b"%d" % len(message.body)
+    elif always_content_length or message.body:
         length_line = b"Content-Length: %d\r\n" % len(message.body)
-    for index, element in layout.appended:
+    for index, element in plan.appended:
         earlier = values[index]
         rewritten[index] = earlier + b", " + elements[element] if earlier else elements[element]
     head = b"%b %b HTTP/1.1\r\nHost: %b\r\n%b%b%b" % (
         message.method,
         rewrite_target(destination, message.target),
-        host if destination.keeps_host and host else destination.authority,
-        layout.lines % tuple(rewritten),
+        host if destination.preserves_host_header and host else destination.authority,
+        plan.lines % tuple(rewritten),
         length_line,
-        layout.added % elements,
+        plan.added % elements,
     )
-    for index in layout.authorizations:
+    for index in plan.authorizations:
         if _CONNECTION_AUTH.match(values[index]):
             return head, True
     return head, False

@@ -120,7 +120,7 @@ class StreamedResponse(BaseResponse):
     loseConnection = stopProducing  # noqa: N815
 
 
-class StreamingExchange(Exchange):
+class StreamedResponseExchange(Exchange):
     """One request to an upstream; its Deferred fires as soon as the response head is received."""
 
     _streams_request = False

@@ -34,7 +34,7 @@ from zope.interface import implementer
 
 from crowd.http.server import problems
 from crowd.http.server.headers import ClassifiedHeaders
-from crowd.http.server.limits import PARSE_BYTES_MAX, WebLimits
+from crowd.http.server.limits import PARSE_BYTES_MAX, HTTPServerLimits
 from crowd.http.server.read_timer import ReadTimer
 from crowd.http.server.request import Request
 from crowd.http.server.request_parser import (
@@ -46,8 +46,8 @@ from crowd.http.server.request_parser import (
     TUNNEL,
     RequestParser,
 )
+from crowd.http.server.streamed_body import StreamedRequestBody
 from crowd.http.server.trusted_proxies import normalize_peer_address
-from crowd.http.server.upload import Upload
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
     from crowd.http.server.headers import Header
     from crowd.http.server.memory_budget import BodyMemoryBudget
-    from crowd.http.server.request_parser import Stage
+    from crowd.http.server.request_parser import ParserStage
     from crowd.http.server.response import Reply
 
 _INF: Final = float("inf")
@@ -88,10 +88,10 @@ class RequestRouter(Protocol):
         """Return the rejection that can be determined before the body is read, if any."""
 
 
-class ServerState(RequestRouter, Protocol):
+class SharedChannelState(RequestRouter, Protocol):
     """Server state shared by all connections. Times are reactor seconds, updated every 0.5 s."""
 
-    limits: WebLimits
+    limits: HTTPServerLimits
     budget: BodyMemoryBudget
     date: bytes
     """The current ``Date`` header line."""
@@ -103,12 +103,12 @@ class ServerState(RequestRouter, Protocol):
     draining: bool
     requests: int
 
-    def schedule_flush(self, channel: Channel) -> None:
+    def schedule_flush(self, channel: HTTPChannel) -> None:
         """Call the channel's `flush_and_resume` in the next reactor iteration."""
 
-    def on_connection_opened(self, channel: Channel) -> None: ...
+    def on_connection_opened(self, channel: HTTPChannel) -> None: ...
 
-    def on_connection_closed(self, channel: Channel) -> None: ...
+    def on_connection_closed(self, channel: HTTPChannel) -> None: ...
 
 
 class ReadPauseReason(enum.Enum):
@@ -118,12 +118,12 @@ class ReadPauseReason(enum.Enum):
     """The memory budget is exhausted; wait for a reservation, or for pending responses."""
     UNREAD = enum.auto()
     """The client is not reading its responses."""
-    UPLOAD = enum.auto()
+    STREAMED_BODY = enum.auto()
     """The upstream is not ready for more of a streamed body."""
 
 
 @implementer(IHalfCloseableProtocol, IHandshakeListener)
-class Channel(TwistedProtocol):
+class HTTPChannel(TwistedProtocol):
     """State machine of one producer's HTTP/1.1 connection.
 
     The listener calls `on_deadline_expired` at `deadline_s`.
@@ -135,7 +135,7 @@ class Channel(TwistedProtocol):
     log = Logger()
     transport: Any
 
-    def __init__(self, server: ServerState) -> None:
+    def __init__(self, server: SharedChannelState) -> None:
         self._server = server
         self._limits = server.limits
         self._budget = server.budget
@@ -153,7 +153,9 @@ class Channel(TwistedProtocol):
         self._timer = ReadTimer(server.limits)
         self._awaits_continue: tuple[bytes, bytes, bytes] | None = None
         self._is_handshaking = False
-        self.upload: Upload | None = None  # the streamed body that is being read
+        self.streamed_body: StreamedRequestBody | None = (
+            None  # the streamed body that is being read
+        )
         self.is_write_blocked = False  # the write buffer is full
         self._discard_until_s = 0.0  # after an early response
         self.client = b""
@@ -232,7 +234,7 @@ class Channel(TwistedProtocol):
         self._budget_bytes = 0
         self._unparsed.clear()
         self._parser.close()
-        self.upload = None
+        self.streamed_body = None
         for request in self._queue:
             if request.stream is not None:
                 request.stream.on_connection_lost()
@@ -243,7 +245,7 @@ class Channel(TwistedProtocol):
     def pauseProducing(self) -> None:
         """Apply backpressure: the write buffer is full because the client is not reading."""
         self.is_write_blocked = True
-        if self.upload is None:
+        if self.streamed_body is None:
             self._pause_reading(ReadPauseReason.UNREAD)
         stream = self._queue[0].stream if self._queue else None
         if stream is not None:
@@ -303,7 +305,7 @@ class Channel(TwistedProtocol):
             self, method, target, headers, fields, body, budget_bytes, keep_alive, is_http_10
         )
         if self._budget_bytes:
-            self._move_memory_charge_to_request(request)
+            self._release_partial_body_memory(request)
         self._timer.stage = self._awaits_continue = None
         queue = self._queue
         queue.append(request)
@@ -313,13 +315,13 @@ class Channel(TwistedProtocol):
 
     def on_request_rejected(self, reply: Reply) -> None:
         """Send the error `reply` after all earlier responses, then close the connection."""
-        if self.upload is not None:
-            self._fail_upload(reply)
+        if self.streamed_body is not None:
+            self._reject_streamed_body(reply)
             return
         self._budget.remove_waiter(self)
         partial = self._parser.partial_request
         request = Request(self, partial[0], b"", [], ClassifiedHeaders([]), b"", 0, False)
-        self._move_memory_charge_to_request(request)
+        self._release_partial_body_memory(request)
         self._awaits_continue = None
         self._unparsed.clear()
         self._queue.append(request)
@@ -328,53 +330,55 @@ class Channel(TwistedProtocol):
         adapt_error = self._server.adapt_error
         request.reply(*((reply, ()) if adapt_error is None else adapt_error(*partial, reply)))
 
-    # --- Streamed request bodies (`upload.Upload`) ------------------------------------------------
+    # --- Streamed request bodies (`streamed_body.StreamedRequestBody`) ------------------------------------------------
 
     def _start_streamed_request(
         self, method: bytes, target: bytes, headers: list[Header], fields: ClassifiedHeaders,
         *, keep_alive: bool, expects_continue: bool,
-    ) -> Upload | None:  # fmt: skip
+    ) -> StreamedRequestBody | None:  # fmt: skip
         """Dispatch a request before its body has arrived, if its route streams request bodies."""
         server = self._server
         if server.streams_body is None or not server.streams_body(method, target):
             return None
         server.requests += 1
-        # No keep-alive if the response begins before the body has ended; see `on_upload_complete`.
+        # No keep-alive if the response begins before the body has ended; see `on_streamed_body_complete`.
         request = Request(self, method, target, headers, fields, b"", 0, False)
         request.is_http_10 = self._parser.is_http_10
         keep_alive = keep_alive and not request.is_http_10
-        upload = self.upload = Upload(
+        streamed_body = self.streamed_body = StreamedRequestBody(
             self, fields.length, keep_alive=keep_alive, expects_continue=expects_continue
         )
         self._timer.stage = None
         self._queue.append(request)
         server.handle(request)
-        return upload
+        return streamed_body
 
-    def start_tunnel(self, request: Request) -> Upload:
+    def start_websocket_tunnel(self, request: Request) -> StreamedRequestBody:
         """Pass all input after `request` on as raw WebSocket bytes. Call it from its handler."""
         request.keep_alive = False
         self._parser.is_full = False
-        upload = self.upload = Upload(self, None, keep_alive=False, expects_continue=False)
-        self._parser.start_tunnel(upload)
-        return upload
+        streamed_body = self.streamed_body = StreamedRequestBody(
+            self, None, keep_alive=False, expects_continue=False
+        )
+        self._parser.start_websocket_tunnel(streamed_body)
+        return streamed_body
 
-    def pause_upload(self) -> None:
-        self._pause_reading(ReadPauseReason.UPLOAD)
+    def pause_streamed_body(self) -> None:
+        self._pause_reading(ReadPauseReason.STREAMED_BODY)
 
-    def resume_upload(self) -> None:
-        if ReadPauseReason.UPLOAD in self._pause:
-            self._pause.discard(ReadPauseReason.UPLOAD)
+    def resume_streamed_body(self) -> None:
+        if ReadPauseReason.STREAMED_BODY in self._pause:
+            self._pause.discard(ReadPauseReason.STREAMED_BODY)
             self._server.schedule_flush(self)
 
     def send_continue(self) -> None:
         self._write_to_socket(_CONTINUE)
         self._server.schedule_flush(self)  # this starts the body's deadline
 
-    def on_upload_complete(self, *, keep_alive: bool) -> None:
+    def on_streamed_body_complete(self, *, keep_alive: bool) -> None:
         """End a streamed request body; read the next request unless the connection will close."""
-        self.resume_upload()
-        self.upload = self._timer.stage = None
+        self.resume_streamed_body()
+        self.streamed_body = self._timer.stage = None
         request = self._queue[-1]
         awaits_head = request.stream is not None and request.stream.is_awaiting_head
         request.keep_alive = keep_alive and awaits_head and not self._server.draining
@@ -385,23 +389,23 @@ class Channel(TwistedProtocol):
         if self.is_write_blocked:
             self._pause_reading(ReadPauseReason.UNREAD)
 
-    def _flush_upload(self, upload: Upload) -> None:
+    def _flush_upload(self, streamed_body: StreamedRequestBody) -> None:
         """Forward the parsed part of a streamed request body, and renew its read deadline."""
         self._timer.stage = BODY
         self._timer.renew(self._server.now_s)
         self._set_deadline(_INF)
-        upload.flush()
+        streamed_body.flush()
 
-    def _fail_upload(self, reply: Reply) -> None:
+    def _reject_streamed_body(self, reply: Reply) -> None:
         stream = self._queue[-1].stream
-        self._discard_upload()
+        self._discard_streamed_body()
         if stream is not None:
             stream.reject(reply)
 
-    def _discard_upload(self) -> None:
+    def _discard_streamed_body(self) -> None:
         """Read and drop the rest of a streamed body, so that the client can read the response."""
-        self.resume_upload()
-        self.upload = self._timer.stage = None
+        self.resume_streamed_body()
+        self.streamed_body = self._timer.stage = None
         self._parser.discard_remaining_input()
         self._discard_until_s = self._server.now_s + self._limits.discard_s
 
@@ -436,8 +440,8 @@ class Channel(TwistedProtocol):
         elif parser.stage is IDLE:
             self.deadline_s = self._server.idle_deadline_s
         if parser.stage is HEAD or parser.stage is BODY:
-            self._set_read_deadline_and_charge_memory(parser.stage)
-        if queue and self._budget.used > self._budget.bytes_max and self.upload is None:
+            self._track_incomplete_request(parser.stage)
+        if queue and self._budget.used > self._budget.bytes_max and self.streamed_body is None:
             self._wait_for_budget()
 
     def _parse_buffered_input(self) -> None:
@@ -452,10 +456,10 @@ class Channel(TwistedProtocol):
             self._close_after_pending_responses()
 
     def _close_after_pending_responses(self) -> None:
-        if self.upload is not None and self._parser.stage is TUNNEL:
-            self.upload.finish()
-        elif self.upload is not None:
-            self._fail_upload(problems.problem_reply(problems.BAD_REQUEST, _TRUNCATED))
+        if self.streamed_body is not None and self._parser.stage is TUNNEL:
+            self.streamed_body.finish()
+        elif self.streamed_body is not None:
+            self._reject_streamed_body(problems.problem_reply(problems.BAD_REQUEST, _TRUNCATED))
         self._parser.stop_parsing()
         if self._queue:
             self._queue[-1].keep_alive = False
@@ -465,10 +469,10 @@ class Channel(TwistedProtocol):
         else:
             self._close_after_flush()
 
-    def _set_read_deadline_and_charge_memory(self, stage: Stage) -> None:
+    def _track_incomplete_request(self, stage: ParserStage) -> None:
         """Start an incomplete request's head or body deadline, and charge the memory budget."""
-        if self.upload is not None:
-            self._flush_upload(self.upload)
+        if self.streamed_body is not None:
+            self._flush_upload(self.streamed_body)
             return
         if stage is not self._timer.stage:
             self._timer.start(stage, self._server.now_s)
@@ -525,9 +529,9 @@ class Channel(TwistedProtocol):
             else:
                 self._wait_for_budget()
 
-    def _move_memory_charge_to_request(self, request: Request) -> None:
+    def _release_partial_body_memory(self, request: Request) -> None:
         budget_bytes, self._budget_bytes = self._budget_bytes, 0
-        self._budget.transfer_right_to_exceed_limit(self, request)
+        self._budget.transfer_overdraft(self, request)
         self._budget.release(budget_bytes, self)
 
     def _wait_for_budget(self) -> None:
@@ -574,7 +578,7 @@ class Channel(TwistedProtocol):
             return
         stage = self._parser.stage
         if stage is HEAD or stage is BODY:
-            self._set_read_deadline_and_charge_memory(stage)
+            self._track_incomplete_request(stage)
         self._parse_buffered_input()
         if not (self._pause or self._is_half_closed or self._is_closing):
             self.transport.resumeProducing()
@@ -607,7 +611,7 @@ class Channel(TwistedProtocol):
             for request in done:
                 self._on_response_sent(request)
         if queue and queue[0].stream is not None and not self._is_closing:
-            queue[0].stream.start_if_ready()
+            queue[0].stream.on_first_in_pipeline()
 
     def _write_to_socket(self, data: bytes) -> None:
         """Write directly to the socket if possible, which saves 9 us (two epoll_ctl calls).
@@ -636,23 +640,23 @@ class Channel(TwistedProtocol):
             if self._parser.stage is IDLE:
                 self.deadline_s = self._server.idle_deadline_s
             elif self._awaits_continue is not None:
-                self._set_read_deadline_and_charge_memory(self._parser.stage)
+                self._track_incomplete_request(self._parser.stage)
 
     # --- Streamed responses (`stream.ResponseStream`) ---------------------------------------------
 
     def stop_accepting_requests(self) -> None:
-        if self.upload is None:
+        if self.streamed_body is None:
             self._parser.stop_parsing()
 
     def is_first_in_pipeline(self, request: Request) -> bool:
         return self._queue[0] is request
 
-    def on_stream_ready(self, request: Request) -> None:
+    def on_response_head_ready(self, request: Request) -> None:
         if self._queue and self._queue[0] is request:
             if self._is_parsing:
                 self._server.schedule_flush(self)
             elif not self._is_closing and request.stream is not None:
-                request.stream.start_if_ready()
+                request.stream.on_first_in_pipeline()
 
     def release_request_body(self, request: Request) -> None:
         request.body = b""
@@ -682,9 +686,9 @@ class Channel(TwistedProtocol):
     def _close_with_linger(self) -> None:
         """Close, lingering so that a rejected client that is still sending can read the error."""
         self.deadline_s = self._server.now_s + self._limits.linger_s
-        if self.upload is not None and self._parser.stage is not TUNNEL:
-            self._discard_upload()
-        self.upload = None
+        if self.streamed_body is not None and self._parser.stage is not TUNNEL:
+            self._discard_streamed_body()
+        self.streamed_body = None
         is_rejected = self._parser.stage is REJECTED and not self._is_half_closed
         if is_rejected:
             self._extend_body_discard_deadline()
@@ -728,13 +732,13 @@ class Channel(TwistedProtocol):
             self._close_after_flush()
         elif stream is not None and stream.deadline_s <= now_s:
             self.abort()
-        elif self.upload is not None and not self.upload.waits_for_client:
+        elif self.streamed_body is not None and not self.streamed_body.awaits_request_body:
             self._timer.renew(now_s)
             self._set_deadline(self._server.response_deadline_s)
         elif self._timer.stage is not None and self._timer.deadline_s <= now_s:
             if ReadPauseReason.BUDGET in self._pause:
                 self._parser.reject(problems.memory_budget_full_reply())
-            elif self.upload is None and self._timer.renew_if_body_is_fast_enough(
+            elif self.streamed_body is None and self._timer.renew_if_body_is_fast_enough(
                 self._parser.body_bytes, now_s
             ):
                 self._set_deadline(_INF)
@@ -742,7 +746,7 @@ class Channel(TwistedProtocol):
                 self._parser.reject(problems.problem_reply(problems.TOO_SLOW))
         elif stage is HEAD or stage is BODY:
             self._set_deadline(self._server.response_deadline_s)
-            self._set_read_deadline_and_charge_memory(stage)
+            self._track_incomplete_request(stage)
         elif stream is not None:  # the upstream request has its own timeouts
             self._set_deadline(self._server.response_deadline_s)
         else:

@@ -10,7 +10,7 @@ PARSE_BYTES_MAX: Final = 16 * 1024
 """Maximum input per llhttp call, and so the most by which parsing can overshoot a limit."""
 
 
-class WebLimits(msgspec.Struct, frozen=True):
+class HTTPServerLimits(msgspec.Struct, frozen=True):
     """Size limits and timeouts for producers' connections.
 
     `body_bytes_max`, `in_flight_bytes_max` and `idle_s` come from the options ``limits.body``,

@@ -19,9 +19,13 @@ from twisted.logger import Logger
 from twisted.web.http import datetimeToString
 from zope.interface import implementer
 
-from crowd.http.server.channel import Channel
+from crowd.http.server.channel import HTTPChannel
 from crowd.http.server.memory_budget import BodyMemoryBudget, StalledBodyDetector
-from crowd.sockets.descriptors import DescriptorMonitor, is_near_open_file_limit, soft_limit
+from crowd.sockets.descriptors import (
+    DescriptorMonitor,
+    is_near_open_file_limit,
+    open_file_soft_limit,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -30,7 +34,7 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.http.server.channel import ErrorResponseAdapter, RequestRouter
-    from crowd.http.server.limits import WebLimits
+    from crowd.http.server.limits import HTTPServerLimits
     from crowd.http.server.response import Reply
     from crowd.model.clock import Clock
 
@@ -94,8 +98,8 @@ class ConnectionLimit:
 
 
 @implementer(IProtocolNegotiationFactory)
-class ProducerFactory(Factory):
-    """Factory of producer connections. Implements `crowd.http.server.channel.ServerState`."""
+class HTTPChannelFactory(Factory):
+    """Factory of producer connections. Implements `crowd.http.server.channel.SharedChannelState`."""
 
     noisy = False
     log = Logger()
@@ -104,7 +108,7 @@ class ProducerFactory(Factory):
         self,
         clock: Clock,
         router: RequestRouter,
-        limits: WebLimits,
+        limits: HTTPServerLimits,
         wall_s: Callable[[], float],
     ) -> None:
         self.limits = limits
@@ -117,17 +121,17 @@ class ProducerFactory(Factory):
         self.streams_body = router.streams_body
         self.draining = False
         self.connections_refused = 0
-        self.requests = 0  # incremented by `Channel`
+        self.requests = 0  # incremented by `HTTPChannel`
         self.connection_limit = ConnectionLimit(limits.connections_max)
         self.on_connection_limit: Callable[[], None] = lambda: None
         """Called when `connection_limit` pauses or resumes accepting."""
-        self._stall_detector: StalledBodyDetector[tuple[Channel, float]] = StalledBodyDetector()
+        self._stall_detector: StalledBodyDetector[tuple[HTTPChannel, float]] = StalledBodyDetector()
         self._last_check_s = clock.seconds()
         self._clock = clock
         self._wall_s = wall_s
         self._router = router
-        self._open: set[Channel] = set()
-        self._scheduled: dict[Channel, None] = {}  # an ordered set
+        self._open: set[HTTPChannel] = set()
+        self._scheduled: dict[HTTPChannel, None] = {}  # an ordered set
         self._drained: Deferred[None] | None = None
         self._check_timer = LoopingCall(self.check_timeouts)
         self._check_timer.clock = cast("Any", clock)
@@ -141,14 +145,14 @@ class ProducerFactory(Factory):
         self.adapt_error = router.adapt_error
         self.streams_body = router.streams_body
 
-    def buildProtocol(self, addr: IAddress | None) -> Channel | None:
+    def buildProtocol(self, addr: IAddress | None) -> HTTPChannel | None:
         """Return a new channel, or None if draining or out of connections or file descriptors."""
         del addr
         connections_max = self.limits.connections_max + self.limits.connections_over
         if self.draining or len(self._open) >= connections_max or is_near_open_file_limit():
             self.connections_refused += 1
             return None
-        return Channel(self)
+        return HTTPChannel(self)
 
     def acceptableProtocols(self) -> list[bytes]:
         """Offer ALPN (RFC 7301), or Twisted fails the handshake of clients such as curl."""
@@ -207,20 +211,20 @@ class ProducerFactory(Factory):
             channel.reject_stalled_body()
 
     @property
-    def connections(self) -> int:
+    def connection_count(self) -> int:
         return len(self._open)
 
-    # --- Services for channels (`ServerState`) ----------------------------------------------------
+    # --- Services for channels (`SharedChannelState`) ----------------------------------------------------
 
     def early_rejection(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
         return self._router.early_rejection(method, target, host)
 
-    def schedule_flush(self, channel: Channel) -> None:
+    def schedule_flush(self, channel: HTTPChannel) -> None:
         if not self._scheduled:
             self._clock.callLater(0, self._flush_scheduled_channels)
         self._scheduled[channel] = None
 
-    def on_connection_opened(self, channel: Channel) -> None:
+    def on_connection_opened(self, channel: HTTPChannel) -> None:
         self._open.add(channel)
         if self.connection_limit.record_connection_count(len(self._open)):
             self.on_connection_limit()
@@ -230,7 +234,7 @@ class ProducerFactory(Factory):
         ):
             self._set_descriptor_shortage(lacks_descriptors=True)
 
-    def on_connection_closed(self, channel: Channel) -> None:
+    def on_connection_closed(self, channel: HTTPChannel) -> None:
         self._open.discard(channel)
         if not self.connection_limit.is_accepting and self.connection_limit.record_connection_count(
             len(self._open)
@@ -247,7 +251,7 @@ class ProducerFactory(Factory):
             self.log.warn(  # noqa: G010  Twisted's logger
                 "low on file descriptors ({connections} connections, limit {limit}): new "
                 "connections wait until idle ones close; raise ulimit -n (logged only once)",
-                connections=len(self._open), limit=soft_limit(),
+                connections=len(self._open), limit=open_file_soft_limit(),
             )  # fmt: skip
 
     def _flush_scheduled_channels(self) -> None:
@@ -268,7 +272,7 @@ class ProducerFactory(Factory):
             drained.callback(None)
 
 
-class WrappedEndpoint(msgspec.Struct, frozen=True):
+class FactoryWrappingEndpoint(msgspec.Struct, frozen=True):
     """Endpoint with a layer below HTTP (TLS or PROXY protocol), which `wrap_factory` adds."""
 
     endpoint: Any
@@ -286,7 +290,7 @@ class ProducerListener(Service):
 
     def __init__(
         self, clock: Clock, endpoints: Sequence[Any],
-        producers: ProducerFactory, *, drain_s: float,
+        producers: HTTPChannelFactory, *, drain_s: float,
     ) -> None:  # fmt: skip
         self.producers = producers
         self.listening: Deferred[list[Any]] = Deferred()

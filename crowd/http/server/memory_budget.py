@@ -69,7 +69,7 @@ class BodyMemoryBudget:
         self.waiting[waiter] = amount
         return False
 
-    def transfer_right_to_exceed_limit(self, holder: object, successor: object) -> None:
+    def transfer_overdraft(self, holder: object, successor: object) -> None:
         """If `holder` is the one body allowed to exceed the budget, make `successor` that body."""
         if self.overdraft_holder is holder:
             self.overdraft_holder = successor

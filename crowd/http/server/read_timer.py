@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING
 from crowd.http.server.request_parser import BODY, HEAD
 
 if TYPE_CHECKING:
-    from crowd.http.server.limits import WebLimits
-    from crowd.http.server.request_parser import Stage
+    from crowd.http.server.limits import HTTPServerLimits
+    from crowd.http.server.request_parser import ParserStage
 
 
 class ReadTimer:
     """Timeout for reading a request's head or body (`stage`). If None, ignore `deadline_s`."""
 
-    def __init__(self, limits: WebLimits) -> None:
-        self.stage: Stage | None = None
+    def __init__(self, limits: HTTPServerLimits) -> None:
+        self.stage: ParserStage | None = None
         self.deadline_s = float("inf")
         self._limits = limits
         self._time_left_s: float | None = None
         self._received_at_renewal = 0
 
-    def start(self, stage: Stage, now_s: float) -> None:
+    def start(self, stage: ParserStage, now_s: float) -> None:
         """Start the head or body timeout. After `suspend`, only the time that was left is given."""
         self.stage = stage
         self._received_at_renewal = 0

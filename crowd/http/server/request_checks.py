@@ -20,7 +20,7 @@ from crowd.http.server.target import is_absolute_or_asterisk_form
 
 if TYPE_CHECKING:
     from crowd.http.server.headers import ClassifiedHeaders, Header
-    from crowd.http.server.limits import WebLimits
+    from crowd.http.server.limits import HTTPServerLimits
     from crowd.http.server.response import Reply
 
 _FRAMING_FACTOR: Final = 8
@@ -48,7 +48,7 @@ def reject_over_limit(problem: problems.Problem, limit: int, unit: str = "bytes"
     raise RequestRejectedError(over_limit_reply(problem, limit, unit))
 
 
-def check_partial_request_line(raw: bytes, limits: WebLimits) -> None:
+def check_partial_request_line(raw: bytes, limits: HTTPServerLimits) -> None:
     """Reject the request unless more input could still make `raw` a valid request line."""
     line_bytes = len(raw.partition(b"\n")[0])
     if REQUEST_LINE_PREFIX.match(raw) and line_bytes > limits.target_bytes_max + METHOD_BYTES_MAX:
@@ -59,7 +59,7 @@ def check_partial_request_line(raw: bytes, limits: WebLimits) -> None:
         reject(problems.BAD_REQUEST, error_text)
 
 
-def check_head_size(target: bytes, headers: list[Header], limits: WebLimits) -> None:
+def check_head_size(target: bytes, headers: list[Header], limits: HTTPServerLimits) -> None:
     head_bytes = sum(len(name) + len(value) + 4 for name, value in headers)
     if head_bytes + len(target) > limits.head_bytes_max:
         reject_over_limit(problems.HEAD_TOO_LARGE, limits.head_bytes_max)
@@ -84,7 +84,7 @@ def check_host_and_framing_headers(fields: ClassifiedHeaders, *, is_http_10: boo
             reject(problems.CODING)
 
 
-def check_trailers(trailers: list[Header], limits: WebLimits) -> None:
+def check_trailers(trailers: list[Header], limits: HTTPServerLimits) -> None:
     if has_forbidden_trailer(trailers):
         reject(
             problems.BAD_REQUEST,
@@ -93,7 +93,7 @@ def check_trailers(trailers: list[Header], limits: WebLimits) -> None:
     check_trailer_count(trailers, limits)
 
 
-def check_trailer_count(trailers: list[Header], limits: WebLimits) -> None:
+def check_trailer_count(trailers: list[Header], limits: HTTPServerLimits) -> None:
     if len(trailers) > limits.headers_max:
         reject(problems.HEAD_TOO_LARGE, "Too many trailers")
 
@@ -101,7 +101,7 @@ def check_trailer_count(trailers: list[Header], limits: WebLimits) -> None:
 class ChunkOverheadLimit:
     """Limit on one chunked body's framing overhead, in total and since the last body byte."""
 
-    def __init__(self, limits: WebLimits) -> None:
+    def __init__(self, limits: HTTPServerLimits) -> None:
         self._overhead_bytes_max = limits.head_bytes_max + PARSE_BYTES_MAX
         self._body_bytes = 0
         self._wire_bytes_at_last_growth = 0

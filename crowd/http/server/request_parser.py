@@ -10,7 +10,7 @@ llhttp rejects most request smuggling vectors (RFC 9112, sections 5 to 7 and 11.
 disagree on where a head ends, the request is rejected. llhttp gets a placeholder request line,
 because it accepts only a fixed set of methods and no UTF-8 in the target.
 
-A body is buffered, unless it is large or chunked and `stream_body` returns an `Upload` for it. Then
+A body is buffered, unless it is large or chunked and `stream_body` returns an `StreamedRequestBody` for it. Then
 it has no size limit. Invariant: at most `PARSE_BYTES_MAX` is examined beyond any limit.
 
 This is the hot path. Every request goes through llhttp, and nothing is reused between requests.
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.http.server.headers import ClassifiedHeaders, Header
-    from crowd.http.server.limits import WebLimits
+    from crowd.http.server.limits import HTTPServerLimits
     from crowd.http.server.response import Reply
-    from crowd.http.server.upload import Upload
+    from crowd.http.server.streamed_body import StreamedRequestBody
 
 _SYNTHETIC_LINES: Final = (b"POST / HTTP/1.1\r\n", b"POST / HTTP/1.0\r\n")
 """Placeholder request lines for llhttp. Only the version affects the framing of a request."""
@@ -55,7 +55,7 @@ _SYNTHETIC_LINES: Final = (b"POST / HTTP/1.1\r\n", b"POST / HTTP/1.0\r\n")
 _AMBIGUOUS_END: Final = "The end of the headers is ambiguous; expected an empty line (CRLF CRLF)"
 
 
-class Stage(enum.Enum):
+class ParserStage(enum.Enum):
     IDLE = enum.auto()
     HEAD = enum.auto()
     BODY = enum.auto()
@@ -65,12 +65,12 @@ class Stage(enum.Enum):
 
 
 # Looking up an enum member takes several times as long as looking up a module global.
-IDLE: Final = Stage.IDLE
-HEAD: Final = Stage.HEAD
-BODY: Final = Stage.BODY
-ENDED: Final = Stage.ENDED
-REJECTED: Final = Stage.REJECTED
-TUNNEL: Final = Stage.TUNNEL
+IDLE: Final = ParserStage.IDLE
+HEAD: Final = ParserStage.HEAD
+BODY: Final = ParserStage.BODY
+ENDED: Final = ParserStage.ENDED
+REJECTED: Final = ParserStage.REJECTED
+TUNNEL: Final = ParserStage.TUNNEL
 
 
 class ParserCallbacks(Protocol):
@@ -123,10 +123,10 @@ class RequestParser:
     log = Logger()
 
     def __init__(
-        self, limits: WebLimits, callbacks: ParserCallbacks,
-        stream_body: Callable[..., Upload | None] | None = None,
+        self, limits: HTTPServerLimits, callbacks: ParserCallbacks,
+        stream_body: Callable[..., StreamedRequestBody | None] | None = None,
     ) -> None:  # fmt: skip
-        self.stage: Stage = IDLE
+        self.stage: ParserStage = IDLE
         self.is_http_10 = False
         self.is_full = False
         """Set by a callback to pause parsing after the current request."""
@@ -135,7 +135,9 @@ class RequestParser:
         self._limits = limits
         self._callbacks = callbacks
         self._stream_body = stream_body
-        self._upload: Upload | None = None  # destination of the current body, if it is streamed
+        self._streamed_body: StreamedRequestBody | None = (
+            None  # destination of the current body, if it is streamed
+        )
         self._buffered_bytes_max = min(PARSE_BYTES_MAX, limits.body_bytes_max)
         self._parser = _new_llhttp_parser(self)
         # The limit counts at most one byte more per header than was received: the optional space.
@@ -172,9 +174,9 @@ class RequestParser:
                 elif stage is IDLE or stage is HEAD:
                     start += self._feed_head(data, start)
                 else:
-                    if stage is TUNNEL and self._upload is not None:
-                        self._upload.append(data[start:])
-                        self._upload.flush()
+                    if stage is TUNNEL and self._streamed_body is not None:
+                        self._streamed_body.append(data[start:])
+                        self._streamed_body.flush()
                     return size
         except RequestRejectedError as error:
             self.reject(error.reply)
@@ -199,7 +201,7 @@ class RequestParser:
             try:
                 self._parser.feed_data(given)
             except httptools.HttpParserUpgrade:
-                self._resume_parsing_without_upgrade()
+                self._ignore_protocol_upgrade()
         if self._raw or not given or self._fields.transfer is not None:
             self._limit_partial_request_size(len(chunk))
         return len(chunk)
@@ -216,7 +218,7 @@ class RequestParser:
         try:
             self._parser.feed_data(chunk)
         except httptools.HttpParserUpgrade:
-            self._resume_parsing_without_upgrade()
+            self._ignore_protocol_upgrade()
         if self.stage is BODY and fields.transfer is not None:
             self._limit_partial_request_size(len(chunk))
         return len(chunk)
@@ -273,13 +275,13 @@ class RequestParser:
         if self.stage is not REJECTED:
             self.stage = ENDED
 
-    def start_tunnel(self, upload: Upload) -> None:
+    def start_websocket_tunnel(self, streamed_body: StreamedRequestBody) -> None:
         self.stage = TUNNEL
-        self._upload = upload
+        self._streamed_body = streamed_body
 
     def discard_remaining_input(self) -> None:
         self.stage = REJECTED
-        self._upload = None
+        self._streamed_body = None
 
     def close(self) -> None:
         """Release all buffers, the llhttp parser and the callbacks.
@@ -290,7 +292,7 @@ class RequestParser:
         self.stage = REJECTED
         self._parser = None
         self._callbacks = _NULL_CALLBACKS
-        self._rejection = self._body_buffer = self._stream_body = self._upload = None
+        self._rejection = self._body_buffer = self._stream_body = self._streamed_body = None
         self._body = self._raw = b""
         self._head, self._headers = [], []
         self._fields = _NO_HEADERS
@@ -358,8 +360,8 @@ class RequestParser:
         Chunks are joined in one buffer: as a separate object, a two-byte chunk would use 40 times
         the memory that the budget counts for it.
         """
-        if self._upload is not None:
-            self._upload.append(data)
+        if self._streamed_body is not None:
+            self._streamed_body.append(data)
             self.body_bytes += len(data)
             return
         if self._body_buffer is not None:
@@ -385,9 +387,9 @@ class RequestParser:
                 self._stop_llhttp(error.reply)
         self.stage = IDLE if self._keep_alive else ENDED
         self._partial_bytes = 0
-        if self._upload is not None:
-            upload, self._upload = self._upload, None
-            upload.finish()
+        if self._streamed_body is not None:
+            streamed_body, self._streamed_body = self._streamed_body, None
+            streamed_body.finish()
             return
         # Keep no reference: the budget stops counting the body once the response is sent.
         body, self._body = self._body, b""
@@ -402,11 +404,11 @@ class RequestParser:
     def _try_streaming_body(self, *, expects_continue: bool) -> bool:
         """Dispatch the request without its body; return whether its route streams the body."""
         if self._stream_body is not None:
-            self._upload = self._stream_body(
+            self._streamed_body = self._stream_body(
                 self._method, self._target, self._head, self._fields,
                 keep_alive=self._keep_alive, expects_continue=expects_continue,
             )  # fmt: skip
-        return self._upload is not None
+        return self._streamed_body is not None
 
     def _apply_hop_by_hop_headers(self, fields: ClassifiedHeaders) -> bool:
         """Check the headers and prepare for the body; return whether 100 (Continue) is expected."""
@@ -454,7 +456,7 @@ class RequestParser:
             self.log.failure("internal error while parsing a request", failure=failure)
             self.reject(problem_reply(problems.INTERNAL))
 
-    def _resume_parsing_without_upgrade(self) -> None:
+    def _ignore_protocol_upgrade(self) -> None:
         """Continue parsing after an Upgrade request's head, ignoring the upgrade.
 
         llhttp expects another protocol at this point. A new parser is primed with a synthetic head
@@ -465,7 +467,7 @@ class RequestParser:
             self._parser = _new_llhttp_parser(self)
             return
         self._upgrading = False
-        self._parser = _new_llhttp_parser(_SyntheticHeadSkipper(self))
+        self._parser = _new_llhttp_parser(_SkipFirstHeadCallbacks(self))
         if self._fields.transfer is not None:
             framing = b"Transfer-Encoding: chunked"
         else:
@@ -480,7 +482,7 @@ def _new_llhttp_parser(callbacks: Any) -> Any:
     return parser
 
 
-class _SyntheticHeadSkipper:
+class _SkipFirstHeadCallbacks:
     """llhttp callbacks that skip the first, synthetic head and forward everything after it."""
 
     def __init__(self, request_parser: RequestParser) -> None:

@@ -87,7 +87,7 @@ class ResponseStream:
         """
         self._start = start
         if self._channel.is_first_in_pipeline(self._request):
-            self.start_if_ready()
+            self.on_first_in_pipeline()
 
     def send_head(self, head: ProxiedResponseHead, body: bytes | None = None) -> None:
         """Send the response head once all earlier responses have been sent.
@@ -112,7 +112,7 @@ class ResponseStream:
         date = b"" if head.dated else self._channel.date_header
         self._head = b"HTTP/1.1 %d %b\r\n%b%b%b" % (head.status, head.phrase, head.lines, date, end)
         self.phase = _READY
-        self._channel.on_stream_ready(request)
+        self._channel.on_response_head_ready(request)
 
     def write(self, data: bytes) -> None:
         if self.phase is _STREAMING:
@@ -126,7 +126,7 @@ class ResponseStream:
             if self._corked is None:
                 self._finish_stream_if_drained()
 
-    def truncate(self) -> None:
+    def close_as_incomplete(self) -> None:
         """Close the connection after what was written, without marking the body as complete."""
         if self.phase is _STREAMING and not self._request.is_http_10:
             self._request.keep_alive = self._chunked = False
@@ -166,7 +166,7 @@ class ResponseStream:
     def is_awaiting_head(self) -> bool:
         return self.phase is _AWAITING_HEAD
 
-    def start_if_ready(self) -> None:
+    def on_first_in_pipeline(self) -> None:
         """Send the head and start the body, now that all earlier responses have been sent.
 
         This waits while earlier responses fill the write buffer. A TLS transport signals a full

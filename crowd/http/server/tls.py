@@ -17,7 +17,7 @@ from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 
 from crowd.model.errors import ConfigurationError
 from crowd.sockets.tls import (
-    ReloadableContext,
+    ReloadableTLSContext,
     key_matches_certificate,
     make_certificate_options,
     read_certificates,
@@ -94,7 +94,7 @@ class ProducerTLS:
         return read
 
     def wrap_factory(self, factory: Any, clock: Clock) -> Any:
-        current: Any = ReloadableContext(lambda: self._context)  # zope interfaces are untyped
+        current: Any = ReloadableTLSContext(lambda: self._context)  # zope interfaces are untyped
         return _ServerTLSProtocolFactory(current, False, factory, cast("Any", clock))
 
 

@@ -17,7 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.config.policy import ANY_METHOD
-from crowd.http.client.duplex import DuplexExchange, PassThroughExchange, hop_by_hop_headers
+from crowd.http.client.duplex import (
+    FullDuplexExchange,
+    PassThroughExchange,
+    framing_or_upgrade_header_lines,
+)
 from crowd.http.client.failure import FailureKind
 from crowd.http.long_lived import (
     EVENT_STREAM,
@@ -179,7 +183,9 @@ class PassThroughRequest(ProxiedRead):
         self._slots = route.slots
         self._upgrades = request.fields.upgrade and is_websocket_handshake(request)
         channel = request.connection
-        self._upload = channel.start_tunnel(request) if self._upgrades else channel.upload
+        self._upload = (
+            channel.start_websocket_tunnel(request) if self._upgrades else channel.streamed_body
+        )
         self._is_get = request.method == b"GET"
         if self._upgrades or _accepts_only_event_stream(request.fields.forwarded):
             self._slot_kind = ConnectionLimitKind.STREAM
@@ -206,8 +212,8 @@ class PassThroughRequest(ProxiedRead):
             )
         headers = tuple(each for each in message.headers if each[0].lower() != b"content-length")
         message = msgspec.structs.replace(message, headers=headers)
-        hop = hop_by_hop_headers(self._upload, upgrades=self._upgrades)
-        exchange = partial(DuplexExchange, source=self._upload, upgrades=self._upgrades)
+        hop = framing_or_upgrade_header_lines(self._upload, is_websocket=self._upgrades)
+        exchange = partial(FullDuplexExchange, source=self._upload, is_websocket=self._upgrades)
         return self._upstream.send_request(message, via_nodes, client_connection, hop, exchange)
 
     def _start_streaming(self, stream: ResponseStream, head: ProxiedResponseHead) -> None:
@@ -259,7 +265,7 @@ class PassThroughRequest(ProxiedRead):
         if self._close_timer is not None and self._close_timer.active():
             self._close_timer.cancel()
         if self._upload is not None:
-            self._upload.detach()
+            self._upload.stop_forwarding()
         # Long-lived streams usually end with a client disconnect, which is not a failure.
         self._failure_reported |= self._is_long_lived
         super().on_stream_closed(complete=complete)
@@ -274,7 +280,7 @@ class PassThroughRequest(ProxiedRead):
         stream = self._stream
         is_live = stream is not None and stream.phase is StreamPhase.STREAMING
         if stream is not None and is_live and self._is_long_lived and self._close_timer is None:
-            self._close_timer = self._clock.callLater(GRACEFUL_CLOSE_S, stream.truncate)
+            self._close_timer = self._clock.callLater(GRACEFUL_CLOSE_S, stream.close_as_incomplete)
             self._end_stream_if_at_boundary()
 
     def _end_stream_if_at_boundary(self) -> None:

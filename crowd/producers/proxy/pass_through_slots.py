@@ -41,7 +41,7 @@ class PassThroughConnectionLimiter:
 
     def __init__(
         self, requests_max: int, streams_max: int,
-        descriptors_max: Callable[[], int] = descriptors.soft_limit,
+        descriptors_max: Callable[[], int] = descriptors.open_file_soft_limit,
     ) -> None:  # fmt: skip
         self._configured = {
             ConnectionLimitKind.REQUEST: requests_max,

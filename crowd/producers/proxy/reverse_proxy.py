@@ -16,8 +16,8 @@ from twisted.web.client import ResponseDone
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.proxy_headers import (
     decrement_max_forwards,
+    parse_crowd_through_header,
     serialize_headers,
-    traversed_nodes,
 )
 from crowd.http.client.streaming_exchange import CompleteResponse
 from crowd.http.server import problems
@@ -125,7 +125,7 @@ class ReadProxy:
         """
         client_connection = request.connection
         client, scheme = client_address_and_scheme(request, proxies)
-        hops = traversed_nodes(request.raw_headers) if request.fields.has_through else []
+        hops = parse_crowd_through_header(request.raw_headers) if request.fields.has_through else []
         forwarded = (
             decrement_max_forwards(headers) if request.method == b"OPTIONS" else tuple(headers)
         )

@@ -16,7 +16,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool
 from crowd.http.client.proxy_headers import build_upstream_request_head
 from crowd.http.client.request import parse_destination
-from crowd.http.client.streaming_exchange import StreamingExchange
+from crowd.http.client.streaming_exchange import StreamedResponseExchange
 from crowd.model.definition import url_origin
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
@@ -86,7 +86,7 @@ class Upstream:
         self._reads_max = reads_max
         self._in_flight = 0
         self._destination = parse_destination(
-            route.upstream, None, keeps_host=options.UPSTREAM_KEEP_HOST.value_in(route)
+            route.upstream, None, preserves_host_header=options.UPSTREAM_KEEP_HOST.value_in(route)
         )
         secure = self._destination.scheme == "https"
         self._pool = Pool(clock, endpoint, route.timeout_us / 1e6, secure=secure)
@@ -113,7 +113,7 @@ class Upstream:
     def send_request(
         self, message: Message, via_nodes: Iterable[bytes], client_connection: object = None,
         hop_by_hop: bytes = b"",
-        exchange: Callable[[bytes, bytes, object], StreamingExchange] = StreamingExchange,
+        exchange: Callable[[bytes, bytes, object], StreamedResponseExchange] = StreamedResponseExchange,
     ) -> Deferred[Any]:  # fmt: skip
         """Send a request. Fires with a treq response once the head arrives; cancelling aborts it.
 

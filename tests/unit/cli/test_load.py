@@ -17,13 +17,13 @@ from crowd.cli.dev.load import (
     parse_target,
 )
 from crowd.cli.dev.load_stats import LoadStats, RequestOutcome, format_report
-from crowd.cli.dev.sink import Sink, SinkResponseSettings
+from crowd.cli.dev.sink import HTTPSinkServer, SinkResponseSettings
 
 
 def run(plan_of, sink_plan, *, log=None, sink_log=None):
     """Run load against a real sink on one event loop. `plan_of(target)` returns the load plan."""
     loop = EpollLoop()
-    sink = Sink(loop, sink_plan, log=sink_log)
+    sink = HTTPSinkServer(loop, sink_plan, log=sink_log)
     load = LoadGenerator(
         loop, plan_of(parse_target(f"http://127.0.0.1:{sink.port}/leads")), log=log
     )
@@ -191,7 +191,7 @@ def test_host_name_is_resolved_once_and_not_at_each_reconnection():
         return "127.0.0.2"
 
     loop = EpollLoop()
-    sink = Sink(loop, SinkResponseSettings(), host="127.0.0.2")
+    sink = HTTPSinkServer(loop, SinkResponseSettings(), host="127.0.0.2")
     target = parse_target(f"http://localhost:{sink.port}/")
     plan = LoadTestSettings(
         (target,), rate=0, requests=10, connections=2, headers=(("Connection", "close"),)

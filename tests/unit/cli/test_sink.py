@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.cli.dev.epoll_loop import READ, EpollLoop
-from crowd.cli.dev.sink import RequestReader, Sink, SinkResponseSettings, encode_response
+from crowd.cli.dev.sink import HTTPSinkServer, RequestReader, SinkResponseSettings, encode_response
 
 REQUEST = (
     b"POST /a%2fb?x=[1] HTTP/1.1\r\nHost: h\r\nCROWD-Message-ID: t-1\r\nX-a: 1\r\nx-A: 2\r\n"
@@ -81,7 +81,7 @@ def test_responses_have_content_length_and_connection_close_when_last():
 def send_to_sink(plan, sent, responses, *, log=None):
     """Send bytes to a real sink, await `responses` responses, and return them with status counts."""
     loop = EpollLoop()
-    sink = Sink(loop, plan, log=log, rng=random.Random(1))
+    sink = HTTPSinkServer(loop, plan, log=log, rng=random.Random(1))
     client = socket.create_connection(("127.0.0.1", sink.port))
     client.sendall(sent)
     got = bytearray()
@@ -115,7 +115,7 @@ def test_pipelined_requests_are_served_in_order_after_the_delay(tmp_path):
 
 def test_sink_listens_on_ipv6():
     loop = EpollLoop()
-    sink = Sink(loop, SinkResponseSettings(), host="::1")
+    sink = HTTPSinkServer(loop, SinkResponseSettings(), host="::1")
     socket.create_connection(("::1", sink.port)).close()
     sink.close()
     loop.close()

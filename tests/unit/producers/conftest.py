@@ -13,8 +13,8 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
-from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerFactory
+from crowd.http.server.limits import HTTPServerLimits
+from crowd.http.server.listener import HTTPChannelFactory
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import ConsumerId, Message, MessageIds, Position, RouteId, decode_message
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.config.policy import AdmissionPolicy
-    from crowd.http.server.channel import Channel
+    from crowd.http.server.channel import HTTPChannel
     from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.idempotency import BulkRequestResult
 
@@ -197,7 +197,7 @@ class ResponseReader:
 class Producer:
     """The producer's side of one connection."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: HTTPChannel) -> None:
         self.channel = channel
         self.transport = Transport()
         self._read = ResponseReader()
@@ -237,7 +237,7 @@ class InMemoryServer:
 
     def __init__(
         self,
-        limits: WebLimits,
+        limits: HTTPServerLimits,
         policies: Sequence[AdmissionPolicy] = (),
         routes: Sequence[tuple[str, tuple[str, ...]]] = (),
         proxies: TrustedProxies | None = None,
@@ -270,7 +270,7 @@ class InMemoryServer:
             handshakes_by_route(policies, self.clock.seconds),
         )  # fmt: skip
         self.router = Router(self.producer_api.app, (), self.admissions, replies)
-        self.producers = ProducerFactory(
+        self.producers = HTTPChannelFactory(
             self.clock, self.router, limits, lambda: WALL_S + self.clock.seconds()
         )
         self.producers.start()
@@ -297,7 +297,7 @@ class InMemoryServer:
 def make_server():
     """Return a factory for in-memory servers with the given policies, routes and limits."""
     return lambda policies=(), routes=(), proxies=None, **limits: InMemoryServer(
-        WebLimits(**limits), policies, routes, proxies
+        HTTPServerLimits(**limits), policies, routes, proxies
     )
 
 

@@ -13,8 +13,8 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.config.loader import from_text
-from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerFactory
+from crowd.http.server.limits import HTTPServerLimits
+from crowd.http.server.listener import HTTPChannelFactory
 from crowd.model.errors import ConfigurationError
 from crowd.producers.ingress import IngressBackend, RouterBuilder
 from tests.unit.producers.conftest import FakeMessageLog, FakeStatuses, FakeWaits, Producer
@@ -44,7 +44,7 @@ class Hook:
         configuration = from_text(ROUTE + keys.replace("SECRET", f"file:{self.secret}"), "test")
         backend = IngressBackend(self.log, FakeStatuses(), FakeWaits())
         router = RouterBuilder(self.clock, backend, 1, b"node").build_router(configuration)
-        self._factory = ProducerFactory(self.clock, router, WebLimits(), time.time)
+        self._factory = HTTPChannelFactory(self.clock, router, HTTPServerLimits(), time.time)
         self._factory.start()
 
     def send(self, method, query="", body=b"", *headers):

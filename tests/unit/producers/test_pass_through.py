@@ -13,8 +13,8 @@ from twisted.internet.task import Clock
 
 from crowd.config.loader import from_text
 from crowd.http.long_lived import GOING_AWAY
-from crowd.http.server.limits import PARSE_BYTES_MAX, WebLimits
-from crowd.http.server.listener import ProducerFactory
+from crowd.http.server.limits import PARSE_BYTES_MAX, HTTPServerLimits
+from crowd.http.server.listener import HTTPChannelFactory
 from crowd.producers.ingress import IngressBackend, RouterBuilder
 from crowd.producers.proxy.pass_through_slots import (
     ConnectionLimitKind,
@@ -102,8 +102,8 @@ class Proxy:
         routes = RouterBuilder(self.clock, behind, 1, b"node", slots=self.slots)
         routes.upstreams = UpstreamRegistry(self.clock, 1, lambda *_: self.endpoint)
         configuration = from_text(CONFIGURATION.format(passed=passed, stored=stored), "test")
-        self.server = ProducerFactory(
-            self.clock, routes.build_router(configuration), WebLimits(**limits), lambda: 0.0
+        self.server = HTTPChannelFactory(
+            self.clock, routes.build_router(configuration), HTTPServerLimits(**limits), lambda: 0.0
         )
         self.server.start()
 

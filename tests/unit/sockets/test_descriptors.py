@@ -10,7 +10,7 @@ import os, resource, socket
 from crowd.sockets import descriptors
 resource.setrlimit(resource.RLIMIT_NOFILE, (100, {limit}))
 descriptors.raise_open_file_soft_limit()
-assert descriptors.soft_limit() == {limit}
+assert descriptors.open_file_soft_limit() == {limit}
 watch, sockets = descriptors.DescriptorMonitor(), []
 assert watch.may_resume_accepting() and not watch.should_pause_accepting()
 while not watch.should_pause_accepting():

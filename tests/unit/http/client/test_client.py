@@ -14,7 +14,7 @@ from crowd.http.client.client import Client
 from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import FilteredEndpoint
 from crowd.http.client.pool import Pool
-from crowd.http.client.streaming_exchange import StreamingExchange
+from crowd.http.client.streaming_exchange import StreamedResponseExchange
 from crowd.model.definition import EgressRules
 from tests.unit.http.client.rig import Endpoint
 
@@ -22,7 +22,10 @@ NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
 GET = b"GET /account HTTP/1.1\r\nHost: api.example\r\n\r\n"
 EXCHANGES = pytest.mark.parametrize(
     "make_exchange",
-    [lambda head, body: BufferedExchange(head, body, 1 << 16, awaited=True), StreamingExchange],
+    [
+        lambda head, body: BufferedExchange(head, body, 1 << 16, awaited=True),
+        StreamedResponseExchange,
+    ],
     ids=["delivery", "proxied"],
 )
 

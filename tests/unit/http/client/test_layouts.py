@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 
 from crowd.delivery.client_response import wait_result_from_response
-from crowd.http.client.layout_cache import LAYOUTS_MAX, NAMES_BYTES_MAX, HeaderLayoutCache
 from crowd.http.client.proxy_headers import build_proxied_response_head
 from crowd.http.client.request import build_forwarded_head, parse_destination
+from crowd.http.client.rewrite_plans import NAMES_BYTES_MAX, PLANS_MAX, HeaderRewritePlanCache
 from crowd.model.message import HTTP_1_0_MARK, Message
 
 ORDINARY = [b"Accept", b"X-A", b"100%b", b"%", b"Cookie", b"Date"]
@@ -40,16 +40,16 @@ def append_to_list_header(headers, name, element):
     headers.append((name, element))
 
 
-def expected_request_headers(message, destination, *, sized):
+def expected_request_headers(message, destination, *, always_content_length):
     host = [b"", *values_of(message.headers, b"host")][-1]
     length = b"%d" % len(message.body)
-    headers = [(b"Host", (destination.keeps_host and host) or destination.authority)]
+    headers = [(b"Host", (destination.preserves_host_header and host) or destination.authority)]
     for name, value in message.headers:
         if name.lower() == b"content-length":
             headers += [] if values_of(headers, b"content-length") else [(name, length)]
         elif name.lower() not in {b"host", b"transfer-encoding", b"crowd-wait", b"crowd-version"}:
             headers.append((name, value))
-    if (sized or message.body) and not values_of(headers, b"content-length"):
+    if (always_content_length or message.body) and not values_of(headers, b"content-length"):
         headers.append((b"Content-Length", length))
     element = b"for=%b%b;proto=%b" % (CLIENTS[message.client], HOSTS[host], message.scheme)
     via = b"1.0 crowd" if HTTP_1_0_MARK in message.headers else b"1.1 crowd"
@@ -74,10 +74,16 @@ def test_request_head_agrees_with_reference():
         message = Message(
             b"PUT", b"/%b", tuple(headers), b"x" * rng.randrange(3), 0, client, scheme
         )
-        destination = parse_destination("http://api:81/%d", None, keeps_host=rng.random() < 0.5)
-        sized = rng.random() < 0.5
-        expected = expected_request_headers(message, destination, sized=sized)
-        assert build_forwarded_head(message, destination, sized=sized) == (
+        destination = parse_destination(
+            "http://api:81/%d", None, preserves_host_header=rng.random() < 0.5
+        )
+        always_content_length = rng.random() < 0.5
+        expected = expected_request_headers(
+            message, destination, always_content_length=always_content_length
+        )
+        assert build_forwarded_head(
+            message, destination, always_content_length=always_content_length
+        ) == (
             b"PUT /%d/%b HTTP/1.1\r\n" + b"".join(b"%b: %b\r\n" % header for header in expected),
             b"NTLM x" in values_of(headers, b"authorization"),
         )
@@ -125,11 +131,11 @@ def test_headers_for_a_waiting_client_agree_with_reference():
 
 
 def test_layout_cache_is_limited_in_entries_and_bytes():
-    cache = HeaderLayoutCache(len)
+    cache = HeaderRewritePlanCache(len)
     assert cache[(b"x" * (NAMES_BYTES_MAX + 1),)] == 1
     assert not cache
-    for number in range(3 * LAYOUTS_MAX):
+    for number in range(3 * PLANS_MAX):
         names = b"a", b"%d" % number
         assert cache[names] == 2
         assert names in cache
-        assert len(cache) <= LAYOUTS_MAX
+        assert len(cache) <= PLANS_MAX

@@ -72,7 +72,7 @@ def test_replayed_message_has_crowd_replay_header():
 
 def test_keeps_host_forwards_original_host_header():
     """The consumer's host is used if an HTTP/1.0 producer sent none."""
-    destination = parse_destination("http://api.internal:8080", None, keeps_host=True)
+    destination = parse_destination("http://api.internal:8080", None, preserves_host_header=True)
     asked = message([(b"X-A", b"1"), (b"host", b"shop-a.example")])
     for stored, host in ((asked, b"shop-a.example"), (message(), b"api.internal:8080")):
         lines = build_request_head(stored, destination, NAMING).split(b"\r\n")

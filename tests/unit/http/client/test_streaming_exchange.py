@@ -14,12 +14,12 @@ from twisted.web.client import ResponseDone
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
 from crowd.http.client.pool import AUTH_CONNECTIONS_MAX, IDLE_S, Pool
 from crowd.http.client.proxy_headers import HEAD_BYTES_MAX
-from crowd.http.client.streaming_exchange import SENT_BYTES_MAX, StreamingExchange
+from crowd.http.client.streaming_exchange import SENT_BYTES_MAX, StreamedResponseExchange
 from crowd.model.errors import AttemptFailedError
 from tests.unit.http.client.rig import Endpoint
 
-GET = StreamingExchange(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"")
-HEAD = StreamingExchange(b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n", b"")
+GET = StreamedResponseExchange(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"")
+HEAD = StreamedResponseExchange(b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n", b"")
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
@@ -216,7 +216,7 @@ def test_interim_responses_and_trailers_are_dropped():
 def test_connection_is_not_reused_after_large_request(size):
     """An early response (413) would leave the next request waiting behind the unsent bytes."""
     rig = Rig()
-    upstream = rig.asked(StreamingExchange(GET.head, b"x" * (size - len(GET.head))))
+    upstream = rig.asked(StreamedResponseExchange(GET.head, b"x" * (size - len(GET.head))))
     upstream.says(OK)
     assert rig.take().body == b"ok"
     assert upstream.aborted == (size > SENT_BYTES_MAX)
@@ -469,7 +469,7 @@ REFUSED = b"HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: NTLM TlRM\r\nContent-
 
 
 def login_request(reader):
-    return StreamingExchange(GET.head, b"", reader)
+    return StreamedResponseExchange(GET.head, b"", reader)
 
 
 def test_ntlm_login_uses_dedicated_connection():

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 
 import h11
 
-from crowd.http.server.limits import PARSE_BYTES_MAX, WebLimits
-from crowd.http.server.request_parser import RequestParser, Stage
+from crowd.http.server.limits import PARSE_BYTES_MAX, HTTPServerLimits
+from crowd.http.server.request_parser import ParserStage, RequestParser
 
-LIMITS = WebLimits()
+LIMITS = HTTPServerLimits()
 
 
 class Seen(NamedTuple):
@@ -47,7 +47,7 @@ def parse_with_crowd(pieces: list[bytes]) -> tuple[list[Seen], list[int]]:
     request_parser = RequestParser(LIMITS, receiver)
     for piece in pieces:
         for at in range(0, len(piece), PARSE_BYTES_MAX):
-            if request_parser.stage not in (Stage.ENDED, Stage.REJECTED):
+            if request_parser.stage not in (ParserStage.ENDED, ParserStage.REJECTED):
                 request_parser.feed(piece[at : at + PARSE_BYTES_MAX])
     return receiver.requests, receiver.refusals
 

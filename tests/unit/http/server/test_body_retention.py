@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
-from crowd.http.server.limits import PARSE_BYTES_MAX, WebLimits
+from crowd.http.server.limits import PARSE_BYTES_MAX, HTTPServerLimits
 from crowd.http.server.request_parser import RequestParser
 
 BODY_BYTES = 900_000
@@ -60,7 +60,7 @@ def feed(request_parser, data):
 
 @pytest.mark.parametrize("kind", ["length", "chunked"])
 def test_parser_does_not_retain_body_after_passing_it_on(traced, kind):
-    request_parser = RequestParser(WebLimits(), Callbacks())
+    request_parser = RequestParser(HTTPServerLimits(), Callbacks())
     feed(request_parser, whole(kind))
     assert traced() < BODY_BYTES / 4
 
@@ -131,6 +131,6 @@ def test_finished_proxied_request_leaves_no_reference_cycle(server, traced, answ
 
 
 def test_body_in_tiny_chunks_has_no_per_chunk_memory_overhead(traced):
-    request_parser = RequestParser(WebLimits(), Callbacks())
+    request_parser = RequestParser(HTTPServerLimits(), Callbacks())
     feed(request_parser, CHUNKED + b"2\r\nab\r\n" * 50_000)
     assert traced() < 200_000

@@ -187,7 +187,7 @@ def test_disconnected_producer_gets_no_response_and_frees_budget(server, post):
     producer.send(post(b"/leads", b"x") + post(b"/leads", b"x"))
     assert server.producers.budget.used > 0
     producer.channel.connectionLost(Failure(ConnectionDone()))
-    assert server.producers.connections == 0
+    assert server.producers.connection_count == 0
     assert server.producers.budget.used > 0, "the messages are still held"
     server.message_log.answer_all()
     server.turn()

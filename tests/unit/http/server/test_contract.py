@@ -18,8 +18,8 @@ from twisted.trial.unittest import TestCase
 
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy, CertificatePolicy, CorsPolicy
 from crowd.delivery.response_waiters import WaitResult
-from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerFactory, ProducerListener
+from crowd.http.server.limits import HTTPServerLimits
+from crowd.http.server.listener import HTTPChannelFactory, ProducerListener
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.definition import RouteDefinition, TlsFiles
 from crowd.model.errors import (
@@ -364,7 +364,7 @@ async def record_transcript(later: Callable[..., object]) -> str:
     )  # fmt: skip
     endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
     router = Router(producer_api.app, (), admissions)
-    producers = ProducerFactory(reactor, router, WebLimits(), time.time)
+    producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=2.0)
     listener.startService()
     later(listener.stopService)
@@ -427,7 +427,9 @@ class TestReadsOverTLS(TestCase):
             producer_api = ProducerAPI(
                 ContractMessageLog(), (route,), lambda: 0, ReadProxy(upstreams, b"thisnode")
             )
-            producers = ProducerFactory(reactor, Router(producer_api.app), WebLimits(), time.time)
+            producers = HTTPChannelFactory(
+                reactor, Router(producer_api.app), HTTPServerLimits(), time.time
+            )
             listener = ProducerListener(reactor, [listens()], producers, drain_s=2.0)
             listener.startService()
             self.addCleanup(listener.stopService)
@@ -468,7 +470,7 @@ class TestListener(TestCase):
                 reactor, port.getHost().port, interface="127.0.0.1"
             )
             router = Router(ProducerAPI(ContractMessageLog(), (), lambda: 0).app)
-            producers = ProducerFactory(reactor, router, WebLimits(), time.time)
+            producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
             listener = ProducerListener(reactor, [taken], producers, drain_s=2.0)
             listener.startService()
             failed = None
@@ -488,7 +490,7 @@ class TestListener(TestCase):
             message_log = ContractMessageLog()
             routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
             router = Router(ProducerAPI(message_log, routes, lambda: 0).app)
-            producers = ProducerFactory(reactor, router, WebLimits(), time.time)
+            producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
             plain = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
             context = _tls_options(*create_cluster_ca("leads"))
             endpoint = endpoints.wrapServerTLS(context, plain)
@@ -527,8 +529,8 @@ class TestListener(TestCase):
             )
             routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
             producer_api = ProducerAPI(message_log, routes, lambda: 0, None, admissions)
-            producers = ProducerFactory(
-                reactor, Router(producer_api.app, (), admissions), WebLimits(), time.time
+            producers = HTTPChannelFactory(
+                reactor, Router(producer_api.app, (), admissions), HTTPServerLimits(), time.time
             )
             plain = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
             endpoint = endpoints.wrapServerTLS(context, plain)
@@ -557,14 +559,14 @@ class TestListener(TestCase):
     def test_stopping_closes_idle_connections(self):
         async def run() -> None:
             router = Router(ProducerAPI(ContractMessageLog(), (), lambda: 0).app)
-            producers = ProducerFactory(reactor, router, WebLimits(), time.time)
+            producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
             endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
             listener = ProducerListener(reactor, [endpoint], producers, drain_s=5.0)
             listener.startService()
             (port,) = await listener.listening
             target = endpoints.TCP4ClientEndpoint(reactor, "127.0.0.1", port.getHost().port)
             client = await endpoints.connectProtocol(target, Client(b""))
-            while not producers.connections:
+            while not producers.connection_count:
                 turn: defer.Deferred[None] = defer.Deferred()
                 reactor.callLater(0, turn.callback, None)
                 await turn

@@ -14,8 +14,8 @@ import pytest
 from twisted.internet import defer, endpoints, protocol, reactor
 from twisted.trial.unittest import TestCase
 
-from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerFactory
+from crowd.http.server.limits import HTTPServerLimits
+from crowd.http.server.listener import HTTPChannelFactory
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import MessageIds, Position, RouteId, decode_message
 from crowd.producers.api import ProducerAPI
@@ -137,7 +137,7 @@ class TestOverSockets(TestCase):
     async def _converse(self, case: Case, *, whole: bool) -> tuple[list[int], list[bytes]]:
         message_log = HostileMessageLog()
         router = Router(ProducerAPI(message_log, ROUTES, lambda: 0).app)
-        producers = ProducerFactory(reactor, router, WebLimits(), lambda: 0.0)
+        producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), lambda: 0.0)
         port = await endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1").listen(
             producers
         )

@@ -12,12 +12,12 @@ from twisted.internet import defer, endpoints, reactor, threads
 from twisted.logger import globalLogPublisher
 from twisted.trial.unittest import TestCase
 
-from crowd.http.server.limits import WebLimits
+from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import (
     IDLE_WHEN_FULL_S,
     REACTOR_LAG_MAX_S,
     ConnectionLimit,
-    ProducerFactory,
+    HTTPChannelFactory,
     ProducerListener,
 )
 from crowd.model.definition import RouteDefinition
@@ -96,7 +96,9 @@ class TestOverload(TestCase):
         self.message_log = SlowMessageLog(wait_s)
         routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
         router = Router(ProducerAPI(self.message_log, routes, lambda: 0).app)
-        self.producers = ProducerFactory(reactor, router, WebLimits(**limits), lambda: 0.0)
+        self.producers = HTTPChannelFactory(
+            reactor, router, HTTPServerLimits(**limits), lambda: 0.0
+        )
         endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, backlog=200, interface="127.0.0.1")
         listener = ProducerListener(reactor, [endpoint], self.producers, drain_s=1.0)
         listener.startService()
@@ -154,12 +156,12 @@ class TestOverload(TestCase):
         async def run() -> None:
             port = await self._listen(connections_max=10)
             first = [await threads.deferToThread(connect, port) for _ in range(10)]
-            while self.producers.connections < 10:
+            while self.producers.connection_count < 10:
                 await turns(1)
             assert not self.producers.connection_limit.is_accepting
             others = [threads.deferToThread(lambda: post(connect(port))) for _ in range(8)]
             await turns(200)
-            assert self.producers.connections == 10
+            assert self.producers.connection_count == 10
             assert self.message_log.stored == 0
             for one in first:
                 assert (await threads.deferToThread(post, one)).startswith(b"HTTP/1.1 200 ")

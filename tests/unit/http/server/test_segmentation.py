@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from twisted.logger import capturedLogs
 
-from crowd.http.server.limits import WebLimits
+from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.problems import BAD_TARGET, problem_reply
 from crowd.http.server.request_parser import RequestParser
 from tests.unit.http.server.hostile.grammar import CUTS, cut, requests
@@ -83,7 +83,7 @@ class RecordingCallbacks:
 
 def parsed(pieces, limits=None):
     receiver = RecordingCallbacks()
-    receiver.request_parser = request_parser = RequestParser(limits or WebLimits(), receiver)
+    receiver.request_parser = request_parser = RequestParser(limits or HTTPServerLimits(), receiver)
     for piece in pieces:
         request_parser.feed(piece)
     return receiver.calls
@@ -124,7 +124,7 @@ def test_parse_result_does_not_depend_on_segmentation(data, sizes):
 @given(data=similar_requests(), length=st.integers(30, 400))
 @settings(deadline=None)
 def test_head_size_limit_does_not_depend_on_segmentation(data, length):
-    limits = WebLimits(head_bytes_max=length)
+    limits = HTTPServerLimits(head_bytes_max=length)
     assert parsed([data], limits) == parsed(bytewise(data), limits)
 
 
@@ -138,7 +138,7 @@ def test_pipelined_head_can_be_rejected_by_receiver():
     for receiver, pieces in zip(
         receivers, ([keys(b"1", b"2", b"3")], bytewise(keys(b"1", b"2", b"3"))), strict=True
     ):
-        receiver.request_parser = request_parser = RequestParser(WebLimits(), receiver)
+        receiver.request_parser = request_parser = RequestParser(HTTPServerLimits(), receiver)
         for piece in pieces:
             request_parser.feed(piece)
     assert receivers[0].calls == receivers[1].calls
@@ -154,7 +154,7 @@ def test_receiver_exception_is_logged_and_returns_500():
 
     receiver = Broken()
     with capturedLogs() as events:
-        receiver.request_parser = RequestParser(WebLimits(), receiver)
+        receiver.request_parser = RequestParser(HTTPServerLimits(), receiver)
         receiver.request_parser.feed(keys(b"1", b"2", b"3"))
     assert receiver.calls[-1][0] == 500
     assert len(receiver.calls) == 5

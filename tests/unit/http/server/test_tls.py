@@ -21,8 +21,8 @@ from zope.interface import implementer
 
 from crowd.config.node_tables import ProducerPortTLS
 from crowd.http.server.client_certificate import certificate_names
-from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerFactory, ProducerListener, WrappedEndpoint
+from crowd.http.server.limits import HTTPServerLimits
+from crowd.http.server.listener import FactoryWrappingEndpoint, HTTPChannelFactory, ProducerListener
 from crowd.http.server.response import make_reply
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError
@@ -146,10 +146,12 @@ class TestHandshakes(TestCase):
 
     async def _listen(self, files: ProducerPortTLS, **limits: float) -> tuple[Seen, int]:
         seen = Seen()
-        producers = ProducerFactory(reactor, seen, WebLimits(**limits), lambda: 0.0)
+        producers = HTTPChannelFactory(reactor, seen, HTTPServerLimits(**limits), lambda: 0.0)
         tls = ProducerTLS(files, now)
         endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
-        server = WrappedEndpoint(endpoint, lambda factory: tls.wrap_factory(factory, reactor))
+        server = FactoryWrappingEndpoint(
+            endpoint, lambda factory: tls.wrap_factory(factory, reactor)
+        )
         listener = ProducerListener(reactor, [server], producers, drain_s=1.0)
         listener.startService()
         self.addCleanup(listener.stopService)

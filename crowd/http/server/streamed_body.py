@@ -9,18 +9,18 @@ from __future__ import annotations
 from typing import Protocol
 
 
-class UploadConnection(Protocol):
-    """The client connection that a streamed request body is read from; `upload` is that body."""
+class StreamedBodyConnection(Protocol):
+    """The client connection that a streamed request body is read from; `streamed_body` is that body."""
 
-    upload: Upload | None
+    streamed_body: StreamedRequestBody | None
 
-    def pause_upload(self) -> None: ...
-    def resume_upload(self) -> None: ...
+    def pause_streamed_body(self) -> None: ...
+    def resume_streamed_body(self) -> None: ...
     def send_continue(self) -> None: ...
-    def on_upload_complete(self, *, keep_alive: bool) -> None: ...
+    def on_streamed_body_complete(self, *, keep_alive: bool) -> None: ...
 
 
-class UploadSink(Protocol):
+class RequestBodySink(Protocol):
     """The receiver of a streamed body. `finish` is only called if the body is complete."""
 
     def write(self, data: bytes) -> None:
@@ -29,12 +29,12 @@ class UploadSink(Protocol):
     def finish(self) -> None: ...
 
 
-class Upload:
+class StreamedRequestBody:
     """One streamed request body. `length` is its Content-Length, or None if that is unknown."""
 
     def __init__(
         self,
-        channel: UploadConnection,
+        channel: StreamedBodyConnection,
         length: int | None,
         *,
         keep_alive: bool,
@@ -45,13 +45,13 @@ class Upload:
         """Whether the client is still waiting for 100 (Continue)."""
         self._channel = channel
         self._keep_alive = keep_alive
-        self._sink: UploadSink | None = None
+        self._sink: RequestBodySink | None = None
         self._chunks: list[bytes] = []
         self._paused = False
         self._complete = False
 
     @property
-    def waits_for_client(self) -> bool:
+    def awaits_request_body(self) -> bool:
         """Whether forwarding is waiting for the client to send more, not for the upstream."""
         return self._sink is not None and not (self._paused or self.expects_continue)
 
@@ -75,37 +75,37 @@ class Upload:
     def finish(self) -> None:
         self._complete = True
         self.expects_continue = False
-        if self._channel.upload is self:
-            self._channel.on_upload_complete(keep_alive=self._keep_alive)
+        if self._channel.streamed_body is self:
+            self._channel.on_streamed_body_complete(keep_alive=self._keep_alive)
         self._flush_and_finish_sink()
 
     # --- Called by the sink -----------------------------------------------------------------------
 
-    def attach(self, sink: UploadSink) -> None:
+    def start_forwarding(self, sink: RequestBodySink) -> None:
         """Deliver the body to `sink`, starting with what is buffered."""
         self._sink = sink
         self.resume()
         self._flush_and_finish_sink()
 
-    def detach(self) -> None:
+    def stop_forwarding(self) -> None:
         """Stop passing the body to the sink. The rest is discarded once the response is sent."""
         self._sink = None
 
     def send_continue(self) -> None:
         """Send 100 (Continue) if the client is waiting for it."""
-        if self.expects_continue and self._channel.upload is self:
+        if self.expects_continue and self._channel.streamed_body is self:
             self.expects_continue = False
             self._channel.send_continue()
 
     def pause(self) -> None:
         self._paused = True
-        if self._channel.upload is self:
-            self._channel.pause_upload()
+        if self._channel.streamed_body is self:
+            self._channel.pause_streamed_body()
 
     def resume(self) -> None:
         self._paused = False
-        if self._channel.upload is self:
-            self._channel.resume_upload()
+        if self._channel.streamed_body is self:
+            self._channel.resume_streamed_body()
 
     def _flush_and_finish_sink(self) -> None:
         self.flush()

@@ -13,30 +13,30 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 HeaderNames: TypeAlias = tuple[bytes, ...]
-_Layout = TypeVar("_Layout")
+_Plan = TypeVar("_Plan")
 
-LAYOUTS_MAX: Final = 512
+PLANS_MAX: Final = 512
 NAMES_BYTES_MAX: Final = 1_024
-"""Longer sequences are not cached. With `LAYOUTS_MAX`, a cache stays within a few MiB."""
+"""Longer sequences are not cached. With `PLANS_MAX`, a cache stays within a few MiB."""
 
 OMITTED: Final = b"%.0b"
 """A format that consumes a value and prints nothing."""
 
 
-class HeaderLayoutCache(dict[HeaderNames, _Layout]):
+class HeaderRewritePlanCache(dict[HeaderNames, _Plan]):
     """Cache of ``build(header names)``. Cleared when full, so junk names cannot stay forever."""
 
-    def __init__(self, build: Callable[[HeaderNames], _Layout]) -> None:
+    def __init__(self, build: Callable[[HeaderNames], _Plan]) -> None:
         super().__init__()
         self._build = build
 
-    def __missing__(self, names: HeaderNames) -> _Layout:
-        layout = self._build(names)
+    def __missing__(self, names: HeaderNames) -> _Plan:
+        plan = self._build(names)
         if len(b": \r\n".join(names)) <= NAMES_BYTES_MAX:
-            if len(self) >= LAYOUTS_MAX:
+            if len(self) >= PLANS_MAX:
                 self.clear()
-            self[names] = layout
-        return layout
+            self[names] = plan
+        return plan
 
 
 def header_line_format(name: bytes) -> bytes:

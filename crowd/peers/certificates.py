@@ -63,7 +63,7 @@ def create_cluster_ca(cluster: str, *, now: datetime | None = None) -> tuple[byt
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    return _certificate_to_pem(certificate), _private_key_to_pem(key)
+    return _to_pem(certificate, key)
 
 
 def create_node_certificate(
@@ -89,29 +89,23 @@ def create_node_certificate(
         raise ValueError("the cluster CA's private key does not match its certificate")
     key = ec.generate_private_key(ec.SECP256R1())
     identity = x509.DNSName(node_dns_name(cluster, name))
+    alternative_names = x509.SubjectAlternativeName([identity, *map(_subject_alt_name, hosts)])
+    subject = _build_x509_common_name(f"{name} of {cluster}")
+    # A node both dials and accepts connections, so it is a TLS client and a server.
+    purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     certificate = (
-        _certificate_builder(
-            _build_x509_common_name(f"{name} of {cluster}"), issuer.subject, key.public_key(), now
-        )
+        _certificate_builder(subject, issuer.subject, key.public_key(), now)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_build_key_usage_extension(signs_certificates=False), critical=True)
-        .add_extension(
-            # A node both dials and accepts connections, so it is a TLS client and a server.
-            x509.ExtendedKeyUsage(
-                [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-            ),
-            critical=False,
-        )
-        .add_extension(
-            x509.SubjectAlternativeName([identity, *map(_subject_alt_name, hosts)]), critical=False
-        )
+        .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+        .add_extension(alternative_names, critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False
         )
         .sign(signer, hashes.SHA256())
     )
-    return _certificate_to_pem(certificate), _private_key_to_pem(key)
+    return _to_pem(certificate, key)
 
 
 def _certificate_builder(
@@ -163,13 +157,7 @@ def _build_key_usage_extension(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _certificate_to_pem(certificate: x509.Certificate) -> bytes:
-    return certificate.public_bytes(serialization.Encoding.PEM)
-
-
-def _private_key_to_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    return key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
-    )
+def _to_pem(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> tuple[bytes, bytes]:
+    pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    key_pem = key.private_bytes(pem, pkcs8, serialization.NoEncryption())
+    return certificate.public_bytes(pem), key_pem

@@ -69,7 +69,7 @@ class PeerConnectionOwner(Protocol):
     def authenticate_peer(self, connection: PeerConnection) -> str:
         """Return the peer's authenticated name, or raise PeerRejectedError."""
 
-    def hello(self) -> Hello: ...
+    def build_hello(self) -> Hello: ...
 
     def on_connection_made(self, connection: PeerConnection) -> None:
         """Handle a new, unauthenticated connection. May abort it."""
@@ -93,6 +93,8 @@ class PeerConnectionOwner(Protocol):
 class PeerConnection(TwistedProtocol):
     """A connection to a peer: outbound to `dialed_peer`, or inbound if that is None."""
 
+    transport: Any  # Twisted's ITransport lacks methods that its TCP and TLS transports both have
+
     def __init__(self, owner: PeerConnectionOwner, *, dialed_peer: str | None = None) -> None:
         self.dialed_peer = dialed_peer
         self.address: IAddress | None = None
@@ -100,6 +102,8 @@ class PeerConnection(TwistedProtocol):
         """The peer's name, once its certificate is verified."""
         self.peer_hello: Hello | None = None
         self.close_reason = ""
+        self.opened_at_s: float | None = None
+        """When the owner accepted the peer's `Hello`."""
         self.state = PeerConnectionState.HANDSHAKING
         self.queued_bytes = 0
         """Bytes queued here for the transport, which itself buffers at most `WRITE_CHUNK_BYTES`."""
@@ -113,14 +117,9 @@ class PeerConnection(TwistedProtocol):
         self._activity_bytes = 0  # of an incomplete message, since the last `on_transfer_progress`
         self._quiet_ticks = 0  # since a frame was sent
 
-    @property
-    def _tcp_transport(self) -> Any:
-        # Twisted's ITransport lacks methods that its TCP and TLS transports both have.
-        return self.transport
-
     def connectionMade(self) -> None:  # noqa: N802 - Twisted's
         # Disable Nagle's algorithm: a 30-byte response must not wait for the previous TCP ACK.
-        self._tcp_transport.setTcpNoDelay(True)
+        self.transport.setTcpNoDelay(True)
         self._owner.on_connection_made(self)
 
     def handshakeCompleted(self) -> None:  # noqa: N802 - Twisted's
@@ -133,8 +132,8 @@ class PeerConnection(TwistedProtocol):
             self.abort(str(error))
             return
         self.state = PeerConnectionState.AWAITING_HELLO
-        self._tcp_transport.registerProducer(self, True)
-        self.write(encode_frame(encode_hello(self._owner.hello())))
+        self.transport.registerProducer(self, True)
+        self.write(encode_frame(encode_hello(self._owner.build_hello())))
 
     def dataReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's
         self._silent_ticks = 0
@@ -178,17 +177,13 @@ class PeerConnection(TwistedProtocol):
     def _write_queued_frames(self) -> None:
         while self._queue and not self._paused:
             frame, start = self._queue[0], self._sent_bytes
-            chunk = (
-                frame
-                if len(frame) <= WRITE_CHUNK_BYTES
-                else frame[start : start + WRITE_CHUNK_BYTES]
-            )
+            chunk = frame[start : start + WRITE_CHUNK_BYTES]
             self._sent_bytes += len(chunk)
             self.queued_bytes -= len(chunk)
             if self._sent_bytes == len(frame):
                 self._queue.popleft()
                 self._sent_bytes = 0
-            self._tcp_transport.write(chunk)
+            self.transport.write(chunk)
 
     def stopProducing(self) -> None:  # noqa: N802 - Twisted's
         """Do nothing: the connection is closing, and `connectionLost` follows."""
@@ -210,20 +205,21 @@ class PeerConnection(TwistedProtocol):
             self.queued_bytes += len(frame)
             self._write_queued_frames()
         else:
-            self._tcp_transport.write(frame)
+            self.transport.write(frame)
 
     def close(self, reason: str) -> None:
         """Flush, then close, so that the peer gets this node's `Hello` and sees the mismatch."""
-        if self._mark_closed(reason):
-            self._tcp_transport.unregisterProducer()  # TLS would wait for the producer to finish
-            self._tcp_transport.loseConnection()
+        if self.state is not PeerConnectionState.CLOSED:
+            self._mark_closed(reason)
+            self.transport.unregisterProducer()  # TLS would wait for the producer to finish
+            self.transport.loseConnection()
 
     def abort(self, reason: str) -> None:
         self._mark_closed(reason)
-        self._tcp_transport.abortConnection()
+        self.transport.abortConnection()
 
     def check_timeouts(self) -> None:
-        """Advance the timeouts by half a second. May send a keep-alive or abort the connection."""
+        """Send a keep-alive if idle, or abort on a timeout. Must be called every `TICK_S`."""
         self._waiting_ticks += 1
         self._silent_ticks += 1
         self._quiet_ticks += 1
@@ -234,23 +230,18 @@ class PeerConnection(TwistedProtocol):
                 self.write(KEEP_ALIVE)
         elif self.state is PeerConnectionState.CLOSED:
             if self._waiting_ticks > CLOSING_TICKS_MAX:
-                self._tcp_transport.abortConnection()
+                self.transport.abortConnection()
         elif self._waiting_ticks > HELLO_TICKS_MAX:
-            phase = (
-                "TLS handshake"
-                if self.state is PeerConnectionState.HANDSHAKING
-                else "peer handshake"
-            )
-            self.abort(f"{phase} timed out after {HELLO_TICKS_MAX * TICK_S:g} s")
+            phase = "TLS" if self.state is PeerConnectionState.HANDSHAKING else "peer"
+            self.abort(f"{phase} handshake timed out after {HELLO_TICKS_MAX * TICK_S:g} s")
 
-    def _mark_closed(self, reason: str) -> bool:
-        """Mark the connection closed and notify its owner. Return False if it already was."""
+    def _mark_closed(self, reason: str) -> None:
+        """Mark the connection closed and notify its owner, unless it already is closed."""
         if self.state is PeerConnectionState.CLOSED:
-            return False
+            return
         self.state = PeerConnectionState.CLOSED
         self.close_reason = reason
         self._waiting_ticks = 0
         self._queue.clear()
         self.queued_bytes = 0
         self._owner.on_connection_closing(self)
-        return True

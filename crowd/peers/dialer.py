@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from twisted.internet.abstract import isIPAddress, isIPv6Address
@@ -53,29 +54,28 @@ def client_endpoint(reactor: Any, address: str) -> PeerEndpoint:
     return HostnameEndpoint(reactor, host, port)
 
 
+@dataclass
 class InvalidAddressEndpoint:
     """Endpoint for an invalid address: every connection attempt fails with the parsing error."""
 
-    def __init__(self, error: ValueError) -> None:
-        self._error = error
+    error: ValueError
 
     def connect(self, _: Any, /) -> Deferred[Any]:
-        return fail(self._error)
+        return fail(self.error)
 
 
-def redial_delay_s(failures: int, rng: float, *, is_fallback: bool = False) -> float:
+def redial_delay_s(failures: int, jitter: float, *, peer_dials_first: bool = False) -> float:
     """Return the delay before redialing after `failures` (>= 1) consecutive failures.
 
-    The delay doubles from 50 ms to 1 s, or is constant for a fallback dialer (`is_fallback`).
-    `rng`, a random number in [0, 1), shortens it by up to half, so that two nodes do not redial
-    a third in lockstep.
+    The delay doubles from 50 ms to 1 s, or is constant if the peer is expected to dial. `jitter`, a
+    random number in [0, 1), shortens it by up to half, so that two nodes do not redial a third in
+    lockstep.
     """
     longest_s = exponential_delay_s(failures, DELAY_FIRST_S, DELAY_MAX_S)
-    if is_fallback:
-        longest_s = DELAY_FALLBACK_S
-    return longest_s * (1.0 - rng / 2.0)
+    return (DELAY_FALLBACK_S if peer_dials_first else longest_s) * (1.0 - jitter / 2.0)
 
 
+@dataclass(eq=False)
 class Dialer:
     """Reconnect loop that dials one peer between `start` and `stop`, one connection at a time.
 
@@ -84,22 +84,14 @@ class Dialer:
     a random number in [0, 1). A fallback dialer gives the peer a few seconds to dial first.
     """
 
-    def __init__(
-        self,
-        clock: Clock,
-        endpoint: PeerEndpoint,
-        factory: Any,
-        *,
-        on_failure: Callable[[str], None],
-        rng: Callable[[], float],
-        is_fallback: bool = False,
-    ) -> None:
-        self.is_fallback = is_fallback
-        self._clock = clock
-        self._endpoint = endpoint
-        self._factory = factory
-        self._on_failure = on_failure
-        self._rng = rng
+    clock: Clock
+    endpoint: PeerEndpoint
+    factory: Any
+    on_failure: Callable[[str], None]
+    rng: Callable[[], float]
+    is_fallback: bool = False
+
+    def __post_init__(self) -> None:
         self._failures = 0
         self._running = False
         self._connecting: Deferred[Any] | None = None
@@ -133,8 +125,8 @@ class Dialer:
 
     def _dial(self) -> None:
         self._redial_timer = None
-        connecting = self._connecting = self._endpoint.connect(self._factory)
-        connecting.addTimeout(CONNECT_TIMEOUT_S, cast("Any", self._clock))
+        connecting = self._connecting = self.endpoint.connect(self.factory)
+        connecting.addTimeout(CONNECT_TIMEOUT_S, cast("Any", self.clock))
         connecting.addCallbacks(self._on_connected, self._on_connect_failed)
 
     def _on_connected(self, _: object) -> None:
@@ -143,11 +135,11 @@ class Dialer:
     def _on_connect_failed(self, failure: Failure) -> None:
         if self._connecting is not None:  # otherwise `cancel_attempt` cancelled the attempt
             self._connecting = None
-            self._on_failure(describe_failure(failure))
+            self.on_failure(describe_failure(failure))
             self._schedule_redial()
 
     def _schedule_redial(self) -> None:
         if self._running and self._redial_timer is None and self._connecting is None:
             self._failures += 1
-            wait_s = redial_delay_s(self._failures, self._rng(), is_fallback=self.is_fallback)
-            self._redial_timer = self._clock.callLater(wait_s, self._dial)
+            wait_s = redial_delay_s(self._failures, self.rng(), peer_dials_first=self.is_fallback)
+            self._redial_timer = self.clock.callLater(wait_s, self._dial)

@@ -4,12 +4,14 @@ Twisted verifies a certificate's identity only on the client side, so neither si
 check. OpenSSL verifies the chain in both directions during the handshake. Then `verify_peer_name`
 checks the name of a dialed peer, and `authenticate_cluster_node` determines the name of an inbound
 one. Both use the same matching code (RFC 6125, via service-identity) and run before any of the
-peer's data is processed (I6).
+peer's data is processed (invariant I6).
 """
 
 from __future__ import annotations
 
 import weakref
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from cryptography import x509
@@ -52,7 +54,7 @@ class MutualTLS:
 
     `certificate` (followed by any intermediates), `private_key` and `authority` (one CA
     certificate, or several during a rotation) are PEM contents, not paths. Raises
-    ConfigurationError listing every problem in them.
+    ConfigurationError listing every problem in them. `expires` is the certificate's expiry, in UTC.
     """
 
     def __init__(
@@ -69,12 +71,7 @@ class MutualTLS:
         self._cluster = cluster
         self._name = name
         self._context, self.expires = self._build_context(certificate, private_key, authority)
-        self._creator: Any = _CertificateErrorReporter(
-            lambda: self._context
-        )  # untyped zope.interface
-
-    expires: datetime
-    """Expiry time of this node's certificate, in UTC."""
+        self._creator: Any = _CertificateErrorReporter(lambda: self._context)
 
     def reload_credentials(
         self, now: datetime, *, certificate: bytes, private_key: bytes, authority: bytes
@@ -83,27 +80,27 @@ class MutualTLS:
 
         Raises ConfigurationError listing every problem, in which case nothing is changed.
         """
-        context, expires = self._build_context(certificate, private_key, authority, now)
-        self._context, self.expires = context, expires
+        self._context, self.expires = self._build_context(certificate, private_key, authority, now)
 
     def _build_context(
         self, certificate: bytes, private_key: bytes, authority: bytes, now: datetime | None = None
     ) -> tuple[Any, datetime]:
         """Return a TLS context and its certificate's expiry. Checks validity at `now`, if given."""
         problems: list[str] = []
-        chain = _parse_pem_or_record_error(
-            "cluster.certificate", read_certificates, certificate, problems
-        )
-        key = _parse_pem_or_record_error(
-            "cluster.private_key", read_private_key, private_key, problems
-        )
-        authorities = _parse_pem_or_record_error(
-            "cluster.authority", read_certificates, authority, problems
-        )
+
+        def parse(option: str, read: Callable[[bytes], Any], pem: bytes) -> Any:
+            try:
+                return read(pem)
+            except ValueError as error:
+                problems.append(f"cluster.{option}: {error}")
+                return None
+
+        chain = parse("certificate", read_certificates, certificate)
+        key = parse("private_key", read_private_key, private_key)
+        authorities = parse("authority", read_certificates, authority)
         if not problems:
-            problems = _find_credential_mismatches(
-                node_dns_name(self._cluster, self._name), chain, key, authorities
-            )
+            identity = node_dns_name(self._cluster, self._name)
+            problems = _find_credential_mismatches(identity, chain, key, authorities)
             if now is not None and (detail := validity_period_error(chain[0], now)):
                 problems.append(f"cluster.certificate: {detail}")
         if problems:
@@ -128,18 +125,9 @@ class MutualTLS:
         Call it after the handshake. Raises PeerRejectedError unless the certificate matches exactly
         one candidate. Wildcards never match.
         """
-        certificate = transport.getPeerCertificate()
         expected = {name: node_dns_name(self._cluster, name) for name in candidates}
-        expectation = f"expected a certificate for {' or '.join(expected.values()) or 'no node'}"
-        if certificate is None:
-            raise PeerRejectedError(f"found no certificate; {expectation}")
-        found = certificate.to_cryptography()
-        matches = [name for name, identity in expected.items() if _has_dns_name(found, identity)]
-        if len(matches) != 1:
-            raise PeerRejectedError(
-                f"found a certificate for {_format_dns_names(found)}; {expectation}"
-            )
-        return matches[0]
+        description = " or ".join(expected.values()) or "no node"
+        return _identify_peer(transport, lambda _: expected, description)
 
     def authenticate_cluster_node(self, transport: Any) -> str:
         """Return the node name in the peer's certificate, whether or not it is a known member.
@@ -147,28 +135,36 @@ class MutualTLS:
         Call it after the handshake. Raises PeerRejectedError unless the certificate has exactly one
         node name of this cluster. Wildcards, host names and names in other clusters never match.
         """
-        expectation = f"expected a certificate for exactly one node of cluster {self._cluster}"
-        certificate = transport.getPeerCertificate()
-        if certificate is None:
-            raise PeerRejectedError(f"found no certificate; {expectation}")
-        found = certificate.to_cryptography()
-        matches = {
-            name
-            for name in _candidate_node_names(found)
-            if self._certificate_names_node(found, name)
-        }
-        if len(matches) != 1:
-            raise PeerRejectedError(
-                f"found a certificate for {_format_dns_names(found)}; {expectation}"
-            )
-        return matches.pop()
+        description = f"exactly one node of cluster {self._cluster}"
+        return _identify_peer(transport, self._candidate_identities, description)
 
-    def _certificate_names_node(self, certificate: x509.Certificate, name: str) -> bool:
-        try:
-            identity = node_dns_name(self._cluster, name)
-        except ValueError:  # not a valid node name
-            return False
-        return _has_dns_name(certificate, identity)
+    def _candidate_identities(self, certificate: x509.Certificate) -> dict[str, str]:
+        """Map the first label of each of the certificate's names to that node's DNS name."""
+        identities = {}
+        for each in _literal_dns_names(certificate):
+            name = each.pattern.partition(b".")[0].decode("ascii", "replace")
+            with suppress(ValueError):  # not a valid node name
+                identities[name] = node_dns_name(self._cluster, name)
+        return identities
+
+
+def _identify_peer(
+    transport: Any, candidates: Callable[[x509.Certificate], dict[str, str]], expected: str
+) -> str:
+    """Return the only node that the peer's certificate names, or raise PeerRejectedError.
+
+    `candidates` returns the acceptable nodes' DNS names by node name. `expected` describes them.
+    """
+    expectation = f"expected a certificate for {expected}"
+    certificate = transport.getPeerCertificate()
+    if certificate is None:
+        raise PeerRejectedError(f"found no certificate; {expectation}")
+    found = certificate.to_cryptography()
+    matches = [name for name, dns in candidates(found).items() if _has_dns_name(found, dns)]
+    if len(matches) != 1:
+        names = _format_dns_names(found)
+        raise PeerRejectedError(f"found a certificate for {names}; {expectation}")
+    return matches[0]
 
 
 class _CertificateErrorReporter(ReloadableTLSContext):
@@ -242,10 +238,9 @@ class _UnbufferedTLS(TLSMemoryBIOProtocol):
     _encrypting_bytes = 0  # size of the frame being encrypted, otherwise 0
 
     def makeConnection(self, transport: Any) -> None:  # noqa: N802  Twisted's name
-        wrapped = (
-            ImmediateWriteTransport(transport) if isinstance(transport, Connection) else transport
-        )
-        super().makeConnection(wrapped)  # type: ignore[no-untyped-call]  # Twisted's
+        if isinstance(transport, Connection):
+            transport = ImmediateWriteTransport(transport)
+        super().makeConnection(transport)  # type: ignore[no-untyped-call]  # Twisted's
 
     def _write(self, bytes: bytes) -> None:  # noqa: A002  Twisted's name
         self._encrypting_bytes = len(bytes)
@@ -272,20 +267,18 @@ class _UnbufferedTLSFactory(TLSMemoryBIOFactory):
     protocol = _UnbufferedTLS
 
 
+@dataclass
 class _UnbufferedTLSEndpoint:
     """Client endpoint like Twisted's ``wrapClientTLS``, but using :class:`_UnbufferedTLS`."""
 
-    def __init__(self, endpoint: PeerEndpoint, options: Any, clock: Clock) -> None:
-        self._endpoint = endpoint
-        self._creator = options
-        self._clock = clock
+    endpoint: PeerEndpoint
+    creator: Any
+    clock: Any
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803  Twisted's name
         """Connect, and return the application protocol that TLS wraps."""
-        clock = cast("Any", self._clock)
-        factory = _UnbufferedTLSFactory(self._creator, True, protocolFactory, clock)
-        connecting = self._endpoint.connect(factory)
-        return connecting.addCallback(lambda protocol: protocol.wrappedProtocol)
+        factory = _UnbufferedTLSFactory(self.creator, True, protocolFactory, self.clock)
+        return self.endpoint.connect(factory).addCallback(lambda protocol: protocol.wrappedProtocol)
 
 
 def _has_dns_name(certificate: x509.Certificate, identity: str) -> bool:
@@ -310,12 +303,6 @@ def _literal_dns_names(certificate: x509.Certificate) -> list[DNSPattern]:
     return [p for p in patterns if isinstance(p, DNSPattern) and b"*" not in p.pattern]
 
 
-def _candidate_node_names(certificate: x509.Certificate) -> set[str]:
-    """Return the first label of each DNS name in the certificate: the candidate node names."""
-    labels = (pattern.pattern.partition(b".")[0] for pattern in _literal_dns_names(certificate))
-    return {label.decode("ascii", "replace") for label in labels}
-
-
 def _format_dns_names(certificate: x509.Certificate) -> str:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
@@ -323,16 +310,6 @@ def _format_dns_names(certificate: x509.Certificate) -> str:
     except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
         texts = []
     return " ".join(texts)[:200] or "no DNS name"
-
-
-def _parse_pem_or_record_error(
-    option: str, read: Callable[[bytes], Any], pem: bytes, problems: list[str]
-) -> Any:
-    try:
-        return read(pem)
-    except ValueError as error:
-        problems.append(f"{option}: {error}")
-        return None
 
 
 def _find_credential_mismatches(

@@ -27,21 +27,9 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from crowd.model.errors import FatalError, PeerRejectedError
+from crowd.peers import wire
 from crowd.peers.connection import TICK_S, PeerConnection, PeerConnectionState
 from crowd.peers.dialer import Dialer, InvalidAddressEndpoint
-from crowd.peers.wire import (
-    AppendEntries,
-    AwaitResult,
-    EntryFetched,
-    ForwardedProposal,
-    Hello,
-    LetterFetched,
-    PeerMessage,
-    SnapshotChunk,
-    StatusReply,
-    encode_peer_message,
-    handshake_mismatch_reason,
-)
 from crowd.sockets.error_text import describe_failure
 from crowd.sockets.frames import encode_frame
 
@@ -52,6 +40,7 @@ if TYPE_CHECKING:
 
     from crowd.model.clock import Clock
     from crowd.peers.dialer import PeerEndpoint
+    from crowd.peers.wire import Hello, PeerMessage
 
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
 """Queue size above which bulk messages (entries, proposals, dead letters, snapshot chunks) are
@@ -79,20 +68,29 @@ WARNING_INTERVAL_S: Final = 60.0
 LOGGED_ERRORS_MAX: Final = 64
 """Recent warnings kept for deduplication: enough for all peers and as many unknown hosts."""
 
+_BULK_MESSAGES: Final = (
+    wire.ForwardedProposal,
+    wire.SnapshotChunk,
+    wire.EntryFetched,
+    wire.LetterFetched,
+    wire.AwaitResult,
+    wire.StatusReply,
+)
+
 
 class PeerListener(Protocol):
     """Receiver of peer events. Its methods run on the reactor thread and must not raise."""
 
-    def on_peer_connected(self, name: str, hello: Hello) -> None:
+    def on_peer_connected(self, peer: str, hello: Hello) -> None:
         """Handle a peer that has authenticated and sent `hello`. Messages may now flow."""
 
-    def on_peer_disconnected(self, name: str, reason: str) -> None:
+    def on_peer_disconnected(self, peer: str, reason: str) -> None:
         """Handle a disconnect. The most recently sent messages may or may not have arrived."""
 
-    def on_peer_transfer_progress(self, name: str) -> None:
-        """Note that part of a large message to or from peer `name` was transferred."""
+    def on_peer_transfer_progress(self, peer: str) -> None:
+        """Note that part of a large message to or from `peer` was transferred."""
 
-    def on_peer_message(self, name: str, message: PeerMessage) -> None: ...
+    def on_peer_message(self, peer: str, message: PeerMessage) -> None: ...
 
 
 class ServerEndpoint(Protocol):
@@ -153,18 +151,16 @@ class PeerTransport(Service):
         self._listener = listener
         self._accept = accept
         self._port: Any = None
-        self.hello = hello
+        self.build_hello = hello
         self._peers: dict[str, str] = {}  # addresses by name
         self._dialers: dict[str, Dialer] = {}  # fallback dialers for peers that should dial us
         self._connections: dict[PeerConnection, None] = {}  # every live connection, oldest first
         self._active: dict[str, PeerConnection] = {}  # the active connection, by peer name
-        self._opened_at_s: dict[PeerConnection, float] = {}
         self._warned_at_s: dict[tuple[str, str], float] = {}  # last warning time, by peer and text
         self._ticker = LoopingCall(self._check_connection_timeouts)
         self._ticker.clock = clock  # type: ignore[assignment]  # of the interface's type
         self._all_closed: Deferred[None] | None = None
-        # Cache of the last message sent.
-        self._encoded: tuple[PeerMessage | None, bytes] = (None, b"")
+        self._encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # the last message sent
 
     def _create_dialer(self, peer: str, address: str, *, is_fallback: bool) -> Dialer:
         try:
@@ -181,7 +177,7 @@ class PeerTransport(Service):
         return Dialer(
             self._clock,
             self._security.wrap_client_endpoint(endpoint),
-            PeerConnectionFactory(lambda: PeerConnection(self, dialed_peer=peer)),
+            PeerConnectionFactory(self, peer),
             on_failure=on_failure,
             rng=self._rng,
             is_fallback=is_fallback,
@@ -191,7 +187,7 @@ class PeerTransport(Service):
         """Listen for peers and start dialing them. Raises FatalError if listening fails."""
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
         self._all_closed = None
-        factory = PeerConnectionFactory(lambda: PeerConnection(self))
+        factory = PeerConnectionFactory(self)
         results: list[Any] = []
         self._accept.listen(self._security.wrap_server_factory(factory)).addBoth(results.append)
         # Twisted's endpoints listen synchronously, so any failure is known by now.
@@ -231,20 +227,7 @@ class PeerTransport(Service):
             all_closed, self._all_closed = self._all_closed, None
             all_closed.callback(None)
 
-    # --- Interface for the engine ---
-
-    @property
-    def listen_address(self) -> Any:
-        """The listening address, or None if not listening."""
-        return None if self._port is None else self._port.getHost()
-
-    @property
-    def connected_peers(self) -> dict[str, Hello]:
-        return {
-            name: connection.peer_hello
-            for name, connection in self._active.items()
-            if connection.state is PeerConnectionState.OPEN and connection.peer_hello is not None
-        }
+    # --- Interface for the replica ---
 
     def set_peers(self, peers: Mapping[str, str], to_dial: Collection[str]) -> None:
         """Set the peers to stay connected to, as ``host:port`` by name.
@@ -292,37 +275,32 @@ class PeerTransport(Service):
             if connection.state is not PeerConnectionState.CLOSED
         )
 
-    def queued_bytes(self, name: str) -> int:
-        """Return the number of bytes queued for `name`, or 0 if it is not connected."""
-        connection = self._active.get(name)
-        return 0 if connection is None else connection.queued_bytes
-
-    def writable(self, name: str) -> bool:
-        """Return whether the send buffer for peer `name` has room for a large message."""
-        connection = self._active.get(name)
+    def writable(self, peer: str) -> bool:
+        """Return whether the send buffer for `peer` has room for a large message."""
+        connection = self._active.get(peer)
         return (
             connection is not None
             and connection.state is PeerConnectionState.OPEN
             and connection.queued_bytes < BULK_BYTES_MAX
         )
 
-    def send(self, name: str, message: PeerMessage) -> bool:
-        """Queue `message` for `name`, in order, and return whether it was accepted.
+    def send(self, peer: str, message: PeerMessage) -> bool:
+        """Queue `message` for `peer`, in order, and return whether it was accepted.
 
-        Returns False if `name` is not connected, or for a bulk message (entries, proposals,
+        Returns False if `peer` is not connected, or for a bulk message (entries, proposals,
         snapshot chunks) if at least `BULK_BYTES_MAX` are queued. Votes and heartbeats are accepted
         up to `QUEUED_BYTES_MAX`, at which point the connection is aborted. True does not guarantee
         delivery.
 
         Raises ValueError if the message exceeds the maximum frame size.
         """
-        connection = self._active.get(name)
+        connection = self._active.get(peer)
         if connection is None or connection.state is not PeerConnectionState.OPEN:
             return False
         if connection.queued_bytes >= BULK_BYTES_MAX and _is_subject_to_backpressure(message):
             return False
         if message is not self._encoded[0]:  # the same entries go to every follower
-            self._encoded = message, encode_frame(encode_peer_message(message))
+            self._encoded = message, encode_frame(wire.encode_peer_message(message))
         connection.write(self._encoded[1])
         if connection.queued_bytes > QUEUED_BYTES_MAX:
             connection.abort(
@@ -331,14 +309,14 @@ class PeerTransport(Service):
             return False
         return True
 
-    def disconnect(self, name: str, reason: str) -> None:
-        """Abort the connection to `name`. `on_peer_disconnected` follows, and dialing resumes.
+    def disconnect(self, peer: str, reason: str) -> None:
+        """Abort the connection to `peer`. `on_peer_disconnected` follows, and dialing resumes.
 
         A connection that is still being set up is aborted too, because it carried this node's old
         hello.
         """
         for connection in list(self._connections):
-            if connection.name == name and connection.state is not PeerConnectionState.CLOSED:
+            if connection.name == peer and connection.state is not PeerConnectionState.CLOSED:
                 connection.abort(reason)
 
     # --- Callbacks from connections ---
@@ -359,24 +337,22 @@ class PeerTransport(Service):
             connection.abort("this node is shutting down")
         elif connection.dialed_peer is None:
             pending = sum(
-                one.dialed_peer is None and one not in self._opened_at_s
-                for one in self._connections
+                one.dialed_peer is None and one.opened_at_s is None for one in self._connections
             )
             if pending > PENDING_HANDSHAKES_MAX:
                 connection.abort(f"too many pending handshakes ({pending})")
 
     def on_hello_received(self, connection: PeerConnection, hello: Hello) -> None:
         """Close the connection if `hello` is incompatible; else make it the peer's active one."""
-        name = connection.name
-        assert name is not None, "hello before authentication"
-        mismatch = handshake_mismatch_reason(self.hello(), hello, name)
+        peer = connection.name
+        assert peer is not None, "hello before authentication"
+        mismatch = wire.handshake_mismatch_reason(self.build_hello(), hello, peer)
         if mismatch is not None:
             connection.close(mismatch)
             return
-        older = self._active.get(name)
+        older = self._active.get(peer)
         if older is not None and self._is_simultaneous_dial(older, connection):
-            # Counts as opened, so no warning is logged.
-            self._opened_at_s[connection] = self._opened_at_s[older]
+            connection.opened_at_s = older.opened_at_s  # so that no warning is logged
             connection.close(
                 "duplicate connection: both nodes connected to each other at the same time"
             )
@@ -386,24 +362,27 @@ class PeerTransport(Service):
             self._notify_listener_of_disconnect(older)
             if connection.state is PeerConnectionState.CLOSED:
                 return  # closed by the listener while it handled the older one's disconnect
-        self._active[name] = connection
-        self._opened_at_s[connection] = self._clock.seconds()
-        self._clear_logged_errors(name)
+        self._active[peer] = connection
+        connection.opened_at_s = self._clock.seconds()
+        self._clear_logged_errors(peer)
         connection.mark_handshake_complete()
-        dialer = self._dialers.get(name)
+        dialer = self._dialers.get(peer)
         if dialer is not None:
             dialer.cancel_attempt()  # in case the peer dialed
         self.log.info(
-            "connected to peer {peer}", peer=name, dialled=connection.dialed_peer is not None
+            "connected to peer {peer}", peer=peer, dialled=connection.dialed_peer is not None
         )
-        self._listener.on_peer_connected(name, hello)
+        self._listener.on_peer_connected(peer, hello)
 
     def _is_simultaneous_dial(self, older: PeerConnection, connection: PeerConnection) -> bool:
         """Return whether both nodes dialed each other at once and the older connection is kept."""
         is_own, was_own = connection.dialed_peer is not None, older.dialed_peer is not None
         is_lower = self._name < (connection.name or "")
-        age_s = self._clock.seconds() - self._opened_at_s[older]
-        return age_s < STABLE_CONNECTION_S and is_own is not was_own and was_own is is_lower
+        return not self._is_stable(older) and is_own is not was_own and was_own is is_lower
+
+    def _is_stable(self, connection: PeerConnection) -> bool:
+        since_s = connection.opened_at_s
+        return since_s is not None and self._clock.seconds() - since_s >= STABLE_CONNECTION_S
 
     def on_transfer_progress(self, connection: PeerConnection) -> None:
         assert connection.name is not None, "data before authentication"
@@ -421,12 +400,8 @@ class PeerTransport(Service):
     def on_connection_lost(self, connection: PeerConnection) -> None:
         """Forget the connection, and redial the peer if it has no other."""
         self._notify_listener_of_disconnect(connection)
-        opened_at_s = self._opened_at_s.pop(connection, None)
-        was_stable = (
-            opened_at_s is not None and self._clock.seconds() - opened_at_s >= STABLE_CONNECTION_S
-        )
         del self._connections[connection]
-        if opened_at_s is None:
+        if connection.opened_at_s is None:
             peer_label = connection.name or connection.dialed_peer or "an unknown peer"
             self._log_connection_error(
                 peer_label, connection.close_reason, _format_address(connection.address)
@@ -435,28 +410,26 @@ class PeerTransport(Service):
         peer = connection.dialed_peer or connection.name or ""
         dialer = self._dialers.get(peer)
         if dialer is not None and not self._has_connection(peer):
-            dialer.on_connection_closed(was_stable=was_stable)
+            dialer.on_connection_closed(was_stable=self._is_stable(connection))
         self._finish_stop_if_disconnected()
 
     def _notify_listener_of_disconnect(self, connection: PeerConnection) -> None:
         """Report a disconnect to the listener, once, if `connection` is the peer's active connection."""
-        name = connection.name
-        if name is not None and self._active.get(name) is connection:
-            del self._active[name]
+        peer = connection.name
+        if peer is not None and self._active.get(peer) is connection:
+            del self._active[peer]
             self.log.info(
-                "disconnected from peer {peer}: {why}", peer=name, why=connection.close_reason
+                "disconnected from peer {peer}: {why}", peer=peer, why=connection.close_reason
             )
-            self._listener.on_peer_disconnected(name, connection.close_reason)
+            self._listener.on_peer_disconnected(peer, connection.close_reason)
 
     def _log_connection_error(self, peer_label: str, detail: str, address: str = "") -> None:
         """Log why there is no connection to `peer_label`, demoting recent repeats to debug level."""
-        now_s = self._clock.seconds()
-        is_new = (
-            now_s - self._warned_at_s.get((peer_label, detail), float("-inf")) >= WARNING_INTERVAL_S
-        )
+        now_s, key = self._clock.seconds(), (peer_label, detail)
+        is_new = now_s - self._warned_at_s.get(key, float("-inf")) >= WARNING_INTERVAL_S
         if is_new:
-            self._warned_at_s.pop((peer_label, detail), None)
-            self._warned_at_s[peer_label, detail] = now_s
+            self._warned_at_s.pop(key, None)
+            self._warned_at_s[key] = now_s
             if len(self._warned_at_s) > LOGGED_ERRORS_MAX:
                 del self._warned_at_s[next(iter(self._warned_at_s))]
         log = self.log.warn if is_new else self.log.debug
@@ -474,11 +447,11 @@ class PeerTransport(Service):
 class PeerConnectionFactory(Factory):
     noisy = False
 
-    def __init__(self, create_connection: Callable[[], PeerConnection]) -> None:
-        self._make = create_connection
+    def __init__(self, owner: PeerTransport, dialed_peer: str | None = None) -> None:
+        self._owner, self._dialed_peer = owner, dialed_peer
 
     def buildProtocol(self, addr: IAddress | None) -> PeerConnection:  # noqa: N802 - Twisted's
-        connection = self._make()
+        connection = PeerConnection(self._owner, dialed_peer=self._dialed_peer)
         connection.address = addr
         return connection
 
@@ -489,14 +462,6 @@ def _format_address(address: Any) -> str:
 
 
 def _is_subject_to_backpressure(message: PeerMessage) -> bool:
-    if isinstance(message, AppendEntries):
+    if isinstance(message, wire.AppendEntries):
         return bool(message.entries)
-    return isinstance(
-        message,
-        ForwardedProposal
-        | SnapshotChunk
-        | EntryFetched
-        | LetterFetched
-        | AwaitResult
-        | StatusReply,
-    )
+    return isinstance(message, _BULK_MESSAGES)

@@ -1,7 +1,7 @@
 """Message types of the peer protocol, and the handshake message (hello) of each connection.
 
 A message is one CBOR array ``[kind, field, ...]``. Anything that does not decode to exactly one of
-the types below is rejected, so no other module handles unvalidated values (I6).
+the types below is rejected, so no other module handles unvalidated values (invariant I6).
 
 The first five types are those of the Raft paper (figure 2; ``TimeoutNow`` is from section 3.10 of
 Ongaro's dissertation), in the form that pysyncobj uses. Pre-vote is from section 9.6 of the
@@ -70,7 +70,8 @@ class AppendEntries(CborStruct, frozen=True, tag=1):
     """The leader's entries after (`prev_index`, `prev_term`), or a heartbeat if there are none.
 
     Each entry is (command, index, term). Indices are consecutive from `prev_index`, and terms never
-    decrease. `stamp` is the leader's timestamp, which the response echoes.
+    decrease. `stamp` is the leader's monotonic send time in microseconds if the message counts as a
+    heartbeat, and otherwise 0.
     """
 
     term: Amount
@@ -82,10 +83,11 @@ class AppendEntries(CborStruct, frozen=True, tag=1):
 
 
 class AppendResponse(CborStruct, frozen=True, tag=2):
-    """Response to AppendEntries: the next index that the leader should send, and its `stamp`.
+    """Response to AppendEntries, with the next index that the leader should send.
 
-    `config_index` is the index of the follower's last durable configuration change.
-    `has_all_payloads` means that it stores the payload of every dead letter in its ledger.
+    `stamp` echoes the request's send time, from which the leader computes its lease. `config_index`
+    is the index of the follower's last durable configuration change. `has_all_payloads` means that
+    it stores the payload of every dead letter that it knows of.
     """
 
     term: Amount
@@ -222,11 +224,11 @@ class AwaitResponse(CborStruct, frozen=True, tag=32):
 
 
 class AwaitResult(CborStruct, frozen=True, tag=33):
-    """A message's final delivery state, sent to the node on which its producer is waiting.
+    """The outcome of a delivery, from the leader to the node whose HTTP client is waiting for it.
 
-    ``rejected`` requires log format 3.
-
-    If no consumer response is passed back, `status` is 0 and `headers` and `body` are empty.
+    If no consumer response is passed back, `status` is 0 and `headers` and `body` are empty. The
+    state ``rejected`` (the consumer returned an error that goes to the client instead of being
+    retried) requires log format 3.
     """
 
     position: Amount
@@ -240,9 +242,8 @@ class AwaitResult(CborStruct, frozen=True, tag=33):
 class ResponsePart(AwaitResult, frozen=True, tag=40):
     """One chunk of a consumer's response body of `total` bytes, too large for one peer message.
 
-    Requires log format 3.
-
-    `body` starts at `offset`. The next part is sent when `ResponsePartAck` requests it.
+    `body` starts at `offset`. Each chunk is sent once the previous one is acknowledged. Requires
+    log format 3.
     """
 
     total: Annotated[int, Meta(ge=1, le=RESPONSE_BYTES_MAX)]
@@ -250,9 +251,10 @@ class ResponsePart(AwaitResult, frozen=True, tag=40):
 
 
 class ResponsePartAck(AwaitResponse, frozen=True, tag=41):
-    """Request for the next chunk of a consumer's response body, acknowledging the previous chunk.
+    """Acknowledgement of one chunk of a consumer's response body, which requests the next chunk.
 
-    Requires log format 3. `within_ms` is unused.
+    It has the fields of a subscription, but the timeout `within_ms` is unused. Requires log format
+    3.
     """
 
 
@@ -383,11 +385,10 @@ def decode_hello(data: bytes) -> Hello:
         raise MalformedFrameError(f"invalid handshake: {describe_decode_error(error)}") from error
 
 
-def handshake_mismatch_reason(local: Hello, received: Hello, name: str) -> str | None:
+def handshake_mismatch_reason(local: Hello, received: Hello, certificate_name: str) -> str | None:
     """Return why the peer's handshake `received` conflicts with this node's `local`, or None.
 
-    `name` is the name in the peer's certificate. The comparison is symmetric, so both sides reach
-    the same result and log the reason.
+    The comparison is symmetric, so both sides reach the same result and log the reason.
 
     The member lists may differ only if one node has missed the latest configuration change and is
     still a member. The other need not be: in a two-node cluster, only the removed node can inform
@@ -395,7 +396,7 @@ def handshake_mismatch_reason(local: Hello, received: Hello, name: str) -> str |
     engine.
     """
     checks = (
-        ("node name", received.node, name),
+        ("node name", received.node, certificate_name),
         ("cluster", received.cluster, local.cluster),
         ("protocol version", received.protocol, local.protocol),
     )

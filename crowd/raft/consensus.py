@@ -8,9 +8,9 @@ override cites the defect it fixes (``D1`` … ``L13`` in ``docs/internals/engin
 Ordering guarantees:
 
 - Entries are sent to followers in parallel with the leader's own write.
-- An entry commits only when it is durable on a majority that includes the leader (I1).
+- An entry commits only when it is durable on a majority that includes the leader (invariant I1).
 - Votes, vote requests and acknowledgements are sent only after the term and vote are durable.
-- Nothing relies on pysyncobj's callbacks, and nothing is ever unpickled (I6).
+- Nothing relies on pysyncobj's callbacks, and nothing is ever unpickled (invariant I6).
 
 Reactor thread only.
 """
@@ -39,7 +39,7 @@ from crowd.peers.wire import (
 )
 from crowd.raft.follower import append_entries, find_conflict_index, validate_message_terms
 from crowd.raft.interfaces import HEARTBEAT_S, REGULAR, Role
-from crowd.raft.read_index import READ_INDEX_PROBE, PendingPreVotes, ReadIndexRound
+from crowd.raft.read_index import READ_INDEX_PROBE, ReadIndexProbeMatcher, ReadIndexRound
 from crowd.raft.replication import BATCH_BYTES_MAX, DEFAULT_WINDOW, FlowControlWindow, Replication
 
 if TYPE_CHECKING:
@@ -47,18 +47,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.peers.wire import PeerMessage
-    from crowd.raft.interfaces import Log, Outbox, RaftNodeCallbacks
+    from crowd.raft.interfaces import Log, LogEntry, Outbox, RaftNodeCallbacks
     from crowd.raft.membership import Membership
+    from crowd.raft.replication import FollowerProgress
 
-    RaftMessage = (
-        AppendEntries
-        | AppendResponse
-        | RequestVote
-        | VoteGranted
-        | TimeoutNow
-        | PreVote
-        | PreVoteResponse
-    )
+    TermMessage = AppendResponse | RequestVote | VoteGranted | TimeoutNow
+    """A message that may be sent only once the sender's term and vote are durable."""
 
 SUPPORTED_VERSION: Final = "0.3.17"
 """The only accepted pysyncobj version, because the overrides depend on its private code."""
@@ -72,7 +66,7 @@ LEADER_LOST_MAX_S: Final = 0.25
 PRE_VOTE_ROUND_S: Final = 0.15
 """Time to wait for pre-vote responses before starting another round."""
 LEADER_FALLBACK_S: Final = 1.5
-"""A leader steps down after this long without a quorum (L5). Votes that arrive this late are
+"""A leader steps down after this long without a quorum (defect L5). Votes that arrive this late are
 ignored.
 """
 BATCH_DELAY_S: Final = 0.005
@@ -91,6 +85,8 @@ them.
 APPLY_BUDGET_S: Final = 0.005
 """Maximum time for which applying entries blocks the reactor."""
 
+NeedsTick = bool
+"""Whether the caller must schedule `RaftConsensus.tick`, because Raft has work to do."""
 
 _LEADER: Final = Role.LEADER.value
 
@@ -98,12 +94,13 @@ _LEADER: Final = Role.LEADER.value
 class _TransportAdapter:
     """Stub transport that converts pysyncobj's RequestVote and TimeoutNow to peer messages.
 
-    Utility callbacks are discarded, so the engine cannot be controlled over the network (D16).
+    Utility callbacks are discarded, so the engine cannot be controlled over the network (defect
+    D16).
     """
 
     ready = True
 
-    def __init__(self, send: Callable[[str, RaftMessage], None], members: Membership) -> None:
+    def __init__(self, send: Callable[[str, TermMessage], None], members: Membership) -> None:
         self._send = send
         self._members = members
 
@@ -126,12 +123,12 @@ class _TransportAdapter:
         raise AttributeError(name)
 
 
-class _StableHashNode(Node):  # type: ignore[misc]  # pysyncobj has no types
+class _DeterministicallyHashedNode(Node):  # type: ignore[misc]  # pysyncobj has no types
     """A pysyncobj node whose hash is the same in every process.
 
     pysyncobj iterates over sets of nodes, and their order must be deterministic for simulations to
-    be reproducible. It reads ids and hashes constantly, so both are precomputed, and `_member`
-    returns one shared instance per name.
+    be reproducible. It reads ids and hashes constantly, so both are precomputed, and
+    `_node_by_name` returns one shared instance per name.
     """
 
     id = ""
@@ -144,7 +141,7 @@ class _StableHashNode(Node):  # type: ignore[misc]  # pysyncobj has no types
         return self._hash
 
 
-_node_by_name: Final = cache(_StableHashNode)
+_node_by_name: Final = cache(_DeterministicallyHashedNode)
 
 
 class _NullPoller:
@@ -190,15 +187,15 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._host = host
         self._members, self._applier = host.membership, host.applier
         self._replication = Replication(log, outbox, host, self._now, window)
-        self._deferred: deque[tuple[str, RaftMessage]] = deque(maxlen=DEFERRED_MAX)
+        self._deferred: deque[tuple[str, TermMessage]] = deque(maxlen=DEFERRED_MAX)
         self._votes: set[str] = set()
         self._campaigned_s = 0.0
         self._pre_votes: set[str] = set()
-        self._pending_pre_votes = PendingPreVotes()
+        self._probe_matcher = ReadIndexProbeMatcher()
         self._pre_vote_term = 0
         self._pre_vote_until_s = 0.0
         self._leader_contact_s = 0.0
-        self._peer_active_s: dict[str, float] = {}
+        self._peer_transferred_at_s: dict[str, float] = {}
         self._transfer_term = 0
         self.leader_since_s = float("-inf")
         """Time at which this member won its election, on the installed clock. Minus infinity if the
@@ -231,9 +228,10 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             _node_by_name(name),
             [],
             conf=conf,
-            transport=_TransportAdapter(self._send_after_vote_is_durable, self._members),
+            transport=_TransportAdapter(self._send_once_hard_state_is_durable, self._members),
         )
         self._poller = _NullPoller()
+        self._SyncObj__raftLeader: Any = None
         # The journal stores the term, vote, commit index and entries together (D6-D9).
         self._SyncObj__raftLog = log
         self._SyncObj__raftCurrentTerm = max(log.getCurrentTerm(), log.last_term)
@@ -269,7 +267,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def leader(self) -> str | None:
-        node: Any = self._SyncObj__raftLeader
+        node = self._SyncObj__raftLeader
         return None if node is None else str(node.id)
 
     @property
@@ -285,28 +283,26 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def buffered_proposal_count(self) -> int:
         return len(self._batch)
 
-    def match_index(self, name: str) -> int:
+    def match_index(self, peer: str) -> int:
         """Return the highest index known to be durable on a follower, or 0 if not leader."""
-        progress = self._replication.followers.get(name)
+        progress = self._replication.followers.get(peer)
         return progress.acked if progress is not None and self.is_leader else 0
 
-    def has_replicated_through(self, name: str, index: int) -> bool:
-        """Return whether a follower stores all entries and dead letters up to `index`.
+    def has_replicated_through(self, peer: str, index: int) -> bool:
+        """Return whether follower `peer` stores all entries up to `index` and their dead letters.
 
-        Leader only. Later dead letters reach it through this leader's log or in a snapshot. After a
-        snapshot the follower reports its state again, and its responses arrive in order.
+        Leader only. The follower reports whether it has every dead-letter payload. That stays true
+        while it receives entries, which contain the payloads. A snapshot does not, so the follower
+        then reports again, and its responses arrive in order.
         """
-        progress = self._replication.followers.get(name)
+        progress = self._replication.followers.get(peer)
         return (
-            self.match_index(name) >= index and progress is not None and progress.has_all_payloads
+            self.match_index(peer) >= index and progress is not None and progress.has_all_payloads
         )
 
     def is_replicated_on_quorum(self, index: int) -> bool:
         """Return whether a majority stores all entries and dead letters up to `index`."""
-        count = sum(
-            self._members.is_voter(name) and self.has_replicated_through(name, index)
-            for name in self._replication.followers
-        )
+        count = sum(self.has_replicated_through(peer, index) for peer in self._voting_followers())
         is_local = (
             self._is_voter()
             and self._host.has_all_dead_letter_payloads()
@@ -318,26 +314,19 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def follower_quorum_match_index(self) -> int:
         """The highest index durable on a majority that excludes this leader, or 0 if there is none."""
         needed = len(self._members.voters) // 2 + 1
-        followers = self._replication.followers
-        acked = sorted(
-            (self.match_index(name) for name in followers if self._members.is_voter(name)),
-            reverse=True,
-        )
+        acked = sorted(map(self.match_index, self._voting_followers()), reverse=True)
         return acked[needed - 1] if len(acked) >= needed else 0
 
     @property
     def is_config_committed(self) -> bool:
-        """Whether the last configuration change is durable on a majority (leader only; D14).
+        """Whether the last configuration change is durable on a majority (defect D14).
 
-        The next change may be proposed only then. A candidate that still uses the previous
-        configuration is then rejected by at least one member of every majority.
+        Leader only. The next change may be proposed only then. A candidate that still uses the
+        previous configuration is then rejected by at least one member of every majority.
         """
         own_config = self._members.config.index
-        known = 1 + sum(
-            progress.config_index >= own_config
-            for name, progress in self._replication.followers.items()
-            if self._members.is_voter(name)
-        )
+        followers = self._voting_followers().values()
+        known = 1 + sum(progress.config_index >= own_config for progress in followers)
         return self.is_caught_up_leader and self._is_majority(known)
 
     def last_quorum_contact_s(self) -> float:
@@ -349,26 +338,22 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """
         return self._last_quorum_activity_s({})
 
-    def _last_quorum_activity_s(self, active_s: dict[str, float]) -> float:
+    def _last_quorum_activity_s(self, transferred_at_s: dict[str, float]) -> float:
         """Return when a quorum last acknowledged a heartbeat or transferred data, in seconds."""
         if not self.is_leader:
             return float("-inf")
         needed = len(self._members.voters) // 2
         if not needed:
             return self._now()
-        contact_s = sorted(
-            (
-                max(progress.stamp / 1e6 or float("-inf"), active_s.get(name, float("-inf")))
-                for name, progress in self._replication.followers.items()
-                if self._members.is_voter(name)
-            ),
-            reverse=True,
-        )
-        return contact_s[needed - 1] if len(contact_s) >= needed else float("-inf")
+        contact_s = [
+            max(progress.stamp / 1e6 or float("-inf"), transferred_at_s.get(peer, float("-inf")))
+            for peer, progress in self._voting_followers().items()
+        ]
+        return sorted(contact_s)[-needed] if len(contact_s) >= needed else float("-inf")
 
     # --- Inputs from the engine ---
 
-    def tick(self) -> bool:
+    def tick(self) -> NeedsTick:
         """Run one Raft step: campaign if due, commit, apply for a limited time, and replicate.
 
         Returns True if committed entries remain to be applied, so the caller should tick again
@@ -379,9 +364,8 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self.doTick(0)
         self._replicate_to_followers()
         self._notify_host_of_role_change()
-        has_unapplied = self.commit_index > self.applied_index
         return (
-            has_unapplied
+            self.commit_index > self.applied_index
             and not self._is_blocked_by_corruption
             and self._applier.can_apply_entries()
         )
@@ -397,14 +381,14 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._batch.append(entry)
         self._batch_bytes += len(entry)
 
-    def on_log_durable(self) -> bool:
+    def on_log_durable(self) -> NeedsTick:
         """Resume work that waited for a log or vote fsync. Return whether to call `tick`."""
         if not self._log.vote_pending:
             deferred = list(self._deferred)
             self._deferred.clear()
-            for name, message in deferred:
+            for peer, message in deferred:
                 if message.term == self.term:
-                    self._outbox.send(name, message)
+                    self._outbox.send(peer, message)
             if self._has_won_election():
                 self._SyncObj__onBecomeLeader()
         if not self.is_leader:
@@ -413,38 +397,34 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._update_match_indexes()
         return self._is_sole_voter or self._can_advance_commit()
 
-    def on_peer_connected(self, name: str) -> None:
+    def on_peer_connected(self, peer: str) -> None:
         """Record a new connection to a peer. Messages sent on the previous one may have been lost."""
-        self._pending_pre_votes.forget_peer(name)
-        self._SyncObj__connectedNodes.add(_node_by_name(name))
-        self._replication.on_peer_connected(name)
+        self._probe_matcher.forget_peer(peer)
+        self._SyncObj__connectedNodes.add(_node_by_name(peer))
+        self._replication.on_peer_connected(peer)
         if self.is_leader:
             self._update_match_indexes()
 
-    def on_peer_disconnected(self, name: str) -> None:
+    def on_peer_disconnected(self, peer: str) -> None:
         """Record a disconnect. A follower that lost its leader starts a pre-vote soon."""
-        self._pending_pre_votes.forget_peer(name)
-        self._SyncObj__connectedNodes.discard(_node_by_name(name))
-        self._replication.on_peer_disconnected(name)
-        kept = [(peer, message) for peer, message in self._deferred if peer != name]
-        self._deferred = deque(kept, DEFERRED_MAX)
-        if self.leader == name:
+        self._probe_matcher.forget_peer(peer)
+        self._SyncObj__connectedNodes.discard(_node_by_name(peer))
+        self._replication.on_peer_disconnected(peer)
+        self._deferred = deque((each for each in self._deferred if each[0] != peer), DEFERRED_MAX)
+        if self.leader == peer:
             self._SyncObj__raftLeader = None
             self._leader_contact_s = float("-inf")
-            wait_s = (
-                LEADER_LOST_MIN_S
-                + (LEADER_LOST_MAX_S - LEADER_LOST_MIN_S) * self._random_fraction()
-            )
+            wait_s = self._rng.uniform(LEADER_LOST_MIN_S, LEADER_LOST_MAX_S)
             self._SyncObj__raftElectionDeadline = self._now() + wait_s
             self._notify_host_of_role_change()
 
     def on_config_changed(self) -> None:
         """Switch to the cluster membership (Raft configuration) that has just become durable.
 
-        Votes are valid only in the configuration in which they were requested (D14). For example,
-        two of four votes are not a majority, but would become one if a member were removed, even if
-        it was one of the two. So a candidate reverts to follower, ignores the votes in flight, and
-        campaigns again immediately.
+        Votes are valid only in the configuration in which they were requested (defect D14). For
+        example, two of four votes are not a majority, but would become one if a member were
+        removed, even if it was one of the two. So a candidate reverts to follower, ignores the
+        votes in flight, and campaigns again immediately.
         """
         self._apply_raft_config()
         if not self._is_voter():
@@ -457,18 +437,17 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if campaigned or (self._is_sole_voter and not self.is_leader):
             self._SyncObj__raftElectionDeadline = 0.0
 
-    def install_snapshot(self, entry: tuple[bytes, int, int]) -> None:
-        """Restart the Raft log at `entry`, the last entry of a durable, already restored snapshot.
+    def install_snapshot(self, last_included_entry: LogEntry) -> None:
+        """Restart the Raft log at the last entry of a snapshot that is durable and restored.
 
-        If the log contains that entry, the entries after it are kept (D10). Otherwise the log is
-        replaced by that entry alone; no later leader had its old contents (D5).
+        If the log contains that entry, the entries after it are kept (defect D10). Otherwise the
+        log is replaced by that entry alone; no later leader had its old contents (defect D5).
         """
-        _, index, term = entry
-        log = self._log
+        _, index, term = last_included_entry
         assert index > self.applied_index
-        if not (log.first_index <= index <= log.last_index and log.term_at(index) == term):
-            log.clear()
-            log.add(*entry)
+        if not self._log_contains(index, term):
+            self._log.clear()
+            self._log.add(*last_included_entry)
         self._matched = max(self._matched, index)
         self._SyncObj__raftLastApplied = index
         self._advance_commit_index(index)
@@ -487,41 +466,33 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """Resume applying committed entries after a corrupt log entry was repaired."""
         self._is_blocked_by_corruption = False
 
-    def transfer_leadership(self, to: str | None = None) -> str | None:
-        """Ask an up-to-date voter (`to`, if given) to take over. Return its name, or None.
+    def transfer_leadership(self) -> str | None:
+        """Ask an up-to-date voter to take over. Return its name, or None if there is none.
 
         Call it only while nothing is being proposed, because the target needs the complete log.
         """
-        ready = [
-            name
-            for name, progress in self._replication.followers.items()
-            if self._members.is_voter(name)
-            and self._replication.is_connected(name)
-            and progress.acked == self._log.last_index
-            and to in {None, name}
-        ]
-        if not self.is_leader or not ready:
+        if not self.is_leader:
             return None
-        self._outbox.send(ready[0], TimeoutNow(term=self.term))
-        return ready[0]
+        for peer, progress in self._voting_followers().items():
+            if peer in self._replication.connected and progress.acked == self._log.last_index:
+                self._outbox.send(peer, TimeoutNow(term=self.term))
+                return peer
+        return None
 
     def start_read_index(self) -> ReadIndexRound:
         """Start a ReadIndex round for a linearizable read; see ``crowd.raft.read_index``."""
         own, voters = self.selfNode.id, self._members.voters
         round_ = ReadIndexRound(self.term, self.leader, voters)
-        commit_term = self._log.term_at(self.commit_index)
-        response = PreVoteResponse(
-            term=self.term, granted=False, commit_index=self.commit_index, commit_term=commit_term
-        )
+        response = self._build_pre_vote_response(self.term, granted=False)
         round_.record_response(own, response, is_voter=self._is_voter())
-        for name in sorted(voters - {own}):
-            if self._outbox.send(name, READ_INDEX_PROBE):
-                self._pending_pre_votes.record_request(name, round_)
+        for peer in sorted(voters - {own}):
+            if self._outbox.send(peer, READ_INDEX_PROBE):
+                self._probe_matcher.record_pre_vote_sent(peer, round_)
         return round_
 
     # --- Messages from peers ---
 
-    def receive_message(self, name: str, message: PeerMessage) -> bool:
+    def receive_message(self, peer: str, message: PeerMessage) -> NeedsTick:
         """Process a peer's Raft message, and return whether the caller must schedule `tick`.
 
         Raises PeerRejectedError, changing nothing, if the message violates the protocol. Raises
@@ -531,59 +502,59 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         needs_tick = True
         match message:
             case AppendEntries():
-                self._on_append_entries(name, message)
+                self._on_append_entries(peer, message)
                 needs_tick = self.commit_index > self.applied_index
             case AppendResponse():
-                self._on_append_response(name, message)
+                self._on_append_response(peer, message)
                 needs_tick = self._can_advance_commit() or (
-                    self.is_leader and self._replication.follower_needs_entries_or_probe(name)
+                    self.is_leader and self._replication.follower_needs_entries_or_probe(peer)
                 )
             case RequestVote():
-                self._on_request_vote(name, message)
+                self._on_request_vote(peer, message)
             case VoteGranted():
-                self._on_vote_granted(name, message)
+                self._on_vote_granted(peer, message)
             case PreVote():
-                self._on_pre_vote(name, message)
+                self._on_pre_vote(peer, message)
             case PreVoteResponse():
-                self._on_pre_vote_response(name, message)
+                self._on_pre_vote_response(peer, message)
             case TimeoutNow():
-                if message.term == self.term and self.leader == name:
+                if message.term == self.term and self.leader == peer:
                     self._SyncObj__raftElectionDeadline = 0.0
                     self._SyncObj__transferInProgress = True
                     self._transfer_term = self.term + 1
         self._notify_host_of_role_change()
         return needs_tick
 
-    def record_peer_activity(self, name: str) -> None:
-        """Treat a partly transferred large message as proof that peer `name` is alive.
+    def record_peer_activity(self, peer: str) -> None:
+        """Treat a partly transferred large message as proof that `peer` is alive.
 
         Followers do not time out on the delayed heartbeats, and the leader does not step down over
-        the delayed responses. It does not extend the delivery lease, which still needs real
-        responses from a majority (I4).
+        the delayed responses. It does not extend the leader lease, which lets only one node deliver
+        messages and needs real responses from a majority (invariant I4).
         """
         now_s = self._now()
         if self.is_leader:
-            self._peer_active_s[name] = now_s
-            if self._members.is_voter(name):
-                self._SyncObj__lastResponseTime[_node_by_name(name)] = now_s
-        elif self.leader == name:
+            self._peer_transferred_at_s[peer] = now_s
+            if self._members.is_voter(peer):
+                self._SyncObj__lastResponseTime[_node_by_name(peer)] = now_s
+        elif self.leader == peer:
             if now_s - self._leader_contact_s >= HEARTBEAT_S:
-                self._send_append_response(name, success=True, next_index=self._acked + 1, stamp=0)
+                self._send_append_response(peer, success=True, next_index=self._acked + 1, stamp=0)
                 self._leader_contact_s = now_s
             if not self._SyncObj__transferInProgress:
                 self._reset_election_timer()
 
-    def _on_append_entries(self, name: str, message: AppendEntries) -> None:
+    def _on_append_entries(self, peer: str, message: AppendEntries) -> None:
         if message.term < self.term:
             # L5: respond, so that a stale leader learns of the newer term.
             self._send_append_response(
-                name, success=False, next_index=self._log.last_index + 1, stamp=0
+                peer, success=False, next_index=self._log.last_index + 1, stamp=0
             )
             return
         if message.term > self.term:
             self._SyncObj__transferInProgress = False
             self._become_follower(message.term)
-        elif self.leader not in {None, name}:
+        elif self.leader not in {None, peer}:
             raise PeerRejectedError(
                 f"the peer claims to be leader of term {message.term}, but that term's leader is {self.leader}"
             )
@@ -593,19 +564,19 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self.known_commit = max(self.known_commit, message.commit_index)
         if not self._SyncObj__transferInProgress:
             self._reset_election_timer()
-        if self.leader != name:
-            self._set_leader(name)
+        if self.leader != peer:
+            self._SyncObj__raftLeader = _node_by_name(peer)
             self._matched = self._acked = 0
-        mismatch = find_conflict_index(
+        conflict_index = find_conflict_index(
             self._log, self.commit_index, message.prev_index, message.prev_term
         )
         can_append = self._host.can_append_entries()
-        if mismatch and (can_append or not message.prev_index > self._log.last_index):
+        if conflict_index and (can_append or message.prev_index <= self._log.last_index):
             self._send_append_response(
-                name, success=False, next_index=mismatch, stamp=message.stamp
+                peer, success=False, next_index=conflict_index, stamp=message.stamp
             )
             return
-        if mismatch:
+        if conflict_index:
             # A rejection would make the leader resend entries that do not fit.
             self._acknowledge_durable_entries(message.stamp)
             return
@@ -618,33 +589,33 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__leaderCommitIndex = message.commit_index
         self._acknowledge_durable_entries(message.stamp)
 
-    def _on_append_response(self, name: str, message: AppendResponse) -> None:
+    def _on_append_response(self, peer: str, message: AppendResponse) -> None:
         if message.term > self.term:
             self._become_follower(message.term)
             return
         # D3: an acknowledgement is valid only in its own term.
         if message.term < self.term or not self.is_leader:
             return
-        more = self._replication.on_append_response(name, message)
-        if self._members.is_voter(name):
-            self._SyncObj__lastResponseTime[_node_by_name(name)] = self._now()
-        if more:
-            self._update_match_index(name)
+        matches = self._replication.on_append_response(peer, message)
+        if self._members.is_voter(peer):
+            self._SyncObj__lastResponseTime[_node_by_name(peer)] = self._now()
+        if matches:
+            self._update_match_index(peer)
 
-    def _on_request_vote(self, name: str, message: RequestVote) -> None:
-        if not self._members.is_voter(name) and message.config_index <= self._members.config.index:
+    def _on_request_vote(self, peer: str, message: RequestVote) -> None:
+        if not self._members.is_voter(peer) and message.config_index <= self._members.config.index:
             return  # Ignore a non-voter, including its term, unless its configuration is newer.
         if message.term > self.term:
             self._become_follower(message.term)
-        if message.term < self.term or not self._may_vote_for(name, message):
+        if message.term < self.term or not self._may_vote_for(peer, message):
             return
-        if self._SyncObj__votedForNodeId not in {None, name} or self.role is not Role.FOLLOWER:
+        if self._SyncObj__votedForNodeId not in {None, peer} or self.role is not Role.FOLLOWER:
             return
-        self._SyncObj__setCurrentTerm(message.term, name)
+        self._SyncObj__setCurrentTerm(message.term, peer)
         self._reset_election_timer()
-        self._send_after_vote_is_durable(name, VoteGranted(term=message.term))
+        self._send_once_hard_state_is_durable(peer, VoteGranted(term=message.term))
 
-    def _on_vote_granted(self, name: str, message: VoteGranted) -> None:
+    def _on_vote_granted(self, peer: str, message: VoteGranted) -> None:
         if message.term > self.term:
             self._become_follower(message.term)
         if message.term != self.term or self.role is not Role.CANDIDATE:
@@ -652,51 +623,51 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if self._now() - self._campaigned_s > LEADER_FALLBACK_S:
             # Too late: the wall-clock reading sent with the vote is stale and would skew log time.
             return
-        if self._members.is_voter(name):
-            self._votes.add(name)  # D15: count distinct voters, not messages
+        if self._members.is_voter(peer):
+            self._votes.add(peer)  # D15: count distinct voters, not messages
             self._SyncObj__votesCount = 1 + len(self._votes)
             if self._has_won_election():
                 self._SyncObj__onBecomeLeader()
 
-    def _on_pre_vote(self, name: str, message: PreVote) -> None:
+    def _on_pre_vote(self, peer: str, message: PreVote) -> None:
         """Respond to a pre-vote without changing the term or vote (Ongaro's thesis, 9.6)."""
         is_live_leader = (
             self.is_leader
-            and self._now() - self._last_quorum_activity_s(self._peer_active_s) < ELECTION_MIN_S
+            and self._now() - self._last_quorum_activity_s(self._peer_transferred_at_s)
+            < ELECTION_MIN_S
         )
         has_live_leader = (
             self.leader is not None and self._now() - self._leader_contact_s < ELECTION_MIN_S
         )
         granted = (
             not is_live_leader
-            and not (has_live_leader and self.leader != name)
+            and not (has_live_leader and self.leader != peer)
             and message.term > self.term
-            and self._may_vote_for(name, message)
+            and self._may_vote_for(peer, message)
         )
-        if granted and (self._pre_vote_term == 0 or name < self.selfNode.id):
+        if granted and (self._pre_vote_term == 0 or peer < self.selfNode.id):
             # Simultaneous candidates would split the vote, so yield to the one that asked first or
             # whose name sorts first.
             self._pre_vote_term = 0
-            wait_s = LEADER_LOST_MAX_S * (1 + self._random_fraction())
+            wait_s = LEADER_LOST_MAX_S * (1 + self._rng.random())
             deadline_s = max(self._SyncObj__raftElectionDeadline, self._now() + wait_s)
             self._SyncObj__raftElectionDeadline = deadline_s
-        response = PreVoteResponse(
-            term=message.term if granted else self.term,
-            granted=granted,
-            commit_index=self.commit_index,
-            commit_term=self._log.term_at(self.commit_index),
-        )
-        self._outbox.send(name, response)
+        term = message.term if granted else self.term
+        self._outbox.send(peer, self._build_pre_vote_response(term, granted=granted))
 
-    def _on_pre_vote_response(self, name: str, message: PreVoteResponse) -> None:
-        if (round_ := self._pending_pre_votes.pop_oldest_pre_vote_request(name)) is not None:
-            round_.record_response(name, message, is_voter=self._members.is_voter(name))
+    def _build_pre_vote_response(self, term: int, *, granted: bool) -> PreVoteResponse:
+        commit_index = self.commit_index
+        return PreVoteResponse(term, granted, commit_index, self._log.term_at(commit_index))
+
+    def _on_pre_vote_response(self, peer: str, message: PreVoteResponse) -> None:
+        if (round_ := self._probe_matcher.round_of_next_response(peer)) is not None:
+            round_.record_response(peer, message, is_voter=self._members.is_voter(peer))
             return
         self.known_commit = max(self.known_commit, message.commit_index)
         self._advance_commit_index_if_in_log(message.commit_index, message.commit_term)
         if message.granted and message.term == self._pre_vote_term == self.term + 1:
-            if self._members.is_voter(name):
-                self._pre_votes.add(name)
+            if self._members.is_voter(peer):
+                self._pre_votes.add(peer)
         elif not message.granted and message.term > self.term:
             self._become_follower(message.term)
 
@@ -705,8 +676,9 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _now(self) -> float:
         return float(pysyncobj.syncobj.monotonicTime())
 
-    def _random_fraction(self) -> float:
-        return float(pysyncobj.syncobj.random.random())
+    @property
+    def _rng(self) -> Any:
+        return pysyncobj.syncobj.random
 
     def _is_voter(self) -> bool:
         return self._members.is_voter(self.selfNode.id)
@@ -718,14 +690,14 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _is_majority(self, count: int) -> bool:
         return count > len(self._members.voters) // 2
 
-    def _set_leader(self, name: str) -> None:
-        leader: Any = _node_by_name(name)
-        self._SyncObj__raftLeader = leader
+    def _voting_followers(self) -> dict[str, FollowerProgress]:
+        followers = self._replication.followers.items()
+        return {peer: progress for peer, progress in followers if self._members.is_voter(peer)}
 
     def _apply_raft_config(self) -> None:
         """Give pysyncobj the voters of the durable configuration, and replicate to all members."""
         others = sorted(self._members.voters - {self.selfNode.id})
-        self._SyncObj__otherNodes = {_node_by_name(name) for name in others}
+        self._SyncObj__otherNodes = {_node_by_name(peer) for peer in others}
         if self.is_leader:
             self._replication.set_followers(self._members.followers)
             # Response times and match indices from the old configuration may refer to other members
@@ -739,9 +711,12 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
         This is safe by the Log Matching property: equal entries have equal prefixes.
         """
-        log = self._log
-        if log.first_index <= index <= log.last_index and log.term_at(index) == term:
+        if self._log_contains(index, term):
             self._advance_commit_index(index)
+
+    def _log_contains(self, index: int, term: int) -> bool:
+        log = self._log
+        return log.first_index <= index <= log.last_index and log.term_at(index) == term
 
     def _advance_commit_index(self, index: int) -> None:
         if index > self.commit_index:
@@ -754,20 +729,20 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _reset_election_timer(self) -> None:
         self._SyncObj__raftElectionDeadline = self._now() + self._SyncObj__generateRaftTimeout()
 
-    def _may_vote_for(self, name: str, message: RequestVote | PreVote) -> bool:
-        """Return whether the candidate's log and configuration are at least as new as ours (D14).
+    def _may_vote_for(self, peer: str, message: RequestVote | PreVote) -> bool:
+        """Return whether the candidate's log and configuration are at least as new as this node's.
 
         Its log must also include every entry known to be committed. Otherwise it could win with the
-        vote of a member that lost data, for example by starting from an older copy (D17).
+        vote of a member that lost data, for example by starting from an older copy (defect D17).
 
         If the configurations are the same, both nodes must be voters. If the candidate's is newer,
         that is not checked here, because the candidate counts only the voters of its own
-        configuration.
+        configuration (defect D14).
         """
         if message.last_index < self.known_commit:
             return False
         own_config = self._members.config.index
-        entitled = self._is_voter() and self._members.is_voter(name)
+        entitled = self._is_voter() and self._members.is_voter(peer)
         candidate_log = (message.last_term, message.last_index)
         is_eligible = (
             entitled if message.config_index == own_config else message.config_index > own_config
@@ -794,26 +769,26 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         for node in self._SyncObj__otherNodes:
             self._update_match_index(node.id)
 
-    def _update_match_index(self, name: str) -> None:
-        """Set a voter's match index in pysyncobj to what is durable both there and here (I1)."""
-        progress = self._replication.followers.get(name)
-        acked = progress.acked if progress is not None and self._members.is_voter(name) else 0
+    def _update_match_index(self, peer: str) -> None:
+        """Set a voter's match index in pysyncobj to what is durable both there and here (invariant I1)."""
+        progress = self._replication.followers.get(peer)
+        acked = progress.acked if progress is not None and self._members.is_voter(peer) else 0
         durable = min(acked, self._log.durable_index)
-        self._SyncObj__raftMatchIndex[_node_by_name(name)] = durable
+        self._SyncObj__raftMatchIndex[_node_by_name(peer)] = durable
 
     def _can_advance_commit(self) -> bool:
         matched = self._SyncObj__raftMatchIndex.values()
         return self.is_leader and max(matched, default=0) > self.commit_index
 
-    def _send_after_vote_is_durable(self, name: str, message: RaftMessage) -> None:
-        """Send a message, or hold it until the term and vote are durable (D7, D8)."""
+    def _send_once_hard_state_is_durable(self, peer: str, message: TermMessage) -> None:
+        """Send a message, or hold it until this node's term and vote are durable (defects D7, D8)."""
         if self._log.vote_pending:
-            self._deferred.append((name, message))
+            self._deferred.append((peer, message))
         else:
-            self._outbox.send(name, message)
+            self._outbox.send(peer, message)
 
     def _send_append_response(
-        self, name: str, *, success: bool, next_index: int, stamp: int
+        self, peer: str, *, success: bool, next_index: int, stamp: int
     ) -> None:
         response = AppendResponse(
             term=self.term,
@@ -824,10 +799,13 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             config_index=self._members.config.index,
             has_all_payloads=self._host.has_all_dead_letter_payloads(),
         )
-        self._send_after_vote_is_durable(name, response)
+        self._send_once_hard_state_is_durable(peer, response)
 
     def _acknowledge_durable_entries(self, stamp: int = 0) -> None:
-        """Tell the leader how much of its log is durable here, on a heartbeat or on progress."""
+        """Tell the leader how much of its log is durable here, on a heartbeat or on progress.
+
+        `stamp` echoes the send time of the heartbeat being answered, and is 0 if there is none.
+        """
         leader = self.leader
         if leader is None or leader == self.selfNode.id or self.is_leader:
             return
@@ -837,9 +815,9 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._send_append_response(leader, success=True, next_index=acked + 1, stamp=stamp)
 
     def _notify_host_of_role_change(self) -> None:
-        now = (self.term, self._SyncObj__raftState, self._SyncObj__raftLeader)
-        if now != self._reported_role:
-            self._reported_role = now
+        role = (self.term, self._SyncObj__raftState, self._SyncObj__raftLeader)
+        if role != self._reported_role:
+            self._reported_role = role
             self._host.on_role_changed()
 
     def _replicate_to_followers(self) -> None:
@@ -850,7 +828,10 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     # --- Overrides of pysyncobj's private methods ---
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """Send heartbeats; unlike pysyncobj's, with size limits and no busy loop (L3, L4, L10)."""
+        """Send heartbeats to all followers, with flow control.
+
+        pysyncobj's version has no size limits and can loop busily (defects L3, L4, L10).
+        """
         self._SyncObj__newAppendEntriesTime = self._now() + HEARTBEAT_S
         self._replication.commit_index = self.commit_index
         self._replication.send_heartbeats()
@@ -863,13 +844,19 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _SyncObj__getEntries(
         self, fromIDx: int, count: int | None = None, maxSizeBytes: int | None = None
-    ) -> list[tuple[bytes, int, int]]:
-        """Return the entry's term with an empty command: pysyncobj reads only the term (L10)."""
+    ) -> list[LogEntry]:
+        """Return a list of the one entry at `fromIDx`, without reading its command from disk.
+
+        pysyncobj's commit rule, the only caller, needs just the term (defect L10).
+        """
         assert count == 1
         return [(b"", fromIDx, self._log.term_at(fromIDx))]
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Return whether to campaign now: only as a voter, after winning a pre-vote (L5, D8)."""
+        """Return whether to campaign now: only as a voter, and after winning a pre-vote.
+
+        pysyncobj calls this once the election timeout has expired (defects L5, D8).
+        """
         is_behind = self._log.last_index < self.known_commit  # D17
         if is_behind or not self._is_voter() or not self._host.can_campaign():
             self._reset_election_timer()
@@ -883,16 +870,16 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if self._now() >= self._pre_vote_until_s:
             self._pre_votes.clear()
             self._pre_vote_term = self.term + 1
-            self._pre_vote_until_s = self._now() + PRE_VOTE_ROUND_S * (1 + self._random_fraction())
+            self._pre_vote_until_s = self._now() + PRE_VOTE_ROUND_S * (1 + self._rng.random())
             request = PreVote(
                 term=self.term + 1,
                 last_index=self._log.last_index,
                 last_term=self._log.last_term,
                 config_index=self._members.config.index,
             )
-            for name in sorted(node.id for node in self._SyncObj__otherNodes):
-                if self._outbox.send(name, request):
-                    self._pending_pre_votes.record_request(name, None)
+            for peer in sorted(node.id for node in self._SyncObj__otherNodes):
+                if self._outbox.send(peer, request):
+                    self._probe_matcher.record_pre_vote_sent(peer, None)
         return False
 
     def _start_campaign(self) -> bool:
@@ -902,13 +889,16 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return True
 
     def _SyncObj__onBecomeLeader(self) -> None:
-        """Become leader, but only once this member's own vote is durable (D8)."""
+        """Become leader, but only once this member's own vote is durable.
+
+        Otherwise it could vote again in the same term after a crash (defect D8).
+        """
         if not self._has_won_election():
             return
         self._replication.start_term(self.term)
-        self._peer_active_s.clear()
-        is_sole = self._is_sole_voter or self.term == self._transfer_term
-        self.leader_since_s = float("-inf") if is_sole else self._now()
+        self._peer_transferred_at_s.clear()
+        has_no_rival = self._is_sole_voter or self.term == self._transfer_term
+        self.leader_since_s = float("-inf") if has_no_rival else self._now()
         super()._SyncObj__onBecomeLeader()
 
     def _checkCommandsToApply(self) -> None:
@@ -932,29 +922,30 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         buffered.clear()  # a former leader drops them, and their proposers resend them
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Apply committed entries for `APPLY_BUDGET_S`, never twice or past a failure (D13)."""
+        """Apply committed entries for up to `APPLY_BUDGET_S`, in order and once each.
+
+        No entry is applied after one that failed (defect D13).
+        """
         # Append first, so that new entries and the commit index go out in one message.
         self._checkCommandsToApply()
         self._replicate_to_followers()  # before applying: followers' producers wait for the commit index
-        until = self._now() + APPLY_BUDGET_S
+        until_s = self._now() + APPLY_BUDGET_S
         while self.commit_index > self.applied_index and self._applier.can_apply_entries():
             index = self.applied_index + 1
             try:
                 command, _, term = self._log.entry(index)
             except CorruptEntryError as error:
-                self._is_blocked_by_corruption = (
-                    True  # nothing after it is applied until it is repaired
-                )
+                self._is_blocked_by_corruption = True  # until the entry is repaired
                 self._host.on_corrupt_entry(error)
                 break
             self._applier.apply_entry(index, term, command)
             self._SyncObj__raftLastApplied = index
-            if self._now() >= until:
+            if self._now() >= until_s:
                 break
         return False
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:
-        """Fail: pysyncobj's implementation would unpickle the command (I6)."""
+        """Fail: pysyncobj's implementation would unpickle the command (invariant I6)."""
         raise FatalError("internal error: pysyncobj tried to apply an entry")
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: FBT001
@@ -962,5 +953,8 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         raise FatalError("internal error: pysyncobj tried to load a snapshot")
 
     def _SyncObj__onMessageReceived(self, node: Any, message: Any) -> None:
-        """Fail: `receive_message` replaces this unsafe pysyncobj handler (D1-D3, D12, L6)."""
+        """Raise FatalError, because pysyncobj's message handler must never run.
+
+        It can lose committed entries (defects D1-D3, D12, L6), so `receive_message` replaces it.
+        """
         raise FatalError("internal error: a Raft message reached pysyncobj's disabled handler")

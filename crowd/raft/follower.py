@@ -2,7 +2,7 @@
 
 Implements AppendEntries from figure 2 of the Raft paper, including the optimization that returns
 the first index of a conflicting term (section 5.3). The only side effects are appending to and
-truncating the given log. Fixes D1 and L2 (docs/internals/engine-defects.md).
+truncating the given log. Fixes defects D1 and L2 (docs/internals/engine-defects.md).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.peers.wire import PeerMessage
-    from crowd.raft.interfaces import Log
+    from crowd.raft.interfaces import Log, LogEntry
 
 TERM_STEP_MAX: Final = 1 << 32
 """Maximum accepted jump in term. No real sequence of elections gets this far, and accepting any
@@ -24,31 +24,28 @@ jump would let one message exhaust the range of terms.
 """
 
 
-def validate_message_terms(message: PeerMessage, term: int) -> None:
-    """Raise PeerRejectedError if a message's terms are inconsistent or implausibly high.
-
-    `term` is this node's current term.
-    """
+def validate_message_terms(message: PeerMessage, current_term: int) -> None:
+    """Raise PeerRejectedError if a message's terms are inconsistent or implausibly high."""
     claimed = getattr(message, "term", 0)
-    if claimed > term + TERM_STEP_MAX:
+    if claimed > current_term + TERM_STEP_MAX:
         raise PeerRejectedError(
-            f"the peer sent term {claimed}, implausibly far above the current term {term}"
+            f"the peer sent term {claimed}, implausibly far above the current term {current_term}"
         )
-    earlier = 0
+    required = 0
     if isinstance(message, RequestVote):
-        earlier = message.last_term
+        required = message.last_term
     elif isinstance(message, PreVote):
-        earlier = message.last_term + 1  # the proposed term must exceed the log's last term
+        required = message.last_term + 1  # the proposed term must exceed the log's last term
     elif isinstance(message, AppendEntries):
-        earlier = message.prev_term
+        required = message.prev_term
         if message.entries and message.entries[0][2] < message.prev_term:
             _, index, entry_term = message.entries[0]
             raise PeerRejectedError(
                 f"the peer's entry {index} of term {entry_term} follows an entry of term {message.prev_term}"
             )
-    if earlier > claimed:
+    if required > claimed:
         raise PeerRejectedError(
-            f"invalid Raft message: it has term {claimed}, but the sender's log requires at least term {earlier}"
+            f"invalid Raft message: it has term {claimed}, but the sender's log requires at least term {required}"
         )
 
 
@@ -73,8 +70,8 @@ def find_conflict_index(log: Log, commit_index: int, prev_index: int, prev_term:
     return max(commit_index + 1, index)
 
 
-def append_entries(log: Log, commit_index: int, entries: Sequence[tuple[bytes, int, int]]) -> None:
-    """Append the leader's new entries, truncating the log only where a term conflicts (D1).
+def append_entries(log: Log, commit_index: int, entries: Sequence[LogEntry]) -> None:
+    """Append the leader's new entries, truncating the log only where a term conflicts (defect D1).
 
     Raises FatalError, leaving the log unchanged, if the leader contradicts a committed entry.
     """

@@ -20,6 +20,9 @@ REGULAR: Final = b"\x00"
 
 HEARTBEAT_S: Final = 0.1
 
+LogEntry = tuple[bytes, int, int]
+"""An entry of the Raft log: (command, index, term)."""
+
 
 class Role(enum.Enum):
     FOLLOWER = 0
@@ -36,10 +39,10 @@ class Log(Protocol):
     durable_index: int
     vote_pending: bool
 
-    def entry(self, index: int) -> tuple[bytes, int, int]:
-        """Return (command, index, term). Raises CorruptEntryError if the entry is corrupt."""
+    def entry(self, index: int) -> LogEntry:
+        """Return the entry at `index`. Raises CorruptEntryError if it is corrupt."""
 
-    def entries(self, from_index: int, bytes_max: int) -> Sequence[tuple[bytes, int, int]]:
+    def entries(self, from_index: int, bytes_max: int) -> Sequence[LogEntry]:
         """Return consecutive entries: the first, plus at most `bytes_max` bytes of further ones."""
 
     def term_at(self, index: int) -> int:
@@ -71,10 +74,10 @@ class Log(Protocol):
 class Outbox(Protocol):
     """Interface through which Raft sends messages to peers. Delivery is never synchronous."""
 
-    def send(self, name: str, message: PeerMessage) -> bool:
+    def send(self, peer: str, message: PeerMessage) -> bool:
         """Queue a message. Return False if the peer is disconnected or its buffer is full."""
 
-    def writable(self, name: str) -> bool:
+    def writable(self, peer: str) -> bool:
         """Return whether the peer's send buffer has room for entries (backpressure)."""
 
 
@@ -104,17 +107,17 @@ class RaftNodeCallbacks(Protocol):
     def can_campaign(self) -> bool:
         """Return whether this node may start an election: not while its log is corrupt."""
 
-    def has_producers_awaiting_commit(self, name: str, after: int) -> bool:
-        """Return whether producers on member `name` are waiting for an entry after index `after`.
+    def has_producers_awaiting_commit(self, peer: str, after_index: int) -> bool:
+        """Return whether clients of `peer` are waiting for an entry after `after_index` to commit.
 
         If not, the new commit index can wait for the next entries or heartbeat.
         """
 
-    def on_snapshot_needed(self, name: str) -> None:
+    def on_snapshot_needed(self, peer: str) -> None:
         """Report that a follower needs entries that have been compacted. Called repeatedly."""
 
-    def on_follower_lost_entries(self, name: str, last_index: int, had_index: int) -> None:
-        """Report that a follower's log ends at `last_index` although it acknowledged `had_index`."""
+    def on_follower_lost_entries(self, peer: str, last_index: int, acknowledged_index: int) -> None:
+        """Report that a follower's log ends at `last_index`, before what it had acknowledged."""
 
     def on_corrupt_entry(self, error: CorruptEntryError) -> None:
         """Start the repair of an entry that failed its checksum."""

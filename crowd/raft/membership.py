@@ -1,6 +1,6 @@
 """Cluster membership: bootstrap, the Raft configuration, and which members count as voters.
 
-No I/O: the engine persists and applies the results. Fixes D8 and D14
+No I/O: the engine persists and applies the results. Fixes defects D8 and D14
 (docs/internals/engine-defects.md). The rules for changes are in
 docs/internals/decisions/0009-changing-members.md.
 
@@ -15,8 +15,8 @@ are connected and report that they are empty. It persists the configuration firs
 adopt it from its hello. Two configurations therefore cannot be created concurrently.
 
 Identity: two clusters can have the same name, certificates, indexes and terms, for example before
-and after a restore. Their configurations tell them apart. A voter's `ConfiguredMember` holds a random journal
-id and the index at which the member joined, and a restore or recovery replaces all of them. So two
+and after a restore. Their configurations tell them apart. A voter's entry holds a random journal id
+and the index at which the member joined, and a restore or recovery replaces all of them. So two
 nodes belong to the same cluster only if they know a common voter (`is_same_cluster`). This needs
 neither the log nor a new field in the hello, so it works from the start and with peers of every
 version.
@@ -39,6 +39,9 @@ if TYPE_CHECKING:
     from crowd.peers.wire import Hello
 
 _FORMAT: Final = 1
+
+VoterId = tuple[bytes, int]
+"""A voter's identity across clusters: (its data directory's random id, log index of joining)."""
 
 FOREIGN_CLUSTER_ERROR: Final = (
     "its data belongs to another cluster with the same name, for example from before a restore or "
@@ -100,6 +103,19 @@ class RaftConfiguration(msgspec.Struct, frozen=True):
     def voters(self) -> frozenset[str]:
         return frozenset(member.name for member in self.members if member.journal_id)
 
+    def has_voter_with_journal_id(self, journal_id: bytes) -> bool:
+        return any(member.journal_id == journal_id for member in self.members)
+
+    def voter_ids_known_to(self, node: str, node_journal_id: bytes) -> frozenset[VoterId]:
+        """Return the ids that identify the cluster of `node`, which holds this configuration.
+
+        They are those of the voters and of the node itself, since a learner may have been promoted
+        without knowing it yet.
+        """
+        voters = {(each.journal_id, each.since) for each in self.members if each.journal_id}
+        own = {(node_journal_id, each.since) for each in self.members if each.name == node}
+        return frozenset(voters | own)
+
 
 def encode_raft_config(cluster: str, raft_config: RaftConfiguration) -> bytes:
     """Encode the Raft membership as it is stored on disk and sent in the peer handshake."""
@@ -132,30 +148,8 @@ def decode_raft_config(cluster: str, encoded: bytes) -> RaftConfiguration:
     return RaftConfiguration(index, term, tuple(sorted(decoded, key=lambda member: member.name)))
 
 
-def _journal_belongs_to_voter(raft_config: RaftConfiguration, journal_id: bytes) -> bool:
-    return any(member.journal_id == journal_id for member in raft_config.members)
-
-
-def known_voter_ids(
-    raft_config: RaftConfiguration, name: str, journal_id: bytes
-) -> frozenset[tuple[bytes, int]]:
-    """Return the (data directory id, log index of joining) pairs that identify a node's cluster.
-
-    They are those of the voters and of the node itself, since a learner may have been promoted
-    without knowing it yet.
-    """
-    voters = {
-        (member.journal_id, member.since) for member in raft_config.members if member.journal_id
-    }
-    return frozenset(
-        voters | {(journal_id, s.since) for s in raft_config.members if s.name == name}
-    )
-
-
-def is_same_cluster(
-    ours: frozenset[tuple[bytes, int]], theirs: frozenset[tuple[bytes, int]]
-) -> bool:
-    """Return whether two nodes know a common voter, as (data directory id, joining index).
+def is_same_cluster(ours: frozenset[VoterId], theirs: frozenset[VoterId]) -> bool:
+    """Return whether two nodes know a common voter, which proves that they are in one cluster.
 
     The initial members' joining index is 0 until the first entry is applied, so 0 matches any
     index.
@@ -189,7 +183,7 @@ class Membership:
         self._configured = dict(configured)
         self._connected: dict[str, bytes] = {}
         self._empty: set[str] = set()
-        self._peer_identities: dict[str, frozenset[tuple[bytes, int]]] = {}
+        self._peer_identities: dict[str, frozenset[VoterId]] = {}
         self._newest = RaftConfiguration(0, 0, ())
         if persisted:
             try:
@@ -234,12 +228,9 @@ class Membership:
     @property
     def peer_addresses(self) -> dict[str, str]:
         """The other members' addresses. The configuration file overrides the replicated ones."""
-        if not self.config.members:
-            found = dict(self._configured)
-        else:
-            found = {s.name: self._configured.get(s.name) or s.address for s in self.config.members}
-            if self._name not in found:  # not yet added, so also contact the members in its file
-                found = {**self._configured, **found}
+        found = {m.name: self._configured.get(m.name) or m.address for m in self.config.members}
+        if self._name not in found:  # not yet a member, so also contact the peers in its file
+            found = {**self._configured, **found}
         found.pop(self._name, None)
         return {name: address for name, address in sorted(found.items()) if address}
 
@@ -266,11 +257,13 @@ class Membership:
             )
         )
 
-    def on_peer_hello(self, name: str, hello: Hello, *, is_blank: bool = False) -> bool:
+    def adopt_config_from_hello(
+        self, peer: str, hello: Hello, *, has_no_data: bool = False
+    ) -> bool:
         """Record a peer's handshake, and adopt its Raft configuration if this node needs one.
 
         Return True if its configuration was adopted; then persist `encoded_config`.
-        `is_blank` means that this node has no entries and has not been contacted by a leader. Its
+        `has_no_data` means that this node has no entries and has not been contacted by a leader. Its
         configuration is then provisional: it may have come from a leftover node of an earlier
         cluster, and is replaced by that of any peer that has data.
 
@@ -278,39 +271,31 @@ class Membership:
         another cluster's.
         """
         theirs = decode_raft_config(self._cluster, hello.raft_config) if hello.raft_config else None
-        identities = (
-            frozenset() if theirs is None else known_voter_ids(theirs, name, hello.journal_id)
-        )
-        switches = False
-        if (
-            theirs is not None
-            and self._newest.members
-            and not is_same_cluster(self._known_voter_identities, identities)
-        ):
-            is_provisional = is_blank and not _journal_belongs_to_voter(
-                self._newest, self._journal_id
-            )
-            is_peer_provisional = hello.empty and not _journal_belongs_to_voter(
-                theirs, hello.journal_id
+        identities = theirs.voter_ids_known_to(peer, hello.journal_id) if theirs else frozenset()
+        ours, switches = self._newest, False
+        if theirs and ours.members and not is_same_cluster(self._known_voter_ids, identities):
+            is_provisional = has_no_data and not ours.has_voter_with_journal_id(self._journal_id)
+            is_peer_provisional = hello.empty and not theirs.has_voter_with_journal_id(
+                hello.journal_id
             )
             if is_provisional == is_peer_provisional:
                 raise PeerRejectedError(FOREIGN_CLUSTER_ERROR)
             switches = is_provisional  # otherwise the peer switches or disconnects
-        self._connected[name] = hello.journal_id
-        self._peer_identities[name] = identities
+        self._connected[peer] = hello.journal_id
+        self._peer_identities[peer] = identities
         if hello.empty and theirs is None:
-            self._empty.add(name)
+            self._empty.add(peer)
         else:
-            self._empty.discard(name)
-        if theirs is None or (self._newest.members and not switches):
+            self._empty.discard(peer)
+        if theirs is None or (ours.members and not switches):
             return False
         self._newest = theirs
         self.is_switching = switches
         return True
 
     @property
-    def _known_voter_identities(self) -> frozenset[tuple[bytes, int]]:
-        return known_voter_ids(self._newest, self._name, self._journal_id)
+    def _known_voter_ids(self) -> frozenset[VoterId]:
+        return self._newest.voter_ids_known_to(self._name, self._journal_id)
 
     @property
     def peers_of_unknown_cluster(self) -> list[str]:
@@ -319,15 +304,15 @@ class Membership:
         They must reconnect after this node adopts a configuration, because they may have joined
         another cluster.
         """
-        ours = self._known_voter_identities
+        ours = self._known_voter_ids
         return sorted(
             n for n, theirs in self._peer_identities.items() if not is_same_cluster(ours, theirs)
         )
 
-    def on_peer_disconnected(self, name: str) -> None:
-        self._connected.pop(name, None)
-        self._peer_identities.pop(name, None)
-        self._empty.discard(name)
+    def on_peer_disconnected(self, peer: str) -> None:
+        self._connected.pop(peer, None)
+        self._peer_identities.pop(peer, None)
+        self._empty.discard(peer)
 
     def try_bootstrap(self) -> bool:
         """Form the initial membership if all peers are empty and this node's name sorts first.
@@ -352,16 +337,19 @@ class Membership:
         self._newest = raft_config
         return True
 
-    def is_voter(self, name: str) -> bool:
-        """Return whether a member is a voter, connected and still on its original data."""
-        if name == self._name:
-            return self.state is MembershipState.VOTER
-        journal_id = self._connected.get(name)
-        return journal_id is not None and journal_id == self._journals.get(name)
+    def is_voter(self, member: str) -> bool:
+        """Return whether a member counts for quorums: a connected voter that has lost no data.
 
-    def is_connected(self, name: str) -> bool:
+        It has lost its data if it connected with another journal id than the configuration's.
+        """
+        if member == self._name:
+            return self.state is MembershipState.VOTER
+        journal_id = self._connected.get(member)
+        return journal_id is not None and journal_id == self._journals.get(member)
+
+    def is_connected(self, member: str) -> bool:
         """Return whether a member is connected. This node itself always is."""
-        return name == self._name or name in self._connected
+        return member == self._name or member in self._connected
 
     @property
     def log_index_when_became_sole_voter(self) -> int:
@@ -376,7 +364,10 @@ class Membership:
 
     @property
     def voters_with_lost_data(self) -> list[str]:
-        """The voters that reconnected without their data, if that leaves no quorum; else empty."""
+        """The voters whose data directories were wiped or replaced, if too many for a quorum.
+
+        The list is empty while the other voters are a majority.
+        """
         lost = sorted(n for n in self.voters if self.is_connected(n) and not self.is_voter(n))
         return lost if 2 * len(lost) >= len(self.voters) else []
 

@@ -39,12 +39,17 @@ class ReadIndexRound:
         self._in_term: set[str] = set()
         self._leader_commit: int | None = None
 
-    def record_response(self, name: str, response: PreVoteResponse, *, is_voter: bool) -> None:
+    def record_response(
+        self, member: str, probe_response: PreVoteResponse, *, is_voter: bool
+    ) -> None:
         """Count a member's reported term and commit index towards confirming the leader."""
-        if is_voter and response.term <= self._term:
-            self._in_term.add(name)
-        if name == self._leader and response.term == response.commit_term == self._term:
-            self._leader_commit = response.commit_index
+        if is_voter and probe_response.term <= self._term:
+            self._in_term.add(member)
+        if (
+            member == self._leader
+            and probe_response.term == probe_response.commit_term == self._term
+        ):
+            self._leader_commit = probe_response.commit_index
 
     @property
     def linearizable_read_index(self) -> int | None:
@@ -53,23 +58,23 @@ class ReadIndexRound:
         return self._leader_commit if has_quorum else None
 
 
-class PendingPreVotes:
-    """The outstanding `PreVote` requests on each connection, in order.
+class ReadIndexProbeMatcher:
+    """Matches each `PreVoteResponse` to its request: a ReadIndex probe, or an election's pre-vote.
 
-    The queues are bounded because an unresponsive connection is closed.
+    Both are sent as `PreVote`. The queues are bounded because an unresponsive connection is closed.
     """
 
     def __init__(self) -> None:
         self._by_peer: dict[str, deque[ReadIndexRound | None]] = {}
 
-    def record_request(self, name: str, round_: ReadIndexRound | None) -> None:
-        """Record a sent pre-vote: a probe for the ReadIndex `round_`, or for an election if None."""
-        self._by_peer.setdefault(name, deque()).append(round_)
+    def record_pre_vote_sent(self, peer: str, probe_of: ReadIndexRound | None) -> None:
+        """Expect a response from `peer`, which belongs to a read, or to an election if None."""
+        self._by_peer.setdefault(peer, deque()).append(probe_of)
 
-    def pop_oldest_pre_vote_request(self, name: str) -> ReadIndexRound | None:
-        """Dequeue a peer's oldest pre-vote: its ReadIndex round, or None for an election."""
-        pending = self._by_peer.get(name)
+    def round_of_next_response(self, peer: str) -> ReadIndexRound | None:
+        """Consume a response from `peer`; return the read it belongs to, or None for an election."""
+        pending = self._by_peer.get(peer)
         return pending.popleft() if pending else None
 
-    def forget_peer(self, name: str) -> None:
-        self._by_peer.pop(name, None)
+    def forget_peer(self, peer: str) -> None:
+        self._by_peer.pop(peer, None)

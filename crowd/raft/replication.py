@@ -1,13 +1,14 @@
-"""Leader side of log replication: follower progress and flow control (L1 to L4, L10).
+"""Leader side of log replication: follower progress and flow control.
 
 For each follower, the leader probes, streams entries or requests a snapshot. The rules are those
 for leaders in figure 2 of the Raft paper. The probing and replicating states are those of
-``tracker/progress.go`` in etcd's raft. Reactor thread only.
+``tracker/progress.go`` in etcd's raft. Fixes defects L1 to L4 and L10. Reactor thread only.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.errors import CorruptEntryError, PeerRejectedError
@@ -17,13 +18,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from crowd.peers.wire import AppendResponse
-    from crowd.raft.interfaces import Log, Outbox, RaftNodeCallbacks
+    from crowd.raft.interfaces import Log, LogEntry, Outbox, RaftNodeCallbacks
 
 BATCH_BYTES_MAX: Final = 1 << 20
 """Maximum bytes of entries in one message after its first entry, to keep messages near 1 MiB."""
 WINDOW_MESSAGES: Final = 64
 WINDOW_BYTES: Final = 8 << 20
-"""Limits on unacknowledged entries per follower (L3): enough to cover a slow fsync, but little to
+"""Limits on unacknowledged entries per follower (defect L3): enough to cover a slow fsync, but little to
 lose on a dead connection.
 """
 
@@ -39,30 +40,27 @@ class FlowControlWindow(NamedTuple):
 DEFAULT_WINDOW: Final = FlowControlWindow()
 
 
-class Progress:
-    """The leader's view of one follower's log.
+@dataclass(slots=True)
+class FollowerProgress:
+    """The leader's view of one follower's log: Raft's nextIndex (`next`) and matchIndex (`acked`).
 
     Invariant: acked < next. While probing, only one empty message is in flight and `next` only
-    decreases. While replicating, `next` only increases (L1).
+    decreases. While replicating, `next` only increases (defect L1).
     """
 
-    __slots__ = (
-        "acked", "acked_before", "commit_sent", "config_index", "has_all_payloads", "in_flight",
-        "next", "probe_sent", "probing", "stamp",
-    )  # fmt: skip
-
-    def __init__(self, next_index: int, acked_before: int = 0) -> None:
-        self.next = next_index
-        self.acked_before = acked_before
-        """The highest index that the follower acknowledged to this leader on earlier connections."""
-        self.acked = 0
-        self.probing = True
-        self.probe_sent = False
-        self.commit_sent = 0
-        self.stamp = 0
-        self.config_index = 0
-        self.has_all_payloads = False
-        self.in_flight: deque[tuple[int, int]] = deque()
+    next: int
+    acked_before: int = 0
+    """The highest index that the follower acknowledged to this leader on earlier connections."""
+    acked: int = 0
+    probing: bool = True
+    probe_sent: bool = False
+    commit_sent: int = 0
+    stamp: int = 0
+    """When the last acknowledged heartbeat was sent, in monotonic microseconds."""
+    config_index: int = 0
+    has_all_payloads: bool = False
+    in_flight: deque[tuple[int, int]] = field(default_factory=deque)
+    """(last index, bytes) of each unacknowledged message."""
 
     def start_probing_for_log_match(self, next_index: int) -> None:
         self.next = max(self.acked + 1, next_index)
@@ -92,13 +90,13 @@ class Replication:
         self._members = host.membership
         self._now = now
         self._window = window
-        self._connected: set[str] = set()
+        self.connected: set[str] = set()
         self._cached_message: AppendEntries
         self._cached_key: tuple[int, ...] = ()
         self.term = 0
         """The term in which this node is leader."""
         self.commit_index = 0
-        self.followers: dict[str, Progress] = {}
+        self.followers: dict[str, FollowerProgress] = {}
 
     def start_term(self, term: int) -> None:
         """Start leading in `term`, and reset every follower's progress."""
@@ -106,38 +104,36 @@ class Replication:
         self.followers = {}
         self.set_followers(self._members.followers)
 
-    def set_followers(self, names: Iterable[str]) -> None:
+    def set_followers(self, peers: Iterable[str]) -> None:
         """Set the members to replicate to, keeping the progress of those already known."""
         known = self.followers
-        for name in sorted(known.keys() - set(names)):
+        for peer in sorted(known.keys() - set(peers)):
             # A last heartbeat tells a removed member that its removal is committed.
-            self._replicate_to_follower(name, heartbeat=True)
+            self._replicate_to_follower(peer, heartbeat=True)
         self.followers = {
-            name: known.get(name) or Progress(self._log.last_index + 1) for name in sorted(names)
+            peer: known.get(peer) or FollowerProgress(self._log.last_index + 1)
+            for peer in sorted(peers)
         }
 
-    def on_peer_connected(self, name: str) -> None:
+    def on_peer_connected(self, peer: str) -> None:
         """Record a new connection and reset the peer's progress, as earlier messages may be lost."""
-        self._connected.add(name)
-        known = self.followers.get(name)
+        self.connected.add(peer)
+        known = self.followers.get(peer)
         if known is not None:
-            self.followers[name] = Progress(
+            self.followers[peer] = FollowerProgress(
                 self._log.last_index + 1, max(known.acked_before, known.acked)
             )
 
-    def on_peer_disconnected(self, name: str) -> None:
-        self._connected.discard(name)
+    def on_peer_disconnected(self, peer: str) -> None:
+        self.connected.discard(peer)
 
-    def is_connected(self, name: str) -> bool:
-        return name in self._connected
-
-    def on_append_response(self, name: str, message: AppendResponse) -> bool:
-        """Process a follower's response in this term; return whether the commit index may advance.
+    def on_append_response(self, peer: str, message: AppendResponse) -> bool:
+        """Update a follower's progress from its response; return whether its log matches.
 
         Raises PeerRejectedError, changing nothing, if it acknowledges entries beyond the leader's
         log.
         """
-        progress = self.followers.get(name)
+        progress = self.followers.get(peer)
         if progress is None:
             return False
         if message.success and message.next_index > self._log.last_index + 1:
@@ -155,7 +151,7 @@ class Replication:
                 # The follower lost entries: its log matched up to `acked_before`, and only a newer leader
                 # could have truncated it.
                 self._host.on_follower_lost_entries(
-                    name, message.next_index - 1, progress.acked_before
+                    peer, message.next_index - 1, progress.acked_before
                 )
                 progress.acked_before = 0
             if message.next_index > progress.acked:  # D10: never go below the acknowledged index
@@ -169,70 +165,70 @@ class Replication:
             progress.in_flight.popleft()
         return True
 
-    def follower_needs_entries_or_probe(self, name: str) -> bool:
-        progress = self.followers.get(name)
+    def follower_needs_entries_or_probe(self, peer: str) -> bool:
+        progress = self.followers.get(peer)
         return progress is not None and (progress.next <= self._log.last_index or progress.probing)
 
     def send_heartbeats(self) -> None:
-        for name in self.followers:
-            self._replicate_to_follower(name, heartbeat=True)
+        for peer in self.followers:
+            self._replicate_to_follower(peer, heartbeat=True)
 
     def send_new_entries(self) -> None:
-        """Immediately send followers any new entries or an advanced commit index (L7)."""
-        for name in self.followers:
-            self._replicate_to_follower(name, heartbeat=False)
+        """Send followers new entries or a new commit index, without waiting for a heartbeat (defect L7)."""
+        for peer in self.followers:
+            self._replicate_to_follower(peer, heartbeat=False)
 
-    def _replicate_to_follower(self, name: str, *, heartbeat: bool) -> None:
-        progress = self.followers[name]
-        if name not in self._connected:
+    def _replicate_to_follower(self, peer: str, *, heartbeat: bool) -> None:
+        progress = self.followers[peer]
+        if peer not in self.connected:
             return
         stamp = int(self._now() * 1e6) if heartbeat else 0
         if progress.next <= self._log.first_index:
             # The next entry has been compacted. Heartbeats continue from the start of the log, and
             # the follower rejects them until it has installed the snapshot.
-            self._host.on_snapshot_needed(name)
+            self._host.on_snapshot_needed(peer)
             if heartbeat:
-                self._send_append_entries(name, progress, self._log.first_index, stamp)
+                self._send_append_entries(peer, self._log.first_index, stamp)
             return
         if progress.probing:
             if heartbeat or not progress.probe_sent:
                 progress.probe_sent = True
                 stamp = stamp or int(self._now() * 1e6)
-                self._send_append_entries(name, progress, progress.next - 1, stamp)
+                self._send_append_entries(peer, progress.next - 1, stamp)
             return
         sent = False
         while (
             progress.next <= self._log.last_index
             and len(progress.in_flight) < self._window.messages
             and progress.in_flight_bytes < self._window.size_bytes
-            and self._outbox.writable(name)
+            and self._outbox.writable(peer)
         ):
             try:
-                self._send_append_entries(
-                    name, progress, progress.next - 1, stamp, self._log.last_index
-                )
+                self._send_append_entries(peer, progress.next - 1, stamp, with_entries=True)
             except CorruptEntryError as error:
                 self._host.on_corrupt_entry(error)  # it will be sent after the repair
                 break
             stamp, sent = 0, True
-        if not sent and (
-            stamp
-            or (
-                progress.commit_sent < self.commit_index
-                and self._host.has_producers_awaiting_commit(name, progress.commit_sent)
-            )
+        if sent:
+            return
+        if stamp or (
+            progress.commit_sent < self.commit_index
+            and self._host.has_producers_awaiting_commit(peer, progress.commit_sent)
         ):
-            self._send_append_entries(name, progress, progress.next - 1, stamp)
+            self._send_append_entries(peer, progress.next - 1, stamp)
 
     def _send_append_entries(
-        self, name: str, progress: Progress, prev_index: int, stamp: int, last_index: int = 0
+        self, peer: str, prev_index: int, stamp: int, *, with_entries: bool = False
     ) -> None:
-        """Send one batch of entries after `prev_index`, or an empty message if `last_index` is 0."""
+        """Send a follower one batch of the entries after `prev_index`, or else an empty message.
+
+        `stamp` is the send time of a heartbeat or probe, and 0 for any other message.
+        """
+        progress, last_index = self.followers[peer], self._log.last_index if with_entries else 0
         message = self._build_append_entries(prev_index, stamp, last_index)
-        if self._outbox.send(name, message):
+        if self._outbox.send(peer, message):
             progress.commit_sent = self.commit_index
-            entries = message.entries
-            if entries:
+            if entries := message.entries:
                 progress.next = entries[-1][1] + 1
                 size = sum(len(entry[0]) for entry in entries)
                 progress.in_flight.append((progress.next - 1, size))
@@ -244,7 +240,7 @@ class Replication:
         """
         cache_key = (self.term, self.commit_index, prev_index, stamp, last_index)
         if cache_key != self._cached_key:
-            entries: Iterable[tuple[bytes, int, int]] = ()
+            entries: Iterable[LogEntry] = ()
             if last_index:
                 entries = self._log.entries(prev_index + 1, self._window.batch_bytes)
             self._cached_message = AppendEntries(

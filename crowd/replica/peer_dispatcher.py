@@ -121,9 +121,11 @@ class PeerDispatcher:
             )
             self._disconnect(name, reason)
             return
-        is_blank = replica.journal.last_index == 1 and not replica.raft.known_commit
+        has_no_data = replica.journal.last_index == 1 and not replica.raft.known_commit
         try:
-            has_adopted_config = membership.on_peer_hello(name, hello, is_blank=is_blank)
+            has_adopted_config = membership.adopt_config_from_hello(
+                name, hello, has_no_data=has_no_data
+            )
         except PeerRejectedError as error:
             self._log.warn("rejected peer {name}: {why}", name=name, why=str(error))
             self._disconnect(name, str(error))

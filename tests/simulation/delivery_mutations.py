@@ -650,8 +650,8 @@ DELIVERY = (
         "release without payloads",
         "a majority has each letter's payload before its entry is released",
         "crowd/raft/consensus.py",
-        "self.match_index(name) >= index and progress is not None and progress.has_all_payloads",
-        "self.match_index(name) >= index",
+        "self.match_index(peer) >= index and progress is not None and progress.has_all_payloads",
+        "self.match_index(peer) >= index",
         profile="letters", seeds=300,
         also=(
             (

@@ -51,8 +51,8 @@ MUTATIONS = (
     Mutation(
         "D3 count responses from old terms", "a response counts only in its own term",
         "crowd/raft/consensus.py",
-        "if message.term < self.term or not self.is_leader:\n            return\n        more",
-        "if not self.is_leader:\n            return\n        more",
+        "if message.term < self.term or not self.is_leader:\n            return\n        matches",
+        "if not self.is_leader:\n            return\n        matches",
         test="tests/unit/raft/test_consensus.py"
         "::test_d3_acknowledgement_from_earlier_term_is_ignored",
     ),
@@ -89,7 +89,7 @@ MUTATIONS = (
     Mutation(
         "L5 no response to a stale leader", "a message with a stale term is rejected explicitly",
         "crowd/raft/consensus.py",
-        "            self._send_append_response(\n                name, success=False, next_index=self._log.last_index + 1, stamp=0\n            )\n            return\n",
+        "            self._send_append_response(\n                peer, success=False, next_index=self._log.last_index + 1, stamp=0\n            )\n            return\n",
         "            return\n",
         profile="network",
         test="tests/unit/raft/test_consensus.py"
@@ -145,7 +145,7 @@ MUTATIONS = (
     ),
     Mutation(
         "D8 vote twice", "a node votes once per term", "crowd/raft/consensus.py",
-        "if self._SyncObj__votedForNodeId not in {None, name} or self.role", "if self.role",
+        "if self._SyncObj__votedForNodeId not in {None, peer} or self.role", "if self.role",
         profile="network",
     ),
     Mutation(
@@ -158,7 +158,7 @@ MUTATIONS = (
     Mutation(
         "D8 count a learner's log", "a learner does not count toward a quorum",
         "crowd/raft/consensus.py",
-        "if progress is not None and self._members.is_voter(name) else 0",
+        "if progress is not None and self._members.is_voter(peer) else 0",
         "if progress is not None else 0",
         profile="members",
         test="tests/unit/raft/test_consensus.py"
@@ -229,7 +229,7 @@ MUTATIONS = (
     ),
     Mutation(
         "D15 count duplicate votes", "each voter is counted once", "crowd/raft/consensus.py",
-        "self._votes.add(name)  # D15", "self._votes.add(f'{name}{self._now()}')  # D15",
+        "self._votes.add(peer)  # D15", "self._votes.add(f'{peer}{self._now()}')  # D15",
         test="tests/unit/raft/test_consensus.py::test_d15_duplicate_votes_count_once",
     ),
     Mutation(

@@ -11,8 +11,28 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from crowd.model.errors import PeerRejectedError
+from crowd.peers.connection import PeerConnectionState
 from crowd.peers.transport import PeerTransport
 from crowd.peers.wire import PROTOCOL_VERSION, Hello
+
+
+class InspectableTransport(PeerTransport):
+    """The real transport, with read access to its port and connections."""
+
+    @property
+    def listen_address(self):
+        return self._port.getHost()
+
+    @property
+    def connected_peers(self):
+        return {
+            name: connection.peer_hello
+            for name, connection in self._active.items()
+            if connection.state is PeerConnectionState.OPEN
+        }
+
+    def queued_bytes(self, name):
+        return self._active[name].queued_bytes if name in self._active else 0
 
 
 class Wire:
@@ -242,7 +262,7 @@ class Node:
         self.network, self.name = network, name
         self.recorder = Recorder()
         self.hello = hello or hello_of(name, members)
-        self.links = PeerTransport(
+        self.links = InspectableTransport(
             network.clock,
             name=name,
             hello=lambda: self.hello,

@@ -21,10 +21,10 @@ from zope.interface import implementer
 from crowd.model.errors import ConfigurationError, PeerRejectedError
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
 from crowd.peers.tls import ImmediateWriteTransport, MutualTLS
-from crowd.peers.transport import PeerTransport
 from crowd.peers.wire import AppendEntries, AppendResponse, encode_hello
 from crowd.sockets.frames import encode_frame
 from crowd.sockets.tls import make_certificate_options, read_certificates, read_private_key
+from tests.unit.peers.network import InspectableTransport
 
 MEMBERS = ("a", "b")
 
@@ -78,7 +78,7 @@ def start(reactor, run_reactor_until, authority, make_recorder, make_hello, hell
             private_key=key,
             authority=authority[0],
         )
-        links = PeerTransport(
+        links = InspectableTransport(
             reactor,
             name=name,
             hello=lambda: hellos.get(name) or make_hello(name, members=MEMBERS),

@@ -364,7 +364,7 @@ def test_trickling_message_does_not_signal_liveness(trio):
 @pytest.fixture
 def stuck(trio):
     """The blocked connection from a to b, and a large message queued on it."""
-    wire, large = trio["a"].links._active["b"]._tcp_transport, ForwardedProposal(bytes(MIB))
+    wire, large = trio["a"].links._active["b"].transport, ForwardedProposal(bytes(MIB))
     wire.stuck = True
     assert trio["a"].send("b", large)
     return wire, large

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.delivery.response_waiters import WaitResult
-from crowd.peers.wire import ResponsePart
+from crowd.peers.wire import ResponseBodyChunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.model.clock import Clock, Timer
-    from crowd.peers.wire import ResponsePartAck
+    from crowd.peers.wire import ResponseBodyChunkAck
 
 PARTS_SINCE: Final = 3
-"""Peers that support this log format understand `ResponsePart`."""
+"""Peers that support this log format understand `ResponseBodyChunk`."""
 
 PART_BYTES: Final = 256 << 10
 """Size of a response part: the same as the chunks in which the peer link writes large frames."""
@@ -47,7 +47,7 @@ class ResponseSender:
     `send` writes a message to a peer.
     """
 
-    def __init__(self, clock: Clock, send: Callable[[str, ResponsePart], object]) -> None:
+    def __init__(self, clock: Clock, send: Callable[[str, ResponseBodyChunk], object]) -> None:
         self._clock = clock
         self._send = send
         self._queues: dict[str, deque[_QueuedResponse]] = {}
@@ -65,7 +65,7 @@ class ResponseSender:
             self._send_response_part(peer, queue[0])
         return True
 
-    def on_part_acknowledged(self, peer: str, ack: ResponsePartAck) -> None:
+    def on_part_acknowledged(self, peer: str, ack: ResponseBodyChunkAck) -> None:
         """Send the part after the one that the peer acknowledged."""
         queue = self._queues.get(peer)
         if not queue or (queue[0].position, queue[0].consumer) != (ack.position, ack.consumer):
@@ -82,7 +82,7 @@ class ResponseSender:
         self._timeouts[peer] = self._clock.callLater(
             ACK_TIMEOUT_S, self._drop_peer_response_queue, peer
         )
-        part = ResponsePart(
+        part = ResponseBodyChunk(
             transfer.position, transfer.consumer, result.state, result.status,
             result.headers if offset + PART_BYTES >= len(result.body) else (),
             result.body[offset : offset + PART_BYTES], len(result.body), offset,
@@ -105,7 +105,7 @@ class ResponseReceiver:
         self._source: tuple[str, int, int, int] | None = None
         self._body = bytearray()
 
-    def receive_part(self, peer: str, part: ResponsePart) -> WaitResult | None:
+    def receive_part(self, peer: str, part: ResponseBodyChunk) -> WaitResult | None:
         """Return the response if this part completes it. A part that is out of sequence is ignored."""
         source = peer, part.position, part.consumer, part.total
         if part.offset == 0:

@@ -1,7 +1,7 @@
 """Waiting for a consumer's response on behalf of a producer, on any node.
 
 Only the leader delivers messages, so a node registers each wait with the leader, either locally or
-over the peer connection (`crowd.peers.wire.AwaitResponse`). The leader's side is
+over the peer connection (`crowd.peers.wire.SubscribeToDelivery`). The leader's side is
 ``crowd.delivery.response_waiters``, and ``crowd.producers.wait_for_response`` builds the HTTP
 response. A wait does not affect its message, which is already accepted.
 
@@ -30,10 +30,10 @@ from crowd.node.response_transfer import PARTS_SINCE, ResponseReceiver, Response
 from crowd.peers.wire import (
     INLINE_BODY_BYTES_MAX,
     LEGACY_BODY_BYTES_MAX,
-    AwaitResponse,
-    AwaitResult,
-    ResponsePart,
-    ResponsePartAck,
+    DeliveryResultNotice,
+    ResponseBodyChunk,
+    ResponseBodyChunkAck,
+    SubscribeToDelivery,
 )
 
 if TYPE_CHECKING:
@@ -139,7 +139,7 @@ class ConsumerResponseWaits:
                 *key, within_s, _LOCAL_NODE, partial(self._respond_to_clients_of_message, key)
             )
             return True
-        query = AwaitResponse(*key, max(1, int(within_s * 1000)))
+        query = SubscribeToDelivery(*key, max(1, int(within_s * 1000)))
         return raft.leader is not None and self._engine.peers.send(raft.leader, query)
 
     def cancel_wait(
@@ -166,7 +166,7 @@ class ConsumerResponseWaits:
         if self._engine.raft.is_leader:
             self._waiters.remove_waiter(consumer, position, _LOCAL_NODE)
         elif leader is not None:
-            self._engine.peers.send(leader, AwaitResponse(position, consumer, 0))
+            self._engine.peers.send(leader, SubscribeToDelivery(position, consumer, 0))
 
     def drain(self) -> None:
         """Reject new waits and end the active ones within `DRAIN_S`, for a graceful shutdown."""
@@ -194,12 +194,14 @@ class ConsumerResponseWaits:
             consumer, position, requester, notify, now_s, now_s + within_s, end
         )
 
-    def _on_peer_message(self, name: str, message: AwaitResponse | AwaitResult) -> None:
+    def _on_peer_message(
+        self, name: str, message: SubscribeToDelivery | DeliveryResultNotice
+    ) -> None:
         position, consumer = Position(message.position), ConsumerId(message.consumer)
-        if isinstance(message, ResponsePartAck):
+        if isinstance(message, ResponseBodyChunkAck):
             self._sender.on_part_acknowledged(name, message)
             return
-        if isinstance(message, AwaitResult):
+        if isinstance(message, DeliveryResultNotice):
             self._on_response_from_leader(name, message)
             return
         notify = partial(self._send_response_to_peer, name, position, consumer)
@@ -213,12 +215,14 @@ class ConsumerResponseWaits:
         else:
             self._waiters.remove_waiter(consumer, position, name)
 
-    def _on_response_from_leader(self, name: str, message: AwaitResult) -> None:
+    def _on_response_from_leader(self, name: str, message: DeliveryResultNotice) -> None:
         result: WaitResult | None = WaitResult(
             message.state, message.status, message.headers, message.body
         )
-        if isinstance(message, ResponsePart):
-            self._engine.peers.send(name, ResponsePartAck(message.position, message.consumer, 0))
+        if isinstance(message, ResponseBodyChunk):
+            self._engine.peers.send(
+                name, ResponseBodyChunkAck(message.position, message.consumer, 0)
+            )
             result = self._receiver.receive_part(name, message)
         if result is not None:
             self._respond_to_clients_of_message(
@@ -238,7 +242,7 @@ class ConsumerResponseWaits:
                 return
             else:
                 result = build_502_response_unavailable(result.state, NO_MEMORY)
-        ended = AwaitResult(
+        ended = DeliveryResultNotice(
             position, consumer, result.state, result.status, result.headers, result.body
         )
         self._engine.peers.send(name, ended)

@@ -72,8 +72,8 @@ _BULK_MESSAGES: Final = (
     wire.ForwardedProposal,
     wire.SnapshotChunk,
     wire.EntryFetched,
-    wire.LetterFetched,
-    wire.AwaitResult,
+    wire.DeadLetterFetched,
+    wire.DeliveryResultNotice,
     wire.StatusReply,
 )
 
@@ -87,7 +87,7 @@ class PeerListener(Protocol):
     def on_peer_disconnected(self, peer: str, reason: str) -> None:
         """Handle a disconnect. The most recently sent messages may or may not have arrived."""
 
-    def on_peer_transfer_progress(self, peer: str) -> None:
+    def on_large_message_progress(self, peer: str) -> None:
         """Note that part of a large message to or from `peer` was transferred."""
 
     def on_peer_message(self, peer: str, message: PeerMessage) -> None: ...
@@ -275,7 +275,7 @@ class PeerTransport(Service):
             if connection.state is not PeerConnectionState.CLOSED
         )
 
-    def writable(self, peer: str) -> bool:
+    def has_send_capacity(self, peer: str) -> bool:
         """Return whether the send buffer for `peer` has room for a large message."""
         connection = self._active.get(peer)
         return (
@@ -386,7 +386,7 @@ class PeerTransport(Service):
 
     def on_transfer_progress(self, connection: PeerConnection) -> None:
         assert connection.name is not None, "data before authentication"
-        self._listener.on_peer_transfer_progress(connection.name)
+        self._listener.on_large_message_progress(connection.name)
 
     def on_message_received(self, connection: PeerConnection, message: PeerMessage) -> None:
         """Pass a peer's message to the listener synchronously, as there are thousands per second."""

@@ -52,7 +52,7 @@ AWAIT_TIMEOUT_MS_MAX: Final = 60_000
 
 RESPONSE_HEADERS_MAX: Final = 256
 INLINE_BODY_BYTES_MAX: Final = 1 << 20
-"""Limits on a consumer's response in one `AwaitResult` (see `crowd.delivery.response_waiters`)."""
+"""Limits on a consumer's response in one `DeliveryResultNotice` (see `crowd.delivery.response_waiters`)."""
 
 LEGACY_BODY_BYTES_MAX: Final = 64 << 10
 """Maximum response body accepted by a node that supports only log format 1 (version 0.1.0)."""
@@ -70,7 +70,7 @@ class AppendEntries(CborStruct, frozen=True, tag=1):
     """The leader's entries after (`prev_index`, `prev_term`), or a heartbeat if there are none.
 
     Each entry is (command, index, term). Indices are consecutive from `prev_index`, and terms never
-    decrease. `stamp` is the leader's monotonic send time in microseconds if the message counts as a
+    decrease. `sent_us` is the leader's monotonic send time in microseconds if the message counts as a
     heartbeat, and otherwise 0.
     """
 
@@ -78,14 +78,14 @@ class AppendEntries(CborStruct, frozen=True, tag=1):
     commit_index: Amount
     prev_index: Amount
     prev_term: Amount
-    stamp: Amount
+    sent_us: Amount
     entries: tuple[tuple[bytes, Amount, Amount], ...]
 
 
 class AppendResponse(CborStruct, frozen=True, tag=2):
     """Response to AppendEntries, with the next index that the leader should send.
 
-    `stamp` echoes the request's send time, from which the leader computes its lease. `config_index`
+    `sent_us` echoes the request's send time, from which the leader computes its lease. `config_index`
     is the index of the follower's last durable configuration change. `has_all_payloads` means that
     it stores the payload of every dead letter that it knows of.
     """
@@ -94,7 +94,7 @@ class AppendResponse(CborStruct, frozen=True, tag=2):
     next_index: Amount
     success: bool
     reset: bool
-    stamp: Amount
+    sent_us: Amount
     config_index: Amount
     has_all_payloads: bool
 
@@ -151,7 +151,7 @@ class ForwardedProposal(CborStruct, frozen=True, tag=8):
     command: bytes
 
 
-class WallClock(CborStruct, frozen=True, tag=9):
+class WallClockReading(CborStruct, frozen=True, tag=9):
     """The sender's wall clock in microseconds since 1970, sent on connecting and before each vote.
 
     Sent only to peers that support log format 2; older nodes treat it as a protocol error.
@@ -198,21 +198,21 @@ class EntryFetched(CborStruct, frozen=True, tag=19):
     term: Amount
 
 
-class FetchLetter(CborStruct, frozen=True, tag=20):
+class FetchDeadLetter(CborStruct, frozen=True, tag=20):
     """Request for the payload of a dead letter that the sender is missing, with its SHA-256."""
 
     number: Amount
     sha256: Bytes32
 
 
-class LetterFetched(CborStruct, frozen=True, tag=21):
+class DeadLetterFetched(CborStruct, frozen=True, tag=21):
     """A peer's response with the payload of dead letter `number`; empty if it has no copy."""
 
     number: Amount
     message: bytes
 
 
-class AwaitResponse(CborStruct, frozen=True, tag=32):
+class SubscribeToDelivery(CborStruct, frozen=True, tag=32):
     """Subscription to `consumer`'s response to the message at `position`, for a waiting producer.
 
     `within_ms` is relative, because clocks differ. A value of 0 cancels the request.
@@ -223,7 +223,7 @@ class AwaitResponse(CborStruct, frozen=True, tag=32):
     within_ms: Annotated[int, Meta(ge=0, le=AWAIT_TIMEOUT_MS_MAX)]
 
 
-class AwaitResult(CborStruct, frozen=True, tag=33):
+class DeliveryResultNotice(CborStruct, frozen=True, tag=33):
     """The outcome of a delivery, from the leader to the node whose HTTP client is waiting for it.
 
     If no consumer response is passed back, `status` is 0 and `headers` and `body` are empty. The
@@ -239,7 +239,7 @@ class AwaitResult(CborStruct, frozen=True, tag=33):
     body: Annotated[bytes, Meta(max_length=INLINE_BODY_BYTES_MAX)]
 
 
-class ResponsePart(AwaitResult, frozen=True, tag=40):
+class ResponseBodyChunk(DeliveryResultNotice, frozen=True, tag=40):
     """One chunk of a consumer's response body of `total` bytes, too large for one peer message.
 
     `body` starts at `offset`. Each chunk is sent once the previous one is acknowledged. Requires
@@ -250,7 +250,7 @@ class ResponsePart(AwaitResult, frozen=True, tag=40):
     offset: Annotated[int, Meta(ge=0, le=RESPONSE_BYTES_MAX)]
 
 
-class ResponsePartAck(AwaitResponse, frozen=True, tag=41):
+class ResponseBodyChunkAck(SubscribeToDelivery, frozen=True, tag=41):
     """Acknowledgement of one chunk of a consumer's response body, which requests the next chunk.
 
     It has the fields of a subscription, but the timeout `within_ms` is unused. Requires log format
@@ -285,17 +285,17 @@ PeerMessage = (
     | PreVote
     | PreVoteResponse
     | ForwardedProposal
-    | WallClock
+    | WallClockReading
     | SnapshotChunk
     | SnapshotAck
     | FetchEntry
     | EntryFetched
-    | FetchLetter
-    | LetterFetched
-    | AwaitResponse
-    | AwaitResult
-    | ResponsePart
-    | ResponsePartAck
+    | FetchDeadLetter
+    | DeadLetterFetched
+    | SubscribeToDelivery
+    | DeliveryResultNotice
+    | ResponseBodyChunk
+    | ResponseBodyChunkAck
     | StatusQuery
     | StatusReply
 )

@@ -346,7 +346,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if not needed:
             return self._now()
         contact_s = [
-            max(progress.stamp / 1e6 or float("-inf"), transferred_at_s.get(peer, float("-inf")))
+            max(progress.sent_us / 1e6 or float("-inf"), transferred_at_s.get(peer, float("-inf")))
             for peer, progress in self._voting_followers().items()
         ]
         return sorted(contact_s)[-needed] if len(contact_s) >= needed else float("-inf")
@@ -539,7 +539,9 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                 self._SyncObj__lastResponseTime[_node_by_name(peer)] = now_s
         elif self.leader == peer:
             if now_s - self._leader_contact_s >= HEARTBEAT_S:
-                self._send_append_response(peer, success=True, next_index=self._acked + 1, stamp=0)
+                self._send_append_response(
+                    peer, success=True, next_index=self._acked + 1, sent_us=0
+                )
                 self._leader_contact_s = now_s
             if not self._SyncObj__transferInProgress:
                 self._reset_election_timer()
@@ -548,7 +550,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if message.term < self.term:
             # L5: respond, so that a stale leader learns of the newer term.
             self._send_append_response(
-                peer, success=False, next_index=self._log.last_index + 1, stamp=0
+                peer, success=False, next_index=self._log.last_index + 1, sent_us=0
             )
             return
         if message.term > self.term:
@@ -573,12 +575,12 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         can_append = self._host.can_append_entries()
         if conflict_index and (can_append or message.prev_index <= self._log.last_index):
             self._send_append_response(
-                peer, success=False, next_index=conflict_index, stamp=message.stamp
+                peer, success=False, next_index=conflict_index, sent_us=message.sent_us
             )
             return
         if conflict_index:
             # A rejection would make the leader resend entries that do not fit.
-            self._acknowledge_durable_entries(message.stamp)
+            self._acknowledge_durable_entries(message.sent_us)
             return
         entries = message.entries if can_append else ()
         append_entries(self._log, self.commit_index, entries)
@@ -587,7 +589,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         # D2: commit only the entries that this message proved to match.
         self._advance_commit_index(min(message.commit_index, matched))
         self._SyncObj__leaderCommitIndex = message.commit_index
-        self._acknowledge_durable_entries(message.stamp)
+        self._acknowledge_durable_entries(message.sent_us)
 
     def _on_append_response(self, peer: str, message: AppendResponse) -> None:
         if message.term > self.term:
@@ -788,31 +790,31 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._outbox.send(peer, message)
 
     def _send_append_response(
-        self, peer: str, *, success: bool, next_index: int, stamp: int
+        self, peer: str, *, success: bool, next_index: int, sent_us: int
     ) -> None:
         response = AppendResponse(
             term=self.term,
             next_index=next_index,
             success=success,
             reset=not success,
-            stamp=stamp,
+            sent_us=sent_us,
             config_index=self._members.config.index,
             has_all_payloads=self._host.has_all_dead_letter_payloads(),
         )
         self._send_once_hard_state_is_durable(peer, response)
 
-    def _acknowledge_durable_entries(self, stamp: int = 0) -> None:
+    def _acknowledge_durable_entries(self, sent_us: int = 0) -> None:
         """Tell the leader how much of its log is durable here, on a heartbeat or on progress.
 
-        `stamp` echoes the send time of the heartbeat being answered, and is 0 if there is none.
+        `sent_us` echoes the send time of the heartbeat being answered, and is 0 if there is none.
         """
         leader = self.leader
         if leader is None or leader == self.selfNode.id or self.is_leader:
             return
         acked = min(self._matched, self._log.durable_index)
-        if stamp or acked > self._acked:
+        if sent_us or acked > self._acked:
             self._acked = acked
-            self._send_append_response(leader, success=True, next_index=acked + 1, stamp=stamp)
+            self._send_append_response(leader, success=True, next_index=acked + 1, sent_us=sent_us)
 
     def _notify_host_of_role_change(self) -> None:
         role = (self.term, self._SyncObj__raftState, self._SyncObj__raftLeader)

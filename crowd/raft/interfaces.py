@@ -77,7 +77,7 @@ class Outbox(Protocol):
     def send(self, peer: str, message: PeerMessage) -> bool:
         """Queue a message. Return False if the peer is disconnected or its buffer is full."""
 
-    def writable(self, peer: str) -> bool:
+    def has_send_capacity(self, peer: str) -> bool:
         """Return whether the peer's send buffer has room for entries (backpressure)."""
 
 

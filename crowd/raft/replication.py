@@ -55,7 +55,7 @@ class FollowerProgress:
     probing: bool = True
     probe_sent: bool = False
     commit_sent: int = 0
-    stamp: int = 0
+    sent_us: int = 0
     """When the last acknowledged heartbeat was sent, in monotonic microseconds."""
     config_index: int = 0
     has_all_payloads: bool = False
@@ -143,8 +143,8 @@ class Replication:
             )
         progress.config_index = max(progress.config_index, message.config_index)
         progress.has_all_payloads = message.has_all_payloads
-        if message.stamp:
-            progress.stamp = max(progress.stamp, message.stamp)
+        if message.sent_us:
+            progress.sent_us = max(progress.sent_us, message.sent_us)
             progress.probe_sent = False
         if not message.success:
             if message.next_index <= progress.acked_before:
@@ -157,7 +157,7 @@ class Replication:
             if message.next_index > progress.acked:  # D10: never go below the acknowledged index
                 progress.start_probing_for_log_match(min(message.next_index, progress.next))
             return False
-        if message.stamp:
+        if message.sent_us:
             progress.probing = False
         progress.acked = max(progress.acked, message.next_index - 1)
         progress.next = max(progress.next, message.next_index)
@@ -182,50 +182,50 @@ class Replication:
         progress = self.followers[peer]
         if peer not in self.connected:
             return
-        stamp = int(self._now() * 1e6) if heartbeat else 0
+        sent_us = int(self._now() * 1e6) if heartbeat else 0
         if progress.next <= self._log.first_index:
             # The next entry has been compacted. Heartbeats continue from the start of the log, and
             # the follower rejects them until it has installed the snapshot.
             self._host.on_snapshot_needed(peer)
             if heartbeat:
-                self._send_append_entries(peer, self._log.first_index, stamp)
+                self._send_append_entries(peer, self._log.first_index, sent_us)
             return
         if progress.probing:
             if heartbeat or not progress.probe_sent:
                 progress.probe_sent = True
-                stamp = stamp or int(self._now() * 1e6)
-                self._send_append_entries(peer, progress.next - 1, stamp)
+                sent_us = sent_us or int(self._now() * 1e6)
+                self._send_append_entries(peer, progress.next - 1, sent_us)
             return
         sent = False
         while (
             progress.next <= self._log.last_index
             and len(progress.in_flight) < self._window.messages
             and progress.in_flight_bytes < self._window.size_bytes
-            and self._outbox.writable(peer)
+            and self._outbox.has_send_capacity(peer)
         ):
             try:
-                self._send_append_entries(peer, progress.next - 1, stamp, with_entries=True)
+                self._send_append_entries(peer, progress.next - 1, sent_us, with_entries=True)
             except CorruptEntryError as error:
                 self._host.on_corrupt_entry(error)  # it will be sent after the repair
                 break
-            stamp, sent = 0, True
+            sent_us, sent = 0, True
         if sent:
             return
-        if stamp or (
+        if sent_us or (
             progress.commit_sent < self.commit_index
             and self._host.has_producers_awaiting_commit(peer, progress.commit_sent)
         ):
-            self._send_append_entries(peer, progress.next - 1, stamp)
+            self._send_append_entries(peer, progress.next - 1, sent_us)
 
     def _send_append_entries(
-        self, peer: str, prev_index: int, stamp: int, *, with_entries: bool = False
+        self, peer: str, prev_index: int, sent_us: int, *, with_entries: bool = False
     ) -> None:
         """Send a follower one batch of the entries after `prev_index`, or else an empty message.
 
-        `stamp` is the send time of a heartbeat or probe, and 0 for any other message.
+        `sent_us` is the send time of a heartbeat or probe, and 0 for any other message.
         """
         progress, last_index = self.followers[peer], self._log.last_index if with_entries else 0
-        message = self._build_append_entries(prev_index, stamp, last_index)
+        message = self._build_append_entries(prev_index, sent_us, last_index)
         if self._outbox.send(peer, message):
             progress.commit_sent = self.commit_index
             if entries := message.entries:
@@ -233,12 +233,14 @@ class Replication:
                 size = sum(len(entry[0]) for entry in entries)
                 progress.in_flight.append((progress.next - 1, size))
 
-    def _build_append_entries(self, prev_index: int, stamp: int, last_index: int) -> AppendEntries:
+    def _build_append_entries(
+        self, prev_index: int, sent_us: int, last_index: int
+    ) -> AppendEntries:
         """Build an AppendEntries message, reusing the previous one if the arguments are the same.
 
         Caching is safe because a leader's log is append-only within a term.
         """
-        cache_key = (self.term, self.commit_index, prev_index, stamp, last_index)
+        cache_key = (self.term, self.commit_index, prev_index, sent_us, last_index)
         if cache_key != self._cached_key:
             entries: Iterable[LogEntry] = ()
             if last_index:
@@ -248,7 +250,7 @@ class Replication:
                 commit_index=self.commit_index,
                 prev_index=prev_index,
                 prev_term=self._log.term_at(prev_index),
-                stamp=stamp,
+                sent_us=sent_us,
                 entries=tuple(entries),
             )
             self._cached_key = cache_key

@@ -28,7 +28,7 @@ class PeerNetwork(Protocol):
     def send(self, name: str, message: PeerMessage) -> bool:
         """Queue a message. Return False if the peer is disconnected or its buffer is full."""
 
-    def writable(self, name: str) -> bool:
+    def has_send_capacity(self, name: str) -> bool:
         """Return whether the peer's send buffer has room for entries."""
 
     def disconnect(self, name: str, reason: str) -> None:

@@ -191,7 +191,7 @@ class Engine(Service):
             store.finalize_checkpoint_if_log_synced,
         )
         self.snapshots = SnapshotTransfers(
-            clock, store, peers.send, peers.writable,
+            clock, store, peers.send, peers.has_send_capacity,
             lambda snapshot: run_or_stop_node(partial(self.installer.install, snapshot)),
             chunk_bytes=limits.chunk_bytes,
         )  # fmt: skip

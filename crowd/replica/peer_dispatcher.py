@@ -50,7 +50,9 @@ class PeerDispatcher:
         self.network: PeerNetwork | None = None
         """None in a single-node cluster."""
         self.disconnected_at_s: dict[str, float] = {}
-        self.await_hooks: list[Callable[[str, wire.AwaitResponse | wire.AwaitResult], None]] = []
+        self.await_hooks: list[
+            Callable[[str, wire.SubscribeToDelivery | wire.DeliveryResultNotice], None]
+        ] = []
         """Called with a peer's message about a consumer response that a producer is waiting for."""
         self.status_hooks: list[Callable[[str, wire.StatusQuery | wire.StatusReply], None]] = []
         """Called with a peer's query about delivery status, or its reply to one."""
@@ -61,12 +63,12 @@ class PeerDispatcher:
             self._send_wall_clock(name)
         return self.network is not None and self.network.send(name, message)
 
-    def writable(self, name: str) -> bool:
-        return self.network is not None and self.network.writable(name)
+    def has_send_capacity(self, name: str) -> bool:
+        return self.network is not None and self.network.has_send_capacity(name)
 
     def _send_wall_clock(self, name: str) -> None:
         if self.network is not None and self._replica.formats.peer_supports_format(name, 2):
-            self.network.send(name, wire.WallClock(self._replica.wall_us()))
+            self.network.send(name, wire.WallClockReading(self._replica.wall_us()))
 
     def _disconnect(self, name: str, reason: str) -> None:
         if self.network is not None:
@@ -171,7 +173,7 @@ class PeerDispatcher:
         self._replica.raft.on_peer_disconnected(name)
         self._replica.scheduler.schedule_tick()
 
-    def on_peer_transfer_progress(self, name: str) -> None:
+    def on_large_message_progress(self, name: str) -> None:
         self._replica.scheduler.run_or_stop_node(
             lambda: self._replica.raft.record_peer_activity(name)
         )
@@ -195,7 +197,7 @@ class PeerDispatcher:
         match message:
             case wire.ForwardedProposal():
                 self._on_forwarded_proposal(name, message.command)
-            case wire.WallClock():
+            case wire.WallClockReading():
                 replica.log_clock.record_peer_clock(name, message.wall_us, replica.clock.seconds())
             case wire.SnapshotChunk():
                 self._on_snapshot_chunk(name, message)
@@ -206,12 +208,15 @@ class PeerDispatcher:
                 replica.repairs.on_fetch_request(name, message.index, raft.commit_index)
             case wire.EntryFetched():
                 replica.repairs.on_fetch_response(message)
-            case wire.FetchLetter():
+            case wire.FetchDeadLetter():
                 replica.letters.on_fetch_request(name, message)
-            case wire.LetterFetched():
+            case wire.DeadLetterFetched():
                 replica.letters.on_fetch_response(name, message)
             case (
-                wire.AwaitResponse() | wire.AwaitResult() | wire.StatusQuery() | wire.StatusReply()
+                wire.SubscribeToDelivery()
+                | wire.DeliveryResultNotice()
+                | wire.StatusQuery()
+                | wire.StatusReply()
             ):
                 self._dispatch_wait_or_status_message(name, message)
             case _:
@@ -221,9 +226,12 @@ class PeerDispatcher:
     def _dispatch_wait_or_status_message(
         self,
         name: str,
-        message: wire.AwaitResponse | wire.AwaitResult | wire.StatusQuery | wire.StatusReply,
+        message: wire.SubscribeToDelivery
+        | wire.DeliveryResultNotice
+        | wire.StatusQuery
+        | wire.StatusReply,
     ) -> None:
-        if isinstance(message, wire.AwaitResponse | wire.AwaitResult):
+        if isinstance(message, wire.SubscribeToDelivery | wire.DeliveryResultNotice):
             for await_hook in self.await_hooks:
                 await_hook(name, message)
         else:

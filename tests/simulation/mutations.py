@@ -89,7 +89,7 @@ MUTATIONS = (
     Mutation(
         "L5 no response to a stale leader", "a message with a stale term is rejected explicitly",
         "crowd/raft/consensus.py",
-        "            self._send_append_response(\n                peer, success=False, next_index=self._log.last_index + 1, stamp=0\n            )\n            return\n",
+        "            self._send_append_response(\n                peer, success=False, next_index=self._log.last_index + 1, sent_us=0\n            )\n            return\n",
         "            return\n",
         profile="network",
         test="tests/unit/raft/test_consensus.py"
@@ -261,8 +261,8 @@ MUTATIONS = (
         "lease starts on arrival",
         "the lease starts when the request was sent, not when the response arrived",
         "crowd/raft/replication.py",
-        "progress.stamp = max(progress.stamp, message.stamp)",
-        "progress.stamp = int(self._now() * 1e6)",
+        "progress.sent_us = max(progress.sent_us, message.sent_us)",
+        "progress.sent_us = int(self._now() * 1e6)",
         profile="woken", seeds=300,
     ),
     Mutation(

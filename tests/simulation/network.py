@@ -110,7 +110,7 @@ class SimulatedLinks:
             self.network.close(end, "this node is stopping", notify=False)
         return succeed(None)
 
-    def writable(self, name):
+    def has_send_capacity(self, name):
         end = self.ends.get(name)
         return end is not None and end.is_open and end.queued_bytes < BULK_BYTES_MAX
 
@@ -393,7 +393,7 @@ class Network:
 
     def _lives(self, end):
         if self._has(end) and end.is_open:
-            end.process.engine.peers.on_peer_transfer_progress(end.peer)
+            end.process.engine.peers.on_large_message_progress(end.peer)
 
     def _resume(self, end):
         """Resume delivery of the data queued during a partition."""

@@ -36,7 +36,7 @@ VERSIONED = (
         also=((FORMATS, "        if version < 2 and (routes", "        if False and (routes"),),
     ),
     Mutation(
-        "send WallClock to old nodes", "an old node gets no message type that it does not know",
+        "send WallClockReading to old nodes", "an old node gets no message type that it does not know",
         "crowd/replica/peer_dispatcher.py",
         "is not None and self._replica.formats.peer_supports_format(name, 2):\n", "is not None:\n",
         profile="versions",

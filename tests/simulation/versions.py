@@ -26,7 +26,7 @@ from crowd.model.command import (
     split_time_and_command,
 )
 from crowd.model.errors import ChangeRefusedError, UnsupportedFormatError
-from crowd.peers.wire import WallClock
+from crowd.peers.wire import WallClockReading
 from crowd.replica.format_version import required_log_format
 from tests.simulation.plans import FAULTS_S
 from tests.simulation.sizes import ROUTES_BEFORE
@@ -132,7 +132,7 @@ class Versions:
             on_offer(name, encoded)
 
         def old_take_message(name, message):
-            if type(message) is WallClock:
+            if type(message) is WallClockReading:
                 self._cluster.world.fail(
                     "OldOnesAreSpared", f"{name} sends WallClock to {process.name}"
                 )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from twisted.logger import Logger
 
 from crowd.model.errors import PeerRejectedError
-from crowd.peers.wire import FetchLetter, LetterFetched
+from crowd.peers.wire import DeadLetterFetched, FetchDeadLetter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -152,7 +152,7 @@ class DeadLetterFetcher:
         self._peer_rotation += 1
         name = untried[self._peer_rotation % len(untried)]
         record = self._ledger.dead_letters[number]
-        if not self._send(name, FetchLetter(number=number, sha256=record.sha256)):
+        if not self._send(name, FetchDeadLetter(number=number, sha256=record.sha256)):
             self._due.appendleft((number, tried_peers))
             return False
         self._requests[number] = _FetchRequest(name, now_s, record.size, tried_peers)
@@ -177,7 +177,7 @@ class DeadLetterFetcher:
             self._try_another_peer(number)
         self.send_due_requests()
 
-    def on_fetch_response(self, name: str, message: LetterFetched) -> None:
+    def on_fetch_response(self, name: str, message: DeadLetterFetched) -> None:
         """Verify and store a requested payload. Raises PeerRejectedError if its size is wrong."""
         number = message.number
         request = self._requests.get(number)
@@ -199,7 +199,12 @@ class DeadLetterFetcher:
         done = partial(self._on_payload_hash_checked, name, message)
         self._store.check_hash(message.message, record.sha256, done)
 
-    def _on_payload_hash_checked(self, name: str, message: LetterFetched, matches: bool) -> None:  # noqa: FBT001
+    def _on_payload_hash_checked(
+        self,
+        name: str,
+        message: DeadLetterFetched,
+        matches: bool,  # noqa: FBT001
+    ) -> None:
         number = message.number
         if number in self._requests and not matches:
             self._log.error(
@@ -215,16 +220,16 @@ class DeadLetterFetcher:
                 self._store.queue_payload_writes_and_deletes([(number, message.message)], ())
         self.send_due_requests()
 
-    def on_fetch_request(self, name: str, message: FetchLetter) -> None:
+    def on_fetch_request(self, name: str, message: FetchDeadLetter) -> None:
         """Respond to a peer's request with the payload, or with empty bytes if it is missing."""
         number = message.number
         record = self._ledger.dead_letters.get(number)
         if record is None or record.sha256 != message.sha256 or number in self._missing:
-            self._send(name, LetterFetched(number=number, message=b""))
+            self._send(name, DeadLetterFetched(number=number, message=b""))
             return
         cached = self._store.cached_payload(number)
         if cached is not None:
-            self._send(name, LetterFetched(number=number, message=cached))
+            self._send(name, DeadLetterFetched(number=number, message=cached))
             return
         if self._served_bytes and self._served_bytes + record.size > SERVED_BYTES_MAX:
             return
@@ -232,7 +237,7 @@ class DeadLetterFetcher:
 
         def read(payload: bytes | None) -> None:
             self._served_bytes -= size
-            self._send(name, LetterFetched(number=number, message=payload or b""))
+            self._send(name, DeadLetterFetched(number=number, message=payload or b""))
             if payload is None and number in self._ledger.dead_letters:
                 self.mark_missing([number])
 

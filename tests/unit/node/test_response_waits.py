@@ -15,9 +15,9 @@ from crowd.node.response_waits import WAITS_MAX, ConsumerResponseWaits
 from crowd.peers.wire import (
     INLINE_BODY_BYTES_MAX,
     LEGACY_BODY_BYTES_MAX,
-    AwaitResponse,
-    AwaitResult,
-    ResponsePart,
+    DeliveryResultNotice,
+    ResponseBodyChunk,
+    SubscribeToDelivery,
 )
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
@@ -105,7 +105,7 @@ def test_member_of_the_previous_release_gets_502_for_a_large_response(cluster):
 
 def test_part_that_is_out_of_sequence_completes_no_response():
     receiver = ResponseReceiver()
-    first, last = (ResponsePart(1, 1, "delivered", 200, (), b"ab", 4, at) for at in (0, 2))
+    first, last = (ResponseBodyChunk(1, 1, "delivered", 200, (), b"ab", 4, at) for at in (0, 2))
     assert receiver.receive_part("a", last) is None
     assert receiver.receive_part("a", first) is None
     assert receiver.receive_part("b", last) is None
@@ -238,9 +238,11 @@ def test_stopping_node_still_returns_responses_that_arrive_soon(cluster):
 
 def test_follower_responds_unknown_to_a_wait_request(cluster):
     one, two = cluster.followers
-    cluster.engines[two].peers.on_peer_message(one, AwaitResponse(1, 1, 1000))
-    answers = [m for _, to, m in cluster.wires.sent if isinstance(m, AwaitResult) and to == one]
-    assert answers == [AwaitResult(1, 1, "unknown", 0, (), b"")]
+    cluster.engines[two].peers.on_peer_message(one, SubscribeToDelivery(1, 1, 1000))
+    answers = [
+        m for _, to, m in cluster.wires.sent if isinstance(m, DeliveryResultNotice) and to == one
+    ]
+    assert answers == [DeliveryResultNotice(1, 1, "unknown", 0, (), b"")]
 
 
 def test_i7_waits_are_bounded(cluster):

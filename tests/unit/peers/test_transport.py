@@ -60,7 +60,7 @@ def test_send_to_disconnected_peer_returns_false_and_queues_nothing(network, mak
     a = make_node("a")
     network.settle()
     assert not a.send("b", TimeoutNow(1))
-    assert not a.links.writable("b")
+    assert not a.links.has_send_capacity("b")
     assert a.links.queued_bytes("b") == 0
 
 
@@ -270,7 +270,7 @@ def test_i7_slow_peer_gets_control_messages_but_no_bulk_data(network, trio):
     while a.send("b", entry):
         taken += 1
     assert taken <= BULK_BYTES_MAX // MIB + 2
-    assert not a.links.writable("b")
+    assert not a.links.has_send_capacity("b")
     assert not a.send("b", ForwardedProposal(b"x"))
     assert not a.send("b", SnapshotChunk(1, 9, 1, bytes(32), 10, 0, b"x"))
     assert not a.send("b", EntryFetched(b"x", 9, 1))
@@ -282,7 +282,7 @@ def test_i7_slow_peer_gets_control_messages_but_no_bulk_data(network, trio):
     wire.stuck = False
     wire.flush()
     network.settle()
-    assert a.links.writable("b")
+    assert a.links.has_send_capacity("b")
     assert a.links.queued_bytes("b") == 0
     assert len(trio["b"].recorder.messages()) == taken + 4
 
@@ -388,7 +388,7 @@ def test_large_message_is_sent_in_chunks_and_progress_signals_liveness(network, 
 def test_send_from_liveness_callback_does_not_interleave_with_chunks(network, trio, stuck):
     """A follower responds to its leader from this callback."""
     a, b, (wire, large) = trio["a"], trio["b"], stuck
-    a.recorder.on_peer_transfer_progress = lambda name: a.send(name, TimeoutNow(3))
+    a.recorder.on_large_message_progress = lambda name: a.send(name, TimeoutNow(3))
     wire.stuck = False
     wire.flush()
     network.settle()

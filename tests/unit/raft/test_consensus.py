@@ -371,9 +371,9 @@ def test_quorum_contact_time_is_heartbeat_send_time():
     member.take(AppendEntries)
     sent_s = member.clock.seconds() + 0.2
     member.wait(0.2)
-    stamp = max(m.stamp for name, m in member.take(AppendEntries) if name == "b")
+    sent_us = max(m.sent_us for name, m in member.take(AppendEntries) if name == "b")
     member.clock.advance(60)  # the process was suspended
-    member.acknowledge("b", 1, stamp=stamp)
+    member.acknowledge("b", 1, sent_us=sent_us)
     assert member.raft.last_quorum_contact_s() == pytest.approx(sent_s, abs=0.001)
 
 
@@ -407,7 +407,7 @@ def test_follower_receiving_large_message_does_not_campaign():
     assert not member.take(PreVote)
     responses = [response for _, response in member.take(AppendResponse, "b")]
     assert 10 <= len(responses) <= 30, "one for each heartbeat's time at most"
-    assert {(a.success, a.next_index, a.stamp) for a in responses} == {(True, 2, 0)}
+    assert {(a.success, a.next_index, a.sent_us) for a in responses} == {(True, 2, 0)}
     member.wait(1.3)
     assert member.take(PreVote), "and then it has come to an end"
 
@@ -425,7 +425,7 @@ def test_incoming_bytes_keep_leadership_but_do_not_extend_lease():
     """Responses are queued behind large messages, and only a response proves a quorum (I4)."""
     member = Member()
     member.lead()
-    member.acknowledge("b", member.journal.last_index, stamp=int(member.clock.seconds() * 1e6))
+    member.acknowledge("b", member.journal.last_index, sent_us=int(member.clock.seconds() * 1e6))
     contact_s = member.raft.last_quorum_contact_s()
     for _ in range(30):
         member.wait(0.1)

@@ -141,7 +141,7 @@ def test_a_peer_that_does_not_read_is_sent_no_entries():
     member.propose(3)
     assert indices(sent(member)) == []
     member.wait(HEARTBEAT_S + 0.01)
-    assert [m.stamp > 0 for m in sent(member)] == [True]
+    assert [m.sent_us > 0 for m in sent(member)] == [True]
     member.full = set()
     member.wait(0.01)
     assert indices(sent(member))
@@ -155,7 +155,7 @@ def test_heartbeats_continue_while_window_is_full():
     sent(member)
     for _ in range(5):
         member.wait(HEARTBEAT_S + 0.01)
-        assert [(m.entries, m.stamp > 0) for m in sent(member)] == [((), True)]
+        assert [(m.entries, m.sent_us > 0) for m in sent(member)] == [((), True)]
 
 
 # --- Follower behind the compacted log ---
@@ -196,8 +196,8 @@ def test_heartbeats_continue_during_snapshot_transfer():
         member.wait(HEARTBEAT_S + 0.01)
         (heartbeat,) = sent(member)
         assert (heartbeat.prev_index, heartbeat.entries) == (10, ())
-        assert heartbeat.stamp
-        member.acknowledge("b", 5, success=False, reset=True, stamp=heartbeat.stamp)
+        assert heartbeat.sent_us
+        member.acknowledge("b", 5, success=False, reset=True, sent_us=heartbeat.sent_us)
     assert member.raft.last_quorum_contact_s() > 0
 
 

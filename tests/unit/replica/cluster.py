@@ -69,7 +69,7 @@ class FakeLinks:
     def send(self, name, message):
         return self.wires.send(self.name, name, message)
 
-    def writable(self, name):
+    def has_send_capacity(self, name):
         return frozenset((self.name, name)) in self.wires.up
 
     def disconnect(self, name, why):

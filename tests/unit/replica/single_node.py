@@ -133,7 +133,7 @@ class Member:
         self.sent.append((name, message))
         return True
 
-    def writable(self, name):
+    def has_send_capacity(self, name):
         return name not in self.full
 
     # RaftNodeCallbacks, StateMachine and Membership interfaces
@@ -217,11 +217,11 @@ class Member:
         self.raft.on_config_changed()
         return self
 
-    def append(self, *entries, term=5, prev=(1, 0), commit=1, leader="b", stamp=1):
+    def append(self, *entries, term=5, prev=(1, 0), commit=1, leader="b", sent_us=1):
         """Receive an AppendEntries from the leader of `term`."""
         message = AppendEntries(
             term=term, commit_index=commit, prev_index=prev[0], prev_term=prev[1],
-            stamp=stamp, entries=entries,
+            sent_us=sent_us, entries=entries,
         )  # fmt: skip
         self.raft.receive_message(leader, message)
         return self
@@ -247,7 +247,7 @@ class Member:
 
     def acknowledge(self, name, index, **fields):
         given = {
-            "term": self.raft.term, "success": True, "reset": False, "stamp": 1, "config_index": 0,
+            "term": self.raft.term, "success": True, "reset": False, "sent_us": 1, "config_index": 0,
             "has_all_payloads": True,
             **fields,
         }  # fmt: skip

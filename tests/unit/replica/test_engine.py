@@ -257,7 +257,7 @@ def test_resent_entries_do_not_truncate_log(cluster):
     journal, raft = cluster.journals[node], cluster.engines[node].raft
     before = list(journal[:])
     resent = AppendEntries(
-        term=raft.term, commit_index=1, prev_index=1, prev_term=0, stamp=0,
+        term=raft.term, commit_index=1, prev_index=1, prev_term=0, sent_us=0,
         entries=tuple(before[1:3]),
     )  # fmt: skip
     raft.receive_message(cluster.leader, resent)
@@ -277,7 +277,7 @@ def test_acknowledgement_from_earlier_term_is_ignored(cluster):
         next_index=10**6,
         success=True,
         reset=False,
-        stamp=0,
+        sent_us=0,
         config_index=0,
         has_all_payloads=True,
     )

@@ -125,8 +125,8 @@ def test_i7_stalled_follower_limits_pending_bytes_across_reconnections(cluster):
 
 def test_i7_responses_waiting_for_durable_term_are_limited():
     member = Member()
-    for stamp in range(1, 3 * DEFERRED_MAX):
-        member.append(stamp=stamp)
+    for sent_us in range(1, 3 * DEFERRED_MAX):
+        member.append(sent_us=sent_us)
     assert len(member.raft._deferred) <= DEFERRED_MAX
 
 

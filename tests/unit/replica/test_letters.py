@@ -4,7 +4,7 @@ import pytest
 
 from crowd.model.command import PurgeDeadLetters
 from crowd.model.errors import StorageFailedError
-from crowd.peers.wire import AppendResponse, LetterFetched
+from crowd.peers.wire import AppendResponse, DeadLetterFetched
 from crowd.storage.dead_letters.interfaces import StoredPayload
 from tests.unit.replica.cluster import BRISK, Cluster
 from tests.unit.replica.single_node import Member
@@ -18,7 +18,7 @@ def cluster():
     return Cluster(pace=BRISK).start().run(4)
 
 
-def hold(cluster, kind=LetterFetched):
+def hold(cluster, kind=DeadLetterFetched):
     """Drop messages of one type until `release`; return the list that collects them."""
     send, lost = cluster.wires.send, []
 

@@ -456,7 +456,7 @@ def test_d14_leader_treats_promoted_member_as_recently_active():
 
 def test_d14_configuration_change_cancels_leadership_transfer():
     """A demoted transfer target must not start an election when it is promoted again."""
-    member = Member(("b", "c")).append(stamp=1)
+    member = Member(("b", "c")).append(sent_us=1)
     member.raft.receive_message("b", TimeoutNow(term=5))
     member.learners = {"a"}
     member.raft.on_config_changed()
@@ -464,7 +464,7 @@ def test_d14_configuration_change_cancels_leadership_transfer():
     member.learners = set()
     member.raft.on_config_changed()
     for _ in range(40):
-        member.wait(0.1).append(stamp=1)
+        member.wait(0.1).append(sent_us=1)
     assert member.raft.term == 5
 
 

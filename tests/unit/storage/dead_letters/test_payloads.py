@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.model.errors import PeerRejectedError
-from crowd.peers.wire import FetchLetter, LetterFetched
+from crowd.peers.wire import DeadLetterFetched, FetchDeadLetter
 from crowd.storage.dead_letters import PENDING_BYTES_MAX, DeadLetterPayloads, DeadLetterStore
 from crowd.storage.dead_letters.fetching import (
     REQUEST_TIMEOUT_S,
@@ -64,8 +64,8 @@ class Node:
 
     def asked(self):
         """Remove the sent fetch requests and return them as (peer, letter number)."""
-        asked = [(name, m.number) for name, m in self.sent if isinstance(m, FetchLetter)]
-        self.sent = [one for one in self.sent if not isinstance(one[1], FetchLetter)]
+        asked = [(name, m.number) for name, m in self.sent if isinstance(m, FetchDeadLetter)]
+        self.sent = [one for one in self.sent if not isinstance(one[1], FetchDeadLetter)]
         return asked
 
     def answer(self, number, message=None, *, name=None):
@@ -73,7 +73,7 @@ class Node:
         name = name or next(n for n, m in self.sent if m.number == number)
         self.sent = [one for one in self.sent if one[1].number != number]
         self.letters.on_fetch_response(
-            name, LetterFetched(number, text(number) if message is None else message)
+            name, DeadLetterFetched(number, text(number) if message is None else message)
         )
         return self.finish()
 
@@ -104,7 +104,7 @@ def test_node_is_complete_after_fetching_missing_letters():
 
 def test_fetched_letter_counts_only_when_durable():
     node = Node("b", count=1).finish()
-    node.letters.on_fetch_response("b", LetterFetched(1, text(1)))
+    node.letters.on_fetch_response("b", DeadLetterFetched(1, text(1)))
     node.writer.work()  # hash verification
     node.writer.turn()
     assert not node.letters.has_all_payloads
@@ -318,7 +318,7 @@ def test_payload_with_wrong_length_rejects_peer():
 @pytest.mark.parametrize(("name", "number"), [("c", 1), ("b", 2), ("b", 2**53)])
 def test_unsolicited_payload_is_ignored(name, number):
     node = Node("b", count=2, stored=[2]).finish()
-    node.letters.on_fetch_response(name, LetterFetched(number, text(number)))
+    node.letters.on_fetch_response(name, DeadLetterFetched(number, text(number)))
     node.finish()
     assert sorted(node.system.letters) == [2]
 
@@ -327,21 +327,21 @@ def test_unsolicited_payload_is_ignored(name, number):
 
 
 def fetch_request(number, message=None):
-    return FetchLetter(number, letter_of(text(number) if message is None else message).sha256)
+    return FetchDeadLetter(number, letter_of(text(number) if message is None else message).sha256)
 
 
 def test_stored_letter_is_served_to_peer():
     node = Node("b", count=1, stored=[1]).finish()
     node.letters.on_fetch_request("b", fetch_request(1))
     node.finish()
-    assert node.sent == [("b", LetterFetched(1, text(1)))]
+    assert node.sent == [("b", DeadLetterFetched(1, text(1)))]
 
 
 def test_letter_is_served_before_it_is_durable():
     node = Node("b")
     node.letters.apply_changes(9, [node.ledger.put(1, text(1))], [])
     node.letters.on_fetch_request("b", fetch_request(1))
-    assert node.sent == [("b", LetterFetched(1, text(1)))]
+    assert node.sent == [("b", DeadLetterFetched(1, text(1)))]
 
 
 @pytest.mark.parametrize("number", [1, 2, 3], ids=["lacking", "another", "unknown"])
@@ -349,7 +349,7 @@ def test_unavailable_letter_gets_immediate_empty_response(number):
     node = Node("c", count=2, stored=[2]).finish()
     node.asked()
     node.letters.on_fetch_request("b", fetch_request(number, b"other"))
-    assert node.sent == [("b", LetterFetched(number, b""))]
+    assert node.sent == [("b", DeadLetterFetched(number, b""))]
 
 
 def test_serving_corrupt_letter_triggers_repair():
@@ -358,7 +358,7 @@ def test_serving_corrupt_letter_triggers_repair():
     node.letters.on_fetch_request("b", fetch_request(1))
     node.finish()
     assert node.asked() == [("c", 1)]
-    assert node.sent == [("b", LetterFetched(1, b""))]
+    assert node.sent == [("b", DeadLetterFetched(1, b""))]
 
 
 def test_bytes_being_read_for_peers_are_limited():
@@ -372,7 +372,7 @@ def test_bytes_being_read_for_peers_are_limited():
     node.finish()
     for number in (1, 2, 3):
         node.letters.on_fetch_request(
-            "b", FetchLetter(number, node.ledger.dead_letters[number].sha256)
+            "b", FetchDeadLetter(number, node.ledger.dead_letters[number].sha256)
         )
     node.finish()
     assert [message.number for _, message in node.sent] == [1, 2]

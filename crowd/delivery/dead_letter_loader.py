@@ -17,9 +17,11 @@ from crowd.delivery.scheduling.pending_queue import DEAD_LETTERS_MAX, READ_MAX
 from crowd.delivery.scheduling.retry_state import dead_letter_number, dead_letter_position
 
 if TYPE_CHECKING:
-    from crowd.delivery.interfaces import DeadLetterView, Leadership, LedgerView
+    from crowd.delivery.interfaces import Leadership
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
+    from crowd.ledger.dead_letters import DeadLetterEntry
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
 
@@ -40,7 +42,7 @@ in request order; the others are retried after `PAYLOAD_WAIT_S`.
 
 class DeadLetterLoader:
     def __init__(
-        self, consumer: ConsumerId, scheduler: DeliveryScheduler, ledger: LedgerView,
+        self, consumer: ConsumerId, scheduler: DeliveryScheduler, ledger: LedgerQueries,
         leadership: Leadership, reader: MessageReader, clock: Clock,
     ) -> None:  # fmt: skip
         self._consumer = consumer
@@ -158,7 +160,7 @@ class DeadLetterLoader:
 
     def read_dead_letter_for_attempt(
         self, position: Position
-    ) -> tuple[DeadLetterView, bytes] | None:
+    ) -> tuple[DeadLetterEntry, bytes] | None:
         """Return a dead letter and its payload, or cancel or postpone its attempt and return None."""
         number = dead_letter_number(position)
         letter = self._ledger.dead_letters.get(number)

@@ -36,8 +36,9 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.interfaces import Leadership, LedgerView, SenderFactory
+    from crowd.delivery.interfaces import Leadership, SenderFactory
     from crowd.delivery.scheduling.retry_state import SavedSchedulerState
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import ConsumerDefinition
 
@@ -120,7 +121,7 @@ class Dispatcher(Service):
         self,
         clock: Clock,
         rng: random.Random,
-        ledger: LedgerView,
+        ledger: LedgerQueries,
         leadership: Leadership,
         senders: SenderFactory,
         producers_wait: Callable[[], bool],

@@ -24,9 +24,10 @@ from crowd.model.message import Position, wait_for_consumer_header
 from crowd.model.selector import MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
-    from crowd.delivery.interfaces import Leadership, LedgerView
+    from crowd.delivery.interfaces import Leadership
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.response_waiters import ResponseWaiters
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Message
     from crowd.model.message_filter import MessageFilter
 
@@ -43,7 +44,7 @@ class BlockedByFilterError(Exception):
 
 class FilterScanner:
     def __init__(
-        self, consumer: ConsumerId, message_filter: MessageFilter, ledger: LedgerView,
+        self, consumer: ConsumerId, message_filter: MessageFilter, ledger: LedgerQueries,
         leadership: Leadership, reader: MessageReader, waiters: ResponseWaiters, start_s: float,
     ) -> None:  # fmt: skip
         self._consumer = consumer

@@ -18,9 +18,11 @@ from crowd.model.message import decode_message
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.delivery.interfaces import Leadership, LedgerView, MessageRunView
+    from crowd.delivery.interfaces import Leadership
     from crowd.delivery.scheduling.order import Order
     from crowd.delivery.view_cache import MessageViewCache
+    from crowd.ledger.position_index import MessageRun
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.command import Index
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message, Position
@@ -81,13 +83,17 @@ class MessageReader:
     """Reads one consumer's messages by position, and extracts their ordering keys."""
 
     def __init__(
-        self, ledger: LedgerView, leadership: Leadership, cache: LogEntryMessageCache, order: Order
+        self,
+        ledger: LedgerQueries,
+        leadership: Leadership,
+        cache: LogEntryMessageCache,
+        order: Order,
     ) -> None:
         self._ledger = ledger
         self._leadership = leadership
         self._cache = cache
         self._order = order
-        self._run: MessageRunView | None = None  # log location of the last message read
+        self._run: MessageRun | None = None  # log location of the last message read
         self.views: MessageViewCache | None = None
         """The shared cache of decoded messages; None unless the consumer `reads_message_values`."""
 

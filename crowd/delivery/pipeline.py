@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Container, Mapping, Sequence
 
-    from crowd.delivery.interfaces import Leadership, LedgerView, MessageSender, SenderFactory
+    from crowd.delivery.interfaces import Leadership, MessageSender, SenderFactory
     from crowd.delivery.memory_budget import MemoryBudget
     from crowd.delivery.message_reader import LogEntryMessageCache
     from crowd.delivery.replay_filter import ReplayTextFilter
@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.retry_state import Attempt, RetryState, SavedSchedulerState
     from crowd.delivery.view_cache import MessageViewCache
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, Message, Position
@@ -77,7 +78,7 @@ _IDEMPOTENT_METHODS: Final = frozenset({b"PUT", b"DELETE"})  # RFC 9110, 9.2.2
 class PipelineDependencies(NamedTuple):
     clock: Clock
     rng: random.Random
-    ledger: LedgerView
+    ledger: LedgerQueries
     leadership: Leadership
     entries: LogEntryMessageCache
     senders: SenderFactory

@@ -33,11 +33,12 @@ from crowd.model.message import ConsumerId
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.delivery.interfaces import Leadership, LedgerView
+    from crowd.delivery.interfaces import Leadership
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.retry_state import PendingDeadLetter
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
+    from crowd.ledger.queries import LedgerQueries
 
 SETTLE_EVERY_S: Final = 0.1
 """How long outcomes are batched: at most ten entries per second per consumer, and a leader crash
@@ -85,7 +86,7 @@ class ProgressReporter:
         self,
         consumer: ConsumerId,
         scheduler: DeliveryScheduler,
-        ledger: LedgerView,
+        ledger: LedgerQueries,
         leadership: Leadership,
         reader: MessageReader,
         history: AttemptHistory,

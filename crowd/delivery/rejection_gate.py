@@ -20,8 +20,8 @@ from crowd.model.message import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.interfaces import LedgerView
     from crowd.delivery.response_waiters import ResponseWaiters
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import Position
 
 GATE_POLL_S: Final = 0.01
@@ -39,7 +39,7 @@ class UpstreamAcceptanceGate:
     """
 
     def __init__(
-        self, consumer: ConsumerId, ledger: LedgerView, waiters: ResponseWaiters,
+        self, consumer: ConsumerId, ledger: LedgerQueries, waiters: ResponseWaiters,
         stored: Callable[[Position], bytes | None],
     ) -> None:  # fmt: skip
         self._consumer = consumer

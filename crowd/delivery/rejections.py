@@ -14,14 +14,15 @@ from crowd.model.command import (
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from crowd.delivery.interfaces import Leadership, LedgerView
+    from crowd.delivery.interfaces import Leadership
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Position
 
 
 class RejectedWriteProposer:
     """Proposes to Raft a consumer's rejections of waiting clients' writes; buffers one each."""
 
-    def __init__(self, consumer: ConsumerId, ledger: LedgerView, leadership: Leadership) -> None:
+    def __init__(self, consumer: ConsumerId, ledger: LedgerQueries, leadership: Leadership) -> None:
         self._consumer = consumer
         self._ledger = ledger
         self._leadership = leadership

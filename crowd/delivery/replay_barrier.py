@@ -19,8 +19,8 @@ from crowd.delivery.scheduling.pending_queue import READ_MAX
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
-    from crowd.delivery.interfaces import LedgerView
     from crowd.delivery.message_reader import MessageReader
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId
 
 POSITIONS_MAX: Final = 250_000
@@ -46,7 +46,7 @@ class ReplayOrderingBarrier:
     `reader` is None if all messages have the same ordering key.
     """
 
-    def __init__(self, name: str, ledger: LedgerView, reader: MessageReader | None) -> None:
+    def __init__(self, name: str, ledger: LedgerQueries, reader: MessageReader | None) -> None:
         self._name = name
         self._ledger = ledger
         self._reader = reader

@@ -39,11 +39,11 @@ from crowd.model.client_identity import client_identity
 from crowd.model.message import RESPONSE_MARK, Position, wait_for_consumer_header
 
 if TYPE_CHECKING:
-    from crowd.delivery.interfaces import LedgerView
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.response_waiters import ResponseWaiters, State, WaitResult
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Message
 
@@ -72,7 +72,7 @@ RECHECK_MAX: Final = 64
 class WaitingClientTracker:
     def __init__(
         self, consumer: ConsumerId, scheduler: DeliveryScheduler, waiters: ResponseWaiters,
-        ledger: LedgerView, clock: Clock, reader: MessageReader,
+        ledger: LedgerQueries, clock: Clock, reader: MessageReader,
     ) -> None:  # fmt: skip
         self._consumer = consumer
         self._scheduler = scheduler

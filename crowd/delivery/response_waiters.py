@@ -24,7 +24,7 @@ from crowd.http.server.problems import RESPONSE_UNAVAILABLE, problem_reply
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.interfaces import LedgerView
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Position
 
 Field = tuple[bytes, bytes]
@@ -247,7 +247,7 @@ class ResponseWaiters:
         self._cache_result(consumer, position, result, now_s, is_confirmed=False)
         self._waiters_of(consumer).uncommitted.add(position)
 
-    def notify_committed(self, consumer: ConsumerId, ledger: LedgerView, now_s: float) -> None:
+    def notify_committed(self, consumer: ConsumerId, ledger: LedgerQueries, now_s: float) -> None:
         """Notify the clients that wait for messages whose final state is now committed.
 
         Results that await commit are checked on every call, and all other waiters every

@@ -17,9 +17,9 @@ from crowd.model.histogram import LatencyHistogram
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.interfaces import LedgerView
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.outcome import AttemptResult
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Position
 
 BURST_MIN: Final = 10
@@ -68,7 +68,7 @@ class DeadLetterBurst:
 
 class DeliveryStats:
     def __init__(
-        self, consumer: ConsumerId, ledger: LedgerView, history: AttemptHistory,
+        self, consumer: ConsumerId, ledger: LedgerQueries, history: AttemptHistory,
         log_time_us: Callable[[], int], now_s: float,
     ) -> None:  # fmt: skip
         self.counts = DeliveryCounters()

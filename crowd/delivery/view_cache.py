@@ -14,7 +14,7 @@ from crowd.model.message import decode_message, producer_name
 from crowd.model.selector import MessageView, MessageWithParseCache, route_regex
 
 if TYPE_CHECKING:
-    from crowd.delivery.interfaces import LedgerView
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import Position, RouteId
 
 CACHE_BYTES_MAX: Final = 32 << 20
@@ -27,7 +27,7 @@ _VIEW_OVERHEAD: Final = 2_000
 class MessageViewCache:
     """Cache of decoded messages that all consumers share. FIFO, because they read the log in order."""
 
-    def __init__(self, ledger: LedgerView, bytes_max: int = CACHE_BYTES_MAX) -> None:
+    def __init__(self, ledger: LedgerQueries, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._ledger = ledger
         self._bytes_max = bytes_max
         self._messages: dict[Position, MessageWithParseCache] = {}

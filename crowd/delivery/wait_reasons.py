@@ -15,9 +15,9 @@ from crowd.delivery.scheduling.outcome import ConsumerResponse, describe_result
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.delivery.interfaces import ConsumerView
     from crowd.delivery.pipeline import DeliveryPipeline
     from crowd.delivery.scheduling.attempt_history import AttemptRecord
+    from crowd.ledger.consumers import Consumer
     from crowd.model.message import MessageIds, Position
 
 NO_ACTION: Final = "Nothing"
@@ -42,7 +42,7 @@ class QueriedMessage(NamedTuple):
 
 def explain_pending(
     pipeline: DeliveryPipeline,
-    consumer: ConsumerView,
+    consumer: Consumer,
     message: QueriedMessage,
     ids: MessageIds,
     now_s: float,
@@ -119,7 +119,7 @@ def _suspension_reason_and_time_left(
 
 
 def _backlog_wait_reason(
-    pipeline: DeliveryPipeline, consumer: ConsumerView, position: Position, now_s: float
+    pipeline: DeliveryPipeline, consumer: Consumer, position: Position, now_s: float
 ) -> WaitReason:
     scheduler, stats, name = pipeline.scheduler, pipeline.stats, pipeline.definition.name
     reason, next_s = _suspension_reason_and_time_left(pipeline, now_s)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from crowd.model.command import (
     AcceptMessages,
@@ -36,23 +37,21 @@ if TYPE_CHECKING:
     from crowd.replica.message_reader import LogMessageReader
     from crowd.replica.peer_dispatcher import PeerDispatcher
 
-MEMBERSHIP_CHANGES: Final = (AddMember, PromoteLearner, DemoteVoter, RemoveMember)
+MembershipChange = AddMember | PromoteLearner | DemoteVoter | RemoveMember
 
 
+@dataclass(eq=False)
 class EntryApplier:
-    def __init__(
-        self,
-        replica: Replica,
-        reader: LogMessageReader,
-        housekeeper: Housekeeper,
-        peers: PeerDispatcher,
-    ) -> None:
-        self._replica = replica
-        self._reader = reader
-        self._housekeeper = housekeeper
-        self._peers = peers
+    """Raft's state machine: applies committed entries, and updates this node's storage to match."""
+
+    _replica: Replica
+    _reader: LogMessageReader
+    _housekeeper: Housekeeper
+    _peers: PeerDispatcher
+
+    def __post_init__(self) -> None:
         self.unapplied_batches: set[tuple[int, int]] = set()
-        """(session, number) of each `AcceptMessages` that this leader appended and has not yet applied."""
+        """(session, number) of each message batch that this leader appended and has not applied."""
         self.unapplied_commands: deque[tuple[bytes, Command, float]] = deque()
         """(encoding, command, time appended) of all such entries, which need no decoding."""
         self.commit_latency = LatencyHistogram()
@@ -70,7 +69,11 @@ class EntryApplier:
         return not self._replica.letters.is_buffer_full
 
     def apply_entry(self, index: int, term: int, entry: bytes) -> None:
-        """Apply a committed entry to the ledger. Any failure is fatal and names the index (D13)."""
+        """Apply a committed entry to the replicated state machine.
+
+        Any failure is fatal and names the index, because skipping an entry would make this node
+        diverge from the others (defect D13).
+        """
         replica, ledger = self._replica, self._replica.ledger
         if entry[:1] != REGULAR:
             ledger.apply_noop(Index(index), Term(term))
@@ -98,7 +101,7 @@ class EntryApplier:
             if replica.is_leading:
                 self._reader.cached_batch = index, command.messages
         else:
-            self._run_command_side_effects(command, before_bootstrap=before_bootstrap)
+            self._on_control_command_applied(command, before_bootstrap=before_bootstrap)
 
     def _decode_command(self, body: bytes) -> Command:
         if self.unapplied_commands and self.unapplied_commands[0][0] == body:
@@ -107,8 +110,11 @@ class EntryApplier:
             return command
         return decode_logged_command(body)
 
-    def _run_command_side_effects(self, command: Command, *, before_bootstrap: bool) -> None:
-        """Run the side effects of an applied command other than a batch of messages."""
+    def _on_control_command_applied(self, command: Command, *, before_bootstrap: bool) -> None:
+        """Update this node's membership, connections and tasks after a control command is applied.
+
+        `before_bootstrap` means that the cluster was not yet bootstrapped before this command.
+        """
         reconfiguration = self._replica.reconfiguration
         unwrapped = command.command if isinstance(command, OperatorRequest) else command
         if isinstance(unwrapped, ApplyConfig):
@@ -117,7 +123,7 @@ class EntryApplier:
         elif isinstance(command, ForkCluster):
             reconfiguration.sync_from_ledger()
             self._peers.reconnect_all()  # nodes of the old cluster are rejected when they reconnect
-        elif isinstance(command, MEMBERSHIP_CHANGES):
+        elif isinstance(command, MembershipChange):
             # Stop retrying now, or a retry could undo a later request that reverses this one.
             self._housekeeper.drop_completed_proposals()
             reconfiguration.sync_from_ledger()

@@ -1,17 +1,19 @@
-"""Backpressure based on free disk space, backlog limits and unwritten entries (I7).
+"""Backpressure based on free disk space, backlog limits and unwritten entries.
 
 Determines when producers are rejected and with which Retry-After, and when proposals and entries
-must wait. Reactor thread only.
+must wait, so that memory and disk use stay bounded (invariant I7). Reactor thread only.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
+from dataclasses import dataclass
 from operator import sub
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.backlog import BacklogSize, cluster_backlog, cluster_backlog_upper_bound
 from crowd.model.errors import BacklogFullError
-from crowd.replica.retry_after import BacklogDrainState, DrainRate, estimate_retry_after_s
+from crowd.replica.retry_after import DrainRate, estimate_retry_after_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,31 +39,39 @@ DISK_RETRY_AFTER_S: Final = 30
 """Retry-After for a full disk. It is fixed because nobody can predict when space will be freed."""
 
 
-class BacklogDrainRates(NamedTuple):
-    bytes: DrainRate
-    messages: DrainRate
+class _RetryAfterEstimator:
+    """Tracks how fast one backlog drains, in bytes and in messages."""
+
+    def __init__(self) -> None:
+        self._bytes, self._messages = DrainRate(), DrainRate()
+
+    def record_sample(self, now_s: float, drained: BacklogSize, *, is_empty: bool) -> None:
+        self._bytes.record_sample(now_s, drained.size_bytes, is_empty=is_empty)
+        self._messages.record_sample(now_s, drained.messages, is_empty=is_empty)
+
+    def retry_after_s(self, backlog: BacklogSize, limit: BacklogSize) -> int:
+        """Return the seconds until `backlog` is below `limit`, or 0 if it already is."""
+        average_bytes = backlog.size_bytes // max(1, backlog.messages)
+        in_bytes = self._bytes.level(backlog.size_bytes, limit.size_bytes, average_bytes)
+        in_messages = self._messages.level(backlog.messages, limit.messages, 1)
+        return estimate_retry_after_s((in_bytes, in_messages))
 
 
+@dataclass(eq=False)
 class Backpressure:
     """Admission control that rejects writes when the disk or a backlog is full, or writes lag."""
 
-    def __init__(
-        self,
-        clock: Clock,
-        journal: Journal,
-        ledger: Ledger,
-        limits: EngineLimits,
-        space: Callable[[], DiskSpace],
-    ) -> None:
-        self._clock = clock
-        self._journal = journal
-        self._ledger = ledger
-        self._limits = limits
-        self._space = space
+    _clock: Clock
+    _journal: Journal
+    _ledger: Ledger
+    _limits: EngineLimits
+    _space: Callable[[], DiskSpace]
+
+    def __post_init__(self) -> None:
         self._full_since_s: float | None = None
-        self._drains = BacklogDrainRates(DrainRate(), DrainRate())
+        self._cluster = _RetryAfterEstimator()
         self._overlap = BacklogSize(0, 0)  # by how much the upper bound last exceeded the backlog
-        self._consumers: dict[ConsumerId, BacklogDrainRates] = {}
+        self._consumers: dict[ConsumerId, _RetryAfterEstimator] = defaultdict(_RetryAfterEstimator)
 
     @property
     def can_accept_entries(self) -> bool:
@@ -70,68 +80,58 @@ class Backpressure:
 
     @property
     def can_accept_proposals(self) -> bool:
-        """Whether the disk is keeping up well enough for this leader to accept proposals."""
+        """Whether the disk is keeping up well enough for this leader to append new log entries."""
         return not self._journal.full and self.can_accept_entries
 
-    def retry_full_disk_and_should_step_down(self) -> bool:
-        """Retry writing to a full disk and sample drain rates; return whether to stop leading."""
-        self._sample_drain_rates()
+    @property
+    def has_disk_stayed_full(self) -> bool:
+        """Whether writes have failed for lack of space for so long that a leader should resign."""
+        since_s = self._full_since_s
+        return since_s is not None and self._clock.seconds() - since_s >= FULL_STEP_DOWN_S
+
+    def retry_write_if_disk_full(self) -> None:
         if not self._journal.full:
             self._full_since_s = None
-            return False
+            return
         self._journal.retry_after_disk_full()
-        now_s = self._clock.seconds()
         if self._full_since_s is None:
-            self._full_since_s = now_s
-        return now_s - self._full_since_s >= FULL_STEP_DOWN_S
+            self._full_since_s = self._clock.seconds()
 
-    def _sample_drain_rates(self) -> None:
+    def sample_drain_rates(self) -> None:
+        """Record how much of each backlog has been delivered, for estimating Retry-After."""
         now_s, ledger = self._clock.seconds(), self._ledger
         backlog = self._measure_backlog()
-        idle, accepted_bytes = (
-            not backlog.messages,
-            ledger.bytes_drained_from_backlog + ledger.backlog_bytes,
-        )
-        self._drains.bytes.record_sample(now_s, accepted_bytes - backlog.size_bytes, idle=idle)
-        self._drains.messages.record_sample(
-            now_s, ledger.last_position - backlog.messages, idle=idle
-        )
+        accepted_bytes = ledger.bytes_drained_from_backlog + ledger.backlog_bytes
+        drained = BacklogSize(*map(sub, (ledger.last_position, accepted_bytes), backlog))
+        self._cluster.record_sample(now_s, drained, is_empty=not backlog.messages)
         for removed in self._consumers.keys() - ledger.consumers.keys():
             del self._consumers[removed]
-        for consumer in ledger.consumers.values():
-            if consumer.id not in self._consumers:
-                self._consumers[consumer.id] = BacklogDrainRates(DrainRate(), DrainRate())
-            drains = self._consumers[consumer.id]
-            idle = not consumer.backlog
-            drains.bytes.record_sample(now_s, consumer.settled_bytes, idle=idle)
-            drains.messages.record_sample(now_s, consumer.settled_count, idle=idle)
+        for each in ledger.consumers.values():
+            drained = BacklogSize(each.settled_count, each.settled_bytes)
+            self._consumers[each.id].record_sample(now_s, drained, is_empty=not each.backlog)
 
     def _measure_backlog(self) -> BacklogSize:
-        backlog, upper_bound = (
-            cluster_backlog(self._ledger),
-            cluster_backlog_upper_bound(self._ledger),
-        )
+        backlog = cluster_backlog(self._ledger)
+        upper_bound = cluster_backlog_upper_bound(self._ledger)
         self._overlap = BacklogSize(*map(sub, upper_bound, backlog))
         return backlog
 
     @property
     def is_any_backlog_full(self) -> bool:
         """Whether any backlog may be at its limit. Cheap enough to check after every entry."""
-        return self._may_exceed_backlog_limit or any(
+        return self._is_estimated_cluster_backlog_full or any(
             consumer.is_backlog_full and consumer.definition.when_full == "refuse"
             for consumer in self._ledger.consumers.values()
         )
 
     @property
-    def _may_exceed_backlog_limit(self) -> bool:
+    def _is_estimated_cluster_backlog_full(self) -> bool:
         ledger = self._ledger
-        if not self._is_at_backlog_limit(
-            BacklogSize(ledger.backlog_messages, ledger.backlog_bytes)
-        ):
+        in_log = BacklogSize(ledger.backlog_messages, ledger.backlog_bytes)
+        if not self._is_at_backlog_limit(in_log):
             return False  # the usual case: even with delivered messages the log is below the limits
-        return self._is_at_backlog_limit(
-            BacklogSize(*map(sub, cluster_backlog_upper_bound(ledger), self._overlap))
-        )
+        estimate = BacklogSize(*map(sub, cluster_backlog_upper_bound(ledger), self._overlap))
+        return self._is_at_backlog_limit(estimate)
 
     def _is_at_backlog_limit(self, backlog: BacklogSize) -> bool:
         limits = self._limits
@@ -143,16 +143,16 @@ class Backpressure:
     @property
     def is_disk_full(self) -> bool:
         """Whether the disk is full or has less than the required minimum of free space."""
-        space = self.disk_space
-        return self._journal.full or space.free_bytes < self.reserved_disk_bytes(space)
+        return self._is_free_space_below(reserves=1)
 
     @property
     def is_disk_nearly_full(self) -> bool:
         """Whether free disk space is below twice the required minimum, which cancels replays."""
-        space = self.disk_space
-        return self._journal.full or space.free_bytes < LOW_DISK_FACTOR * self.reserved_disk_bytes(
-            space
-        )
+        return self._is_free_space_below(reserves=LOW_DISK_FACTOR)
+
+    def _is_free_space_below(self, *, reserves: int) -> bool:
+        space = self._space()
+        return self._journal.full or space.free_bytes < reserves * self.reserved_disk_bytes(space)
 
     @property
     def disk_space(self) -> DiskSpace:
@@ -166,12 +166,8 @@ class Backpressure:
         if self.is_disk_full:
             detail = "free disk space is below the required minimum"
             return BacklogFullError(detail, retry_after_s=DISK_RETRY_AFTER_S)
-        backlog, limits = self._measure_backlog(), self._limits
-        after_s = _backlog_retry_after_s(
-            self._drains,
-            (backlog.size_bytes, limits.backlog_bytes),
-            (backlog.messages, limits.backlog_messages),
-        )
+        limit = BacklogSize(self._limits.backlog_messages, self._limits.backlog_bytes)
+        after_s = self._cluster.retry_after_s(self._measure_backlog(), limit)
         if not after_s:
             return None
         return BacklogFullError("the backlog limit has been reached", retry_after_s=after_s)
@@ -192,20 +188,6 @@ class Backpressure:
         return rejections
 
     def _consumer_retry_after_s(self, consumer: Consumer) -> int:
-        definition = consumer.definition
-        return _backlog_retry_after_s(
-            self._consumers.get(consumer.id) or BacklogDrainRates(DrainRate(), DrainRate()),
-            (consumer.backlog_bytes, definition.backlog_bytes),
-            (consumer.backlog, definition.backlog_messages),
-        )
-
-
-def _backlog_retry_after_s(
-    drains: BacklogDrainRates, in_bytes: tuple[int, int], in_messages: tuple[int, int]
-) -> int:
-    """Return the seconds until a backlog is below its limits, or 0. The tuples are (size, limit)."""
-    size_bytes, messages = in_bytes[0], in_messages[0]
-    return estimate_retry_after_s((
-        BacklogDrainState(*in_bytes, drains.bytes.per_second, size_bytes // max(1, messages), drains.bytes.stalled_s),
-        BacklogDrainState(*in_messages, drains.messages.per_second, 1, drains.messages.stalled_s),
-    ))  # fmt: skip
+        backlog = BacklogSize(consumer.backlog, consumer.backlog_bytes)
+        limit = BacklogSize(consumer.definition.backlog_messages, consumer.definition.backlog_bytes)
+        return self._consumers[consumer.id].retry_after_s(backlog, limit)

@@ -1,4 +1,4 @@
-"""Interface through which the engine's parts reach its shared components, such as Raft."""
+"""The view that the parts of `Engine` have of it, which spares them a circular import."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 
 class Replica(Protocol):
-    """Interface to a cluster member's shared components and its methods for proposing commands."""
+    """One cluster member's Raft instance, storage and state machine, and its ways to propose.
+
+    `crowd.replica.engine.Engine` implements it.
+    """
 
     clock: Clock
     wall_us: Callable[[], int]
@@ -59,7 +62,8 @@ class Replica(Protocol):
     backpressure: Backpressure
     raft: RaftConsensus
 
-    def propose(self, command: Command) -> bool: ...
+    def propose(self, command: Command) -> bool:
+        """Append a command to the Raft log; return False if this node is not the leader."""
 
     def proposed_index(self) -> Index: ...
 

@@ -1,4 +1,4 @@
-"""Leader lease for delivery, which ensures that two leaders never deliver at once (I4)."""
+"""Leader lease for delivery, which ensures that two leaders never deliver at once (invariant I4)."""
 
 from __future__ import annotations
 

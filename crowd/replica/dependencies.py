@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from crowd.peers.wire import SNAPSHOT_CHUNK_BYTES_MAX
+from crowd.raft.interfaces import Outbox
 from crowd.raft.replication import FlowControlWindow
 from crowd.storage.compaction import CheckpointInterval
 
@@ -15,23 +16,17 @@ if TYPE_CHECKING:
 
     from crowd.model.errors import FatalError
     from crowd.peers.transport import PeerListener
-    from crowd.peers.wire import Hello, PeerMessage
+    from crowd.peers.wire import Hello
     from crowd.storage.data_directory import NodeStorage
 
 FORMAT_UPGRADE_LOG_BYTES: Final = 1 << 30
-"""Size of the log from which relocation justifies raising its format, which rules out a downgrade."""
+"""Log size from which compacting it justifies a format upgrade, which rules out a downgrade."""
 
 
-class PeerNetwork(Protocol):
+class PeerNetwork(Outbox, Protocol):
     """Interface to the Twisted service that connects this node to its peers."""
 
-    def send(self, name: str, message: PeerMessage) -> bool:
-        """Queue a message. Return False if the peer is disconnected or its buffer is full."""
-
-    def has_send_capacity(self, name: str) -> bool:
-        """Return whether the peer's send buffer has room for entries."""
-
-    def disconnect(self, name: str, reason: str) -> None:
+    def disconnect(self, peer: str, reason: str) -> None:
         """Close the connection to a peer. It will be redialed."""
 
     def set_peers(self, peers: Mapping[str, str], to_dial: Collection[str]) -> None:
@@ -50,33 +45,29 @@ class DiskSpace(NamedTuple):
 
 
 class EngineLimits(NamedTuple):
-    """The engine's limits on waiting, admission (I7) and log retention.
-
-    - `acknowledge_within_s` is the longest that a producer waits for a result.
-    - `backlog_bytes` and `backlog_messages` limit the backlog; 0 means no limit.
-    - A settled message stays in the log for `retention_us` of log time, or until `retention_bytes`
-      (if not 0) of newer messages follow it.
-    - `checkpoints` sets how much the log grows between checkpoints.
-    - `window` and `chunk_bytes` limit the entries and snapshot data in flight to a follower.
-    - The scrub verifies `checkpoints_every` log chunks per checkpoint chunk, which covers about one
-      checkpoint per minute.
-    """
+    """A replica's limits on waiting, backlog size, disk use and log retention (invariant I7)."""
 
     acknowledge_within_s: float
+    """The longest that a producer waits for a result."""
     backlog_bytes: int
+    """Limit on undelivered messages, like `backlog_messages`; 0 means no limit."""
     retention_us: int = 0
+    """How long a delivered message stays in the log, unless `retention_bytes` follow it first."""
     free_bytes_min: int = 256 << 20
     free_share_min: float = 0.02
     checkpoints: CheckpointInterval = CheckpointInterval()
     window: FlowControlWindow = FlowControlWindow()
     chunk_bytes: int = SNAPSHOT_CHUNK_BYTES_MAX
+    """Size of the chunks in which a snapshot is sent to a follower."""
     checkpoints_every: int = 120
+    """Log chunks scrubbed per checkpoint chunk, which verifies about one checkpoint per minute."""
     backlog_messages: int = 0
     retention_bytes: int = 0
+    """0 means no limit."""
 
     @property
-    def format_upgrade_log_bytes(self) -> int:
-        """Log size at which to upgrade the log format, so old pending messages can be moved."""
+    def log_bytes_justifying_format_upgrade(self) -> int:
+        """Log size from which to upgrade to a format that can compact past undelivered messages."""
         return min(self.backlog_bytes or FORMAT_UPGRADE_LOG_BYTES, FORMAT_UPGRADE_LOG_BYTES)
 
     def reserved_disk_bytes(self, space: DiskSpace) -> int:
@@ -98,9 +89,9 @@ class NodeIdentity(NamedTuple):
 class EngineDependencies(NamedTuple):
     """The I/O dependencies that are injected into the replication engine.
 
-    `open_storage` opens the data directory. `make_transport` creates the peer transport, and is None
-    for a single-node cluster. `space` queries the journal's file system. `on_fatal` is called once
-    when the node must stop (I8).
+    `open_storage` opens the data directory. `make_transport` creates the peer transport, and is
+    None for a single-node cluster. `space` queries the journal's file system. `on_fatal` is called
+    once when the node must stop (invariant I8).
     """
 
     open_storage: Callable[[], NodeStorage]

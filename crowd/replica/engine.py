@@ -8,10 +8,11 @@ Its collaborators do the rest: `EntryApplier`, `PeerDispatcher`, `SnapshotInstal
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from crowd.ledger import Ledger
@@ -29,7 +30,7 @@ from crowd.model.errors import FatalError
 from crowd.peers.wire import ForwardedProposal
 from crowd.raft.consensus import RaftConsensus
 from crowd.raft.membership import Membership, MembershipState
-from crowd.replica.applier import MEMBERSHIP_CHANGES, EntryApplier
+from crowd.replica.applier import EntryApplier, MembershipChange
 from crowd.replica.backpressure import Backpressure
 from crowd.replica.delivery_lease import DeliveryLease
 from crowd.replica.format_version import LogFormatGate
@@ -39,6 +40,7 @@ from crowd.replica.message_reader import LogMessageReader
 from crowd.replica.peer_dispatcher import PeerDispatcher
 from crowd.replica.proposer import Proposer
 from crowd.replica.reconfiguration import Reconfiguration
+from crowd.replica.relocation import Relocator
 from crowd.replica.scheduler import TICK_S, TickScheduler
 from crowd.replica.snapshot_installer import SnapshotInstaller
 from crowd.storage.compaction import LogCompactor
@@ -55,7 +57,7 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.model.clock import Clock
-    from crowd.model.command import AddMember, Command, PromoteLearner
+    from crowd.model.command import Command
     from crowd.model.errors import CorruptEntryError
     from crowd.replica.dependencies import EngineDependencies, EngineLimits, NodeIdentity
     from crowd.storage.data_directory import NodeStorage
@@ -119,13 +121,10 @@ class Engine(Service):
         self.reader = LogMessageReader(self)
         self.installer = SnapshotInstaller(self)
         self.peers = PeerDispatcher(self, self.installer)
-        self.housekeeper = Housekeeper(self, self.reader, self.installer, rng)
+        self.housekeeper = Housekeeper(self, self.installer, Relocator(self, self.reader), rng)
         self.applier = EntryApplier(self, self.reader, self.housekeeper, self.peers)
         self.scheduler = TickScheduler(
-            clock,
-            self._tick,
-            self.housekeeper.check_disks_and_run_housekeeping,
-            dependencies.on_fatal,
+            clock, self._tick, self.housekeeper.poll, dependencies.on_fatal
         )
         self.proposer = Proposer(
             member.node,
@@ -231,7 +230,7 @@ class Engine(Service):
         if not self.scheduler.is_stopped:
             await self.proposer.drain()
             await self._transfer_leadership()
-            await self._wait_until_applied()
+            await self._wait_until_proposals_applied()
         self.scheduler.stop()
         self.proposer.stop()
         if self.peers.network is not None:
@@ -250,43 +249,29 @@ class Engine(Service):
         self.is_transferring = True
         deadline_s = self.clock.seconds() + TRANSFER_TIMEOUT_S
         requested = False
-        while (
-            self._should_await_leadership_transfer(requested=requested)
-            and self.clock.seconds() < deadline_s
-        ):
+        while self.clock.seconds() < deadline_s:
+            can_transfer = self.membership.followers and self.raft.is_leader
+            # The successor may need this node's vote, which must be durable before it is sent.
+            is_electing = requested and self.raft.leader is None
+            if not (can_transfer or is_electing):
+                break
             if self._are_all_proposals_applied and not requested:
                 target = self.raft.transfer_leadership()
                 requested = target is not None
                 if requested:
                     self._log.info("transferring leadership to {peer}", peer=target)
-            await self._sleep_one_tick()
+            await deferLater(cast("Any", self.clock), TICK_S)
         return requested
 
-    def _should_await_leadership_transfer(self, *, requested: bool) -> bool:
-        """Return whether shutdown should keep waiting for a leadership transfer.
-
-        It waits while there is a follower to ask or, once `requested`, an election in progress.
-
-        The successor may need this node's vote, which must be durable before it is sent.
-        """
-        if requested and self.raft.leader is None:
-            return True
-        return bool(self.membership.followers) and self.raft.is_leader
-
-    async def _wait_until_applied(self) -> None:
-        """Wait until all proposals are applied; otherwise a lone node redelivers after a restart."""
+    async def _wait_until_proposals_applied(self) -> None:
+        """Wait for the last delivery reports to apply, or a lone node redelivers after a restart."""
         until_s = self.clock.seconds() + TRANSFER_TIMEOUT_S
         while (
             self.raft.is_leader
             and not self._are_all_proposals_applied
             and self.clock.seconds() < until_s
         ):
-            await self._sleep_one_tick()
-
-    def _sleep_one_tick(self) -> Deferred[None]:
-        elapsed: Deferred[None] = Deferred()
-        self.clock.callLater(TICK_S, elapsed.callback, None)
-        return elapsed
+            await deferLater(cast("Any", self.clock), TICK_S)
 
     @property
     def _are_all_proposals_applied(self) -> bool:
@@ -316,10 +301,10 @@ class Engine(Service):
         self.journal.flush()  # after sending, so that all disks write in parallel
         if has_more_to_apply:
             self.scheduler.schedule_tick()
-        self._notify_listeners()
+        self._run_hooks_after_tick()
 
-    def _notify_listeners(self) -> None:
-        """Notify listeners of newly applied entries and of leadership changes."""
+    def _run_hooks_after_tick(self) -> None:
+        """React to a change of leadership and to newly applied entries, and run due maintenance."""
         if self.raft.leader is not None:
             self._leader_seen_s = self.clock.seconds()
         is_leading = self.raft.is_caught_up_leader and not self.is_transferring
@@ -329,13 +314,13 @@ class Engine(Service):
                 leading_hook(is_leading)
         if self.housekeeper.is_due:
             self.housekeeper.is_due = False
-            self.housekeeper.run()
+            self.housekeeper.run_all_tasks()
         if self.raft.is_leader:  # even its first commit may need a follower that needs a snapshot
             self.snapshots.resend_chunks_and_expire_transfers(self.raft.match_index)
         if self.raft.applied_index != self._notified_index:
             self._notified_index = self.raft.applied_index
             if self.backpressure.is_any_backlog_full and not self.proposer.retry_after_s:
-                self.housekeeper.update_backpressure_rejections()  # reject at once; housekeeping lifts it later
+                self.housekeeper.reject_producers_while_full()  # without waiting for the next poll
             self.proposer.on_entries_applied()
             for applied_hook in self.applied_hooks:
                 applied_hook()
@@ -406,7 +391,7 @@ class Engine(Service):
         """Append a leader-only command. Return False if this node is not the leader.
 
         Raises MalformedError if the command is invalid. That is a bug on this node, and appending
-        the entry would stop every node (D13).
+        the entry would stop every node (defect D13).
         """
         if self.scheduler.is_stopped or self.is_transferring or not self.raft.is_leader:
             return False
@@ -420,14 +405,18 @@ class Engine(Service):
         return Index(self.journal.last_index + self.raft.buffered_proposal_count)
 
     def _append_command(self, command: Command, encoded: bytes) -> None:
-        """Timestamp a command and append it to the log, unless it is a repeat or must wait."""
+        """Timestamp a command and pass it to Raft, unless it must be dropped. Leader only.
+
+        A resent batch that is already appended is dropped. So is a command that the membership or
+        the log format does not allow yet; its proposer will retry.
+        """
         if isinstance(command, AcceptMessages):
             proposal = (command.session, command.number)
             if proposal in self.applier.unapplied_batches:
                 return
             self.applier.unapplied_batches.add(proposal)
-        elif isinstance(command, MEMBERSHIP_CHANGES) and not self._can_change_membership(command):
-            return  # its proposer will retry
+        elif isinstance(command, MembershipChange) and not self._can_change_membership(command):
+            return  # another change is in progress
         elif not self.formats.can_append(command):
             return
         if self._synced_term != self.raft.term:
@@ -440,12 +429,12 @@ class Engine(Service):
         self.scheduler.schedule_tick()
 
     def _sync_log_clock(self) -> None:
-        """Advance log time to the time that a majority's wall clocks have reached."""
+        """Advance the clock that timestamps entries to the time that a majority's clocks show."""
         voters = max(1, len(self.membership.config.voters))
-        ahead_s = (
-            self.log_clock.sync_to_majority_wall_clock(self.wall_us(), self.clock.seconds(), voters)
-            / 1e6
+        jump_us = self.log_clock.sync_and_return_jump_us(
+            self.wall_us(), self.clock.seconds(), voters
         )
+        ahead_s = jump_us / 1e6
         if ahead_s < 0:
             self._log.warn(
                 "ignoring a clock jump of {ahead_s:,.0f} s since the last log entry: a jump of more than "
@@ -459,10 +448,8 @@ class Engine(Service):
                 ahead_s=ahead_s,
             )
 
-    def _can_change_membership(
-        self, command: AddMember | PromoteLearner | DemoteVoter | RemoveMember
-    ) -> bool:
-        """Return whether the leader may append a membership change now: one at a time (D14).
+    def _can_change_membership(self, command: MembershipChange) -> bool:
+        """Return whether the leader may append a membership change now: one at a time (defect D14).
 
         If the change would remove or demote this node, start a leadership transfer instead.
         """
@@ -480,10 +467,11 @@ class Engine(Service):
         return self.letters.has_all_payloads
 
     def can_campaign(self) -> bool:
-        """Return whether this node may campaign: its log is intact and its disk accepts writes.
+        """Return whether this node may start an election: its log is intact and its disk writable.
 
-        A blocked dead letter store would block applying. Missing payloads are no obstacle, because
-        a leader can fetch them. A node that is transferring leadership would reject all proposals.
+        A leader that cannot write dead letters would stop applying entries. Lacking some dead
+        letters is no obstacle, because it can fetch them from peers. A node that is transferring
+        leadership would reject all proposals.
         """
         if self.is_transferring:
             return False
@@ -492,30 +480,28 @@ class Engine(Service):
         )
         return is_disk_healthy and not self.repairs.corrupt_entry_count
 
-    def has_producers_awaiting_commit(self, name: str, after: int) -> bool:
-        """Return whether peer `name` must be sent commits after log index `after` immediately.
+    def has_producers_awaiting_commit(self, peer: str, after_index: int) -> bool:
+        """Return whether `peer` needs to learn at once that entries after `after_index` committed.
 
-        It must if it forwarded such an entry, or if the configuration changed. If this leader
-        failed before the next heartbeat, the others would still use the old configuration, which
-        may have no quorum.
+        It does if it forwarded one of them, because its clients are waiting. It also does if one is
+        a membership change: if this leader failed before the next heartbeat, the others would still
+        use the old configuration, which may have no quorum.
         """
-        return (
-            self._last_forwarded.get(name, 0) > after
-            or self.ledger.last_membership_change_index > after
-        )
+        forwarded_index = self._last_forwarded.get(peer, 0)
+        return max(forwarded_index, self.ledger.last_membership_change_index) > after_index
 
-    def on_snapshot_needed(self, name: str) -> None:
+    def on_snapshot_needed(self, peer: str) -> None:
         """Send a lagging follower a snapshot; without one to send, hand leadership to a peer."""
-        if not self.snapshots.start_sending(name, self.raft.term):
+        if not self.snapshots.start_sending(peer, self.raft.term):
             self._start_leadership_transfer()
 
-    def on_follower_lost_entries(self, name: str, last_index: int, had_index: int) -> None:
-        if self.membership.is_voter(name):
+    def on_follower_lost_entries(self, peer: str, last_index: int, acknowledged_index: int) -> None:
+        if self.membership.is_voter(peer):
             self._log.error(
                 "{name} has lost acknowledged entries: its log ends at {last_index}, but it had "
                 "acknowledged {had_index}. Its data directory is an older copy, or its disk lost "
                 "synced data; resending the entries",
-                name=name, last_index=last_index, had_index=had_index,
+                name=peer, last_index=last_index, had_index=acknowledged_index,
             )  # fmt: skip
 
     def on_corrupt_entry(self, error: CorruptEntryError) -> None:
@@ -526,7 +512,7 @@ class Engine(Service):
         self.lease.invalidate()
         self.applier.forget_unapplied_proposals()
         self._last_forwarded.clear()
-        self.housekeeper.relocator.forget_in_flight_relocation()
+        self.housekeeper.relocator.forget_proposed_copies()
         self.snapshots.cancel_all()
         for hook in self.leader_hooks:
             hook()
@@ -551,7 +537,7 @@ class Engine(Service):
         """Whether producers on any node are waiting for a commit, or were very recently."""
         now_s, committed = self.clock.seconds(), self.raft.commit_index
         if self.proposer.has_waiting_producers or any(
-            self.has_producers_awaiting_commit(name, committed) for name in self._last_forwarded
+            self.has_producers_awaiting_commit(peer, committed) for peer in self._last_forwarded
         ):
             self._producer_seen_s = now_s
         return now_s - self._producer_seen_s < PRODUCER_GRACE_S

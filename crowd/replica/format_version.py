@@ -1,8 +1,8 @@
 """Negotiation of the log format version, and gating of commands that need a newer one.
 
 Each node announces the newest format it supports in its handshake. A command that needs a newer
-format than the log's is not proposed. The node proposes `UpgradeLogFormat` instead, and only while every
-member is connected and supports that format. The leader checks again before appending.
+format than the log's is not proposed. The node proposes `UpgradeLogFormat` instead, and only while
+every member is connected and supports that format. The leader checks again before appending.
 
 So a downgrade stays possible until a newer feature is first used, and an older node never reads an
 entry that it cannot decode. docs/internals/log-format.md lists the formats.
@@ -42,9 +42,12 @@ if TYPE_CHECKING:
 
 _KEY_FORMAT_NOTE: Final = ' = "text" (the default; set "json" to keep the keys of 0.2.0)'
 
+FormatRequirement = tuple[int, str]
+"""A minimum log format version, and a description of the feature that needs it."""
 
-def required_log_format(command: Command) -> tuple[int, str]:
-    """Return the minimum log format for `command`, and a description of the feature that needs it."""
+
+def required_log_format(command: Command) -> FormatRequirement:
+    """Return the oldest log format that can hold `command`, and the feature that needs it."""
     if isinstance(command, OperatorRequest):
         command = command.command
     if isinstance(command, UpgradeLogFormat):
@@ -59,7 +62,7 @@ def required_log_format(command: Command) -> tuple[int, str]:
     return max(features, default=(0, ""))  # 0 is allowed in any log, even before bootstrap
 
 
-def _features_needing_newer_format(command: ApplyConfig) -> Iterator[tuple[int, str]]:
+def _features_needing_newer_format(command: ApplyConfig) -> Iterator[FormatRequirement]:
     if len(command.routes) > FORMAT_1_LIMITS[0]:
         yield 2, f"a configuration file with {len(command.routes)} routes"
     for route in command.routes:
@@ -97,37 +100,40 @@ class LogFormatGate:
         self.waiting = ""
         """Why a proposal of this node is waiting for a newer format, or empty if none is."""
 
-    def record_peer_format(self, name: str, newest: int) -> None:
-        self._peer_formats[name] = newest
+    def record_peer_format(self, peer: str, newest: int) -> None:
+        self._peer_formats[peer] = newest
 
-    def forget_peer(self, name: str) -> None:
+    def forget_peer(self, peer: str) -> None:
         """Forget the log format of a disconnected peer, which may return with another version."""
-        self._peer_formats.pop(name, None)
+        self._peer_formats.pop(peer, None)
 
-    def peer_supports_format(self, name: str, version: int) -> bool:
+    def peer_supports_format(self, peer: str, version: int) -> bool:
         """Return whether a peer is connected and supports format `version`."""
-        return self._peer_formats.get(name, 0) >= version
+        return self._peer_formats.get(peer, 0) >= version
 
     def supported_formats(self) -> dict[str, int | None]:
         """Return the newest format that each member supports, or None if it is disconnected."""
         names = sorted({*self._ledger.members, *self._peer_formats} - {self._node})
         return {self._node: self.newest, **{name: self._peer_formats.get(name) for name in names}}
 
-    def describe_upgrade_blockers(self, version: int) -> str:
-        """Describe the members that prevent raising the format to `version`; empty if none do."""
+    def describe_upgrade_blockers(self, format_version: int) -> str:
+        """Describe the members that prevent an upgrade to `format_version`; empty if none do."""
         found = []
         for name, newest in self.supported_formats().items():
             if newest is None:
                 found.append(f"{name} is unreachable and may be running an older version of crowd")
-            elif newest < version:
+            elif newest < format_version:
                 found.append(f"{name} runs an older version of crowd; upgrade it first")
         return "; ".join(found)
 
     def rejection_reason(self, command: Command) -> str:
-        """Return why a limit or an older member prevents appending `command`, or "" if none does."""
-        if reason := self._definition_limit_error(command):
+        """Return why `command` cannot be appended, or "" if it can.
+
+        It may define too many routes or consumers, or need a log format that a member lacks.
+        """
+        if reason := self._describe_exceeded_count_limit(command):
             return reason
-        version, feature = self._required_log_format(command)
+        version, feature = self._required_format_in_cluster(command)
         if version <= self._ledger.format:
             return ""
         blockers = self.describe_upgrade_blockers(version)
@@ -137,7 +143,7 @@ class LogFormatGate:
         """Return the commands to propose now, given the log's current format.
 
         Commands that need a newer format are withheld, and `waiting` gives the reason. If the
-        format can be raised, a `UpgradeLogFormat` is proposed in their place.
+        format can be raised, an `UpgradeLogFormat` is proposed in their place.
         """
         proposable: list[Command] = []
         upgrade_to, waiting, log = 0, "", self._log.info
@@ -147,7 +153,7 @@ class LogFormatGate:
             progress = blockers or f"requesting log format {PRODUCER_TAGS_SINCE}"
             waiting = f"a third of the capacity for idempotency keys is in use, so the keys will be partitioned by producer; {progress}"
         for command in commands:
-            version, feature = self._required_log_format(command)
+            version, feature = self._required_format_in_cluster(command)
             if reason := self.rejection_reason(command):
                 waiting, log = reason, self._log.warn
             elif version <= self._ledger.format:
@@ -161,10 +167,11 @@ class LogFormatGate:
         return [*proposable, UpgradeLogFormat(upgrade_to)] if upgrade_to else proposable
 
     def _should_partition_idempotency_keys(self) -> bool:
-        """Return whether to raise the format so that idempotency keys are partitioned by producer.
+        """Return whether to upgrade to the log format that gives each producer its own key quota.
 
-        This must happen before any key is evicted early, and while the existing keys, which become
-        a single partition, are fewer than the other partitions can hold.
+        Without that, one busy producer evicts the idempotency keys of the others. The upgrade must
+        happen before any key is evicted early, and while the existing keys, which become a single
+        partition, are fewer than the other partitions can hold.
         """
         ledger = self._ledger
         is_filling = ledger.idempotency.key_count * 3 > ledger.idempotency.limits.count_max > 0
@@ -174,18 +181,18 @@ class LogFormatGate:
         """Return whether the leader may append `command` now. If not, its proposer retries."""
         if isinstance(command, UpgradeLogFormat):
             return not self.describe_upgrade_blockers(command.version)
-        version, _ = self._required_log_format(command)
-        return version <= self._ledger.format and not self._definition_limit_error(command)
+        version, _ = self._required_format_in_cluster(command)
+        return version <= self._ledger.format and not self._describe_exceeded_count_limit(command)
 
-    def _required_log_format(self, command: Command) -> tuple[int, str]:
-        """Return the log format that `command` needs in this cluster, and the feature needing it."""
+    def _required_format_in_cluster(self, command: Command) -> FormatRequirement:
+        """Like `required_log_format`, but also count the routes and consumers already defined."""
         version, feature = required_log_format(command)
         routes, consumers = self._count_routes_and_consumers(command)
         if version < 2 and (routes > FORMAT_1_LIMITS[0] or consumers > FORMAT_1_LIMITS[1]):
             return 2, f"a cluster with {routes} routes and {consumers} consumers"
         return version, feature
 
-    def _definition_limit_error(self, command: Command) -> str:
+    def _describe_exceeded_count_limit(self, command: Command) -> str:
         """Return an error if `command` exceeds the route or consumer limit; otherwise ""."""
         routes, consumers = self._count_routes_and_consumers(command)
         if routes <= ROUTES_MAX and consumers <= CONSUMERS_MAX:
@@ -198,8 +205,6 @@ class LogFormatGate:
     def _count_routes_and_consumers(self, command: Command) -> tuple[int, int]:
         if isinstance(command, OperatorRequest):
             command = command.command
-        return (
-            self._ledger.count_routes_and_consumers_after_merge(command)
-            if isinstance(command, ApplyConfig)
-            else (0, 0)
-        )
+        if isinstance(command, ApplyConfig):
+            return self._ledger.count_routes_and_consumers_after_merge(command)
+        return 0, 0

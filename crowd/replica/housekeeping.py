@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
 from crowd.model.command import encode_command
 from crowd.model.errors import BacklogFullError
-from crowd.replica.relocation import Relocator
 from crowd.replica.replay_expiry import replay_removal_commands
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.model.command import BootstrapCluster, Command
     from crowd.replica.components import Replica
-    from crowd.replica.message_reader import LogMessageReader
+    from crowd.replica.relocation import Relocator
     from crowd.replica.snapshot_installer import SnapshotInstaller
 
 STALLED_CHECKS_MAX: Final = 2
@@ -37,47 +37,54 @@ class SlowDiskDetector:
         self._stalled_checks = 0
 
     def should_step_down(self, durable_index: int, follower_quorum_index: int) -> bool:
-        """Record a periodic check, and return whether the leader's disk has stalled for too long."""
+        """Record a periodic check, and return whether the leader's disk has stalled for too long.
+
+        The indexes are the last durable ones on the leader, and on a quorum of its followers.
+        """
         is_stalled = durable_index == self._durable_index and follower_quorum_index > durable_index
         self._durable_index = durable_index
         self._stalled_checks = self._stalled_checks + 1 if is_stalled else 0
         return self._stalled_checks >= STALLED_CHECKS_MAX
 
 
+@dataclass(eq=False)
 class Housekeeper:
+    """Runs the background tasks of a cluster member, twice a second and on demand."""
+
     _log = Logger()
 
-    def __init__(
-        self,
-        replica: Replica,
-        reader: LogMessageReader,
-        installer: SnapshotInstaller,
-        rng: random.Random,
-    ) -> None:
-        self._replica = replica
-        self._installer = installer
-        self._rng = rng
+    _replica: Replica
+    _installer: SnapshotInstaller
+    relocator: Relocator
+    _rng: random.Random
+
+    def __post_init__(self) -> None:
         self._slow_disk = SlowDiskDetector()
         self._retried: dict[str, tuple[Callable[[Ledger], bool], Callable[[], Command]]] = {}
-        self.relocator = Relocator(replica, reader)
         self.is_due = False
         """Set to have housekeeping run at the end of the next tick, ahead of its schedule."""
 
     def propose_until(
-        self, name: str, is_done: Callable[[Ledger], bool], build_command: Callable[[], Command]
+        self,
+        request_key: str,
+        is_done: Callable[[Ledger], bool],
+        build_command: Callable[[], Command],
     ) -> None:
-        """Keep proposing `build_command()` until `is_done(ledger)`. Replaces any request of that `name`."""
-        if name not in self._retried:
+        """Keep proposing `build_command()` until `is_done(ledger)`.
+
+        A later request with the same `request_key` replaces this one.
+        """
+        if request_key not in self._retried:
             self.is_due = True
-        self._retried[name] = (is_done, build_command)
+        self._retried[request_key] = (is_done, build_command)
 
     def drop_completed_proposals(self) -> None:
         for name, (is_done, _) in list(self._retried.items()):
             if is_done(self._replica.ledger):
                 del self._retried[name]
 
-    def check_disks_and_run_housekeeping(self) -> None:
-        """Check for stalled disks, then run housekeeping. Call exactly once per `POLL_INTERVAL_S`."""
+    def poll(self) -> None:
+        """Check for stalled disks, then run all tasks. Call exactly once per `POLL_INTERVAL_S`."""
         replica = self._replica
         for storage in (replica.journal, replica.store.disk, replica.letter_store.disk):
             storage.check_disk_health()
@@ -85,19 +92,18 @@ class Housekeeper:
         if self._slow_disk.should_step_down(replica.journal.durable_index, quorum_index):
             self._log.warn("stepping down as leader: the local disk is stalled and delays commits")
             replica.raft.step_down()
-        self.run()
+        self.run_all_tasks()
 
-    def run(self) -> None:
-        """Run periodic maintenance: backpressure, repairs, compaction and proposal retries."""
+    def run_all_tasks(self) -> None:
+        """Update backpressure, request repairs, compact the log and retry proposals."""
         replica = self._replica
         raft, compaction = replica.raft, replica.compaction
         replica.letters.run_periodic_tasks()
-        if (
-            replica.backpressure.retry_full_disk_and_should_step_down()
-            or replica.letters.is_blocked_by_disk
-        ):
+        replica.backpressure.sample_drain_rates()
+        replica.backpressure.retry_write_if_disk_full()
+        if replica.backpressure.has_disk_stayed_full or replica.letters.is_blocked_by_disk:
             raft.step_down()  # this node cannot commit, and others may have disk space
-        self.update_backpressure_rejections()
+        self.reject_producers_while_full()
         # After a restart the log may already be durable, and no further durability report may
         # come: the next entries may be behind another snapshot, which waits for this one.
         self._installer.finish_install_if_log_durable()
@@ -112,7 +118,7 @@ class Housekeeper:
         if replica.repairs.highest_corrupt_index > raft.commit_index:
             raft.step_down()  # the corrupt entry may exist nowhere else; let an election decide
         is_full = replica.backpressure.is_disk_full
-        can_relocate = is_full and self.relocator.can_relocate_pending_messages(
+        can_relocate = is_full and self.relocator.is_copying_worthwhile(
             replica.ledger.last_position
         )
         compaction.force_compaction_if_disk_low(
@@ -126,7 +132,7 @@ class Housekeeper:
             )
         self._retry_proposals()
 
-    def update_backpressure_rejections(self) -> None:
+    def reject_producers_while_full(self) -> None:
         """Make the proposer reject messages if, and only if, the disk or a backlog is full."""
         proposer, backpressure = self._replica.proposer, self._replica.backpressure
         if isinstance(proposer.refusal, (type(None), BacklogFullError)):
@@ -138,7 +144,11 @@ class Housekeeper:
         return self._replica.reconfiguration.build_bootstrap_command(cluster, tag)
 
     def _propose_due_maintenance_commands(self) -> None:
-        """Propose any due membership change, log compaction, replay removal or relocation."""
+        """Propose the leader's due commands.
+
+        They promote or demote a member, allow log compaction, remove a finished replay, or copy old
+        undelivered messages to the end of the log.
+        """
         replica = self._replica
         raft, compaction = replica.raft, replica.compaction
         change = replica.membership.next_promotion_or_demotion(

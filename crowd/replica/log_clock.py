@@ -52,21 +52,22 @@ class LogClock:
         if log_time_us > self._last_us:
             self._last_us, self._at_s = log_time_us, now_s
 
-    def record_peer_clock(self, name: str, wall_us: int, now_s: float) -> None:
-        self._peer_clocks[name] = wall_us - round(now_s * 1e6)
+    def record_peer_clock(self, peer: str, wall_us: int, now_s: float) -> None:
+        self._peer_clocks[peer] = wall_us - round(now_s * 1e6)
 
-    def forget_peer(self, name: str) -> None:
-        self._peer_clocks.pop(name, None)
+    def forget_peer(self, peer: str) -> None:
+        self._peer_clocks.pop(peer, None)
 
-    def sync_to_majority_wall_clock(self, wall_us: int, now_s: float, voters: int) -> int:
-        """Synchronize log time on becoming leader, and return the forward jump in microseconds.
+    def sync_and_return_jump_us(self, wall_us: int, now_s: float, voter_count: int) -> int:
+        """On becoming leader, jump forward to the time that a majority of wall clocks has reached.
 
-        A negative result is the size of a jump that was rejected for exceeding `TRUSTED_JUMP_US`. The
-        result is 0 if fewer than a majority of clocks are known; older nodes do not send theirs.
+        A negative result is the size of a jump that was rejected for exceeding `TRUSTED_JUMP_US`.
+        The result is 0 if fewer than a majority of clocks are known; older nodes do not send
+        theirs.
         """
         now_us = round(now_s * 1e6)
         clocks = sorted((wall_us, *(now_us + ahead for ahead in self._peer_clocks.values())))
-        majority = max(voters, len(clocks)) // 2 + 1
+        majority = max(voter_count, len(clocks)) // 2 + 1
         if len(clocks) < majority:
             return 0
         reached_us = clocks[-majority]
@@ -74,8 +75,8 @@ class LogClock:
             self._last_us, self._at_s = reached_us, now_s
             return 0
         ahead_us = max(0, reached_us - self.current_time_us(wall_us, now_s))
-        same = sum(abs(clock_us - reached_us) <= AGREEMENT_US for clock_us in clocks)
-        if ahead_us > TRUSTED_JUMP_US and not 1 < majority <= same:
+        agreeing = sum(abs(clock_us - reached_us) <= AGREEMENT_US for clock_us in clocks)
+        if ahead_us > TRUSTED_JUMP_US and not 1 < majority <= agreeing:
             return -ahead_us
         if ahead_us:
             self._last_us, self._at_s = reached_us, now_s

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from crowd.model.command import (
     AcceptMessages,
@@ -27,23 +27,24 @@ class LogMessageReader:
         cached_index, messages = self.cached_batch
         if index == cached_index:
             return messages
-        return self.read_time_and_messages(index)[1]
+        return self.read_timestamp_us_and_messages(index)[1]
 
     def read_message(self, index: int, offset: int) -> bytes:
         return self.read_messages(index)[offset]
 
-    def read_time_and_messages(self, index: int) -> tuple[int, tuple[bytes, ...]]:
-        """Return the timestamp and messages of the `AcceptMessages` or `RelocateMessages` entry at `index`."""
-        entry = self._replica.journal.entry(index)[0]
-        log_time_us, body = split_time_and_command(entry, len(REGULAR))
-        command = decode_logged_command(body)
-        if not isinstance(command, AcceptMessages | RelocateMessages):
-            raise CorruptDataError("the log entry contains no messages", place=f"entry {index}")
+    def read_timestamp_us_and_messages(self, index: int) -> tuple[int, tuple[bytes, ...]]:
+        """Return the timestamp of the log entry at `index`, and the messages that it holds."""
+        log_time_us, command = self._read_command(index, (AcceptMessages, RelocateMessages))
         return log_time_us, command.messages
 
     def read_accept_command(self, index: int) -> AcceptMessages:
-        entry = self._replica.journal.entry(index)[0]
-        command = decode_logged_command(split_time_and_command(entry, len(REGULAR))[1])
-        if not isinstance(command, AcceptMessages):
-            raise CorruptDataError("the log entry contains no messages", place=f"entry {index}")
+        command: AcceptMessages = self._read_command(index, (AcceptMessages,))[1]
         return command
+
+    def _read_command(self, index: int, expected: tuple[type, ...]) -> tuple[int, Any]:
+        entry = self._replica.journal.entry(index)[0]
+        log_time_us, body = split_time_and_command(entry, len(REGULAR))
+        command = decode_logged_command(body)
+        if not isinstance(command, expected):
+            raise CorruptDataError("the log entry contains no messages", place=f"entry {index}")
+        return log_time_us, command

@@ -23,7 +23,7 @@ from crowd.model.errors import CrowdError, MalformedError, PeerRejectedError
 from crowd.peers import wire
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from crowd.replica.components import Replica
     from crowd.replica.dependencies import PeerNetwork
@@ -40,6 +40,8 @@ FORWARDABLE_COMMANDS: Final = (
 )
 """Commands that a follower may forward. Only the leader proposes the others."""
 
+DeliveryWaitMessage = wire.SubscribeToDelivery | wire.DeliveryResultNotice
+
 
 class PeerDispatcher:
     _log = Logger()
@@ -50,33 +52,31 @@ class PeerDispatcher:
         self.network: PeerNetwork | None = None
         """None in a single-node cluster."""
         self.disconnected_at_s: dict[str, float] = {}
-        self.await_hooks: list[
-            Callable[[str, wire.SubscribeToDelivery | wire.DeliveryResultNotice], None]
-        ] = []
+        self.await_hooks: list[Callable[[str, DeliveryWaitMessage], None]] = []
         """Called with a peer's message about a consumer response that a producer is waiting for."""
         self.status_hooks: list[Callable[[str, wire.StatusQuery | wire.StatusReply], None]] = []
         """Called with a peer's query about delivery status, or its reply to one."""
 
-    def send(self, name: str, message: wire.PeerMessage) -> bool:
+    def send(self, peer: str, message: wire.PeerMessage) -> bool:
         """Queue a message. Return False if the peer is disconnected or its buffer is full."""
         if type(message) is wire.VoteGranted:  # the wall clock may have changed since connecting
-            self._send_wall_clock(name)
-        return self.network is not None and self.network.send(name, message)
+            self._send_wall_clock(peer)
+        return self.network is not None and self.network.send(peer, message)
 
-    def has_send_capacity(self, name: str) -> bool:
-        return self.network is not None and self.network.has_send_capacity(name)
+    def has_send_capacity(self, peer: str) -> bool:
+        return self.network is not None and self.network.has_send_capacity(peer)
 
-    def _send_wall_clock(self, name: str) -> None:
-        if self.network is not None and self._replica.formats.peer_supports_format(name, 2):
-            self.network.send(name, wire.WallClockReading(self._replica.wall_us()))
+    def _send_wall_clock(self, peer: str) -> None:
+        if self.network is not None and self._replica.formats.peer_supports_format(peer, 2):
+            self.network.send(peer, wire.WallClockReading(self._replica.wall_us()))
 
-    def _disconnect(self, name: str, reason: str) -> None:
+    def _disconnect(self, peer: str, reason: str) -> None:
         if self.network is not None:
-            self.network.disconnect(name, reason)
+            self.network.disconnect(peer, reason)
 
     def connected_peers(self) -> list[str]:
         membership = self._replica.membership
-        return [name for name in sorted(membership.followers) if membership.is_connected(name)]
+        return [peer for peer in sorted(membership.followers) if membership.is_connected(peer)]
 
     def update_peer_addresses(self) -> None:
         membership = self._replica.membership
@@ -105,13 +105,13 @@ class PeerDispatcher:
 
     def reconnect_all(self) -> None:
         """Reconnect to every member, so that the new handshake announces the new membership."""
-        for name in sorted(self._replica.membership.followers):
-            self._disconnect(name, "reconnecting after cluster bootstrap")
+        for peer in sorted(self._replica.membership.followers):
+            self._disconnect(peer, "reconnecting after cluster bootstrap")
 
-    def on_peer_connected(self, name: str, hello: wire.Hello) -> None:
-        self._replica.scheduler.run_or_stop_node(lambda: self._register_peer(name, hello))
+    def on_peer_connected(self, peer: str, hello: wire.Hello) -> None:
+        self._replica.scheduler.run_or_stop_node(lambda: self._register_peer(peer, hello))
 
-    def _register_peer(self, name: str, hello: wire.Hello) -> None:
+    def _register_peer(self, peer: str, hello: wire.Hello) -> None:
         replica, membership = self._replica, self._replica.membership
         origins = replica.ledger.ids.origins
         fork_index = origins[-1].index if origins else membership.log_index_when_became_sole_voter
@@ -119,25 +119,25 @@ class PeerDispatcher:
             # Its log is from the predecessor cluster and may have diverged.
             reason = "its data predates the cluster's restore or recovery; start it with an empty data directory"
             self._log.warn(
-                "rejected peer {name}: {why} (see `crowd repair`)", name=name, why=reason
+                "rejected peer {name}: {why} (see `crowd repair`)", name=peer, why=reason
             )
-            self._disconnect(name, reason)
+            self._disconnect(peer, reason)
             return
         has_no_data = replica.journal.last_index == 1 and not replica.raft.known_commit
         try:
             has_adopted_config = membership.adopt_config_from_hello(
-                name, hello, has_no_data=has_no_data
+                peer, hello, has_no_data=has_no_data
             )
         except PeerRejectedError as error:
-            self._log.warn("rejected peer {name}: {why}", name=name, why=str(error))
-            self._disconnect(name, str(error))
+            self._log.warn("rejected peer {name}: {why}", name=peer, why=str(error))
+            self._disconnect(peer, str(error))
             return
         except MalformedError as error:
-            self._disconnect(name, str(error))
+            self._disconnect(peer, str(error))
             return
-        replica.formats.record_peer_format(name, hello.format)
-        self._send_wall_clock(name)
-        replica.raft.on_peer_connected(name)
+        replica.formats.record_peer_format(peer, hello.format)
+        self._send_wall_clock(peer)
+        replica.raft.on_peer_connected(peer)
         if membership.is_switching:
             self._disconnect_unverified_peers()
         if has_adopted_config:
@@ -147,8 +147,8 @@ class PeerDispatcher:
         replica.scheduler.schedule_tick()
 
     def _disconnect_unverified_peers(self) -> None:
-        for name in self._replica.membership.peers_of_unknown_cluster:
-            self._disconnect(name, "reconnecting after joining the cluster")
+        for peer in self._replica.membership.peers_of_unknown_cluster:
+            self._disconnect(peer, "reconnecting after joining the cluster")
 
     def _on_cluster_joined(self) -> None:
         self._disconnect_unverified_peers()  # the earlier hello lacked the configuration
@@ -158,94 +158,78 @@ class PeerDispatcher:
             standing=self._replica.membership.state.value,
         )
 
-    def on_peer_disconnected(self, name: str, reason: str) -> None:
+    def on_peer_disconnected(self, peer: str, reason: str) -> None:
         del reason  # the transport has logged it
         replica = self._replica
-        self.disconnected_at_s[name] = replica.clock.seconds()
-        replica.membership.on_peer_disconnected(name)
-        replica.formats.forget_peer(name)
-        replica.log_clock.forget_peer(name)
-        replica.snapshots.on_peer_disconnected(name)
-        replica.scheduler.run_or_stop_node(lambda: self._unregister_peer(name))
+        self.disconnected_at_s[peer] = replica.clock.seconds()
+        replica.membership.on_peer_disconnected(peer)
+        replica.formats.forget_peer(peer)
+        replica.log_clock.forget_peer(peer)
+        replica.snapshots.on_peer_disconnected(peer)
+        replica.scheduler.run_or_stop_node(lambda: self._unregister_peer(peer))
 
-    def _unregister_peer(self, name: str) -> None:
-        self._replica.letters.on_peer_disconnected(name)
-        self._replica.raft.on_peer_disconnected(name)
+    def _unregister_peer(self, peer: str) -> None:
+        self._replica.letters.on_peer_disconnected(peer)
+        self._replica.raft.on_peer_disconnected(peer)
         self._replica.scheduler.schedule_tick()
 
-    def on_large_message_progress(self, name: str) -> None:
-        self._replica.scheduler.run_or_stop_node(
-            lambda: self._replica.raft.record_peer_activity(name)
-        )
+    def on_large_message_progress(self, peer: str) -> None:
+        replica = self._replica
+        replica.scheduler.run_or_stop_node(lambda: replica.raft.record_peer_activity(peer))
 
-    def on_peer_message(self, name: str, message: wire.PeerMessage) -> None:
-        self._replica.scheduler.run_or_stop_node(lambda: self._handle_message(name, message))
+    def on_peer_message(self, peer: str, message: wire.PeerMessage) -> None:
+        self._replica.scheduler.run_or_stop_node(lambda: self._handle_message(peer, message))
 
-    def _handle_message(self, name: str, message: wire.PeerMessage) -> None:
+    def _handle_message(self, peer: str, message: wire.PeerMessage) -> None:
         try:
-            needs_tick = self._dispatch_message(name, message)
+            needs_tick = self._dispatch_message(peer, message)
         except PeerRejectedError as error:
-            self._disconnect(name, str(error))
+            self._disconnect(peer, str(error))
             return
         self._replica.journal.flush()
         if needs_tick:
             self._replica.scheduler.schedule_tick()
 
-    def _dispatch_message(self, name: str, message: wire.PeerMessage) -> bool:
+    def _dispatch_message(self, peer: str, message: wire.PeerMessage) -> bool:
         """Pass a peer's message to its handler, and return whether a Raft tick is needed."""
         replica, raft = self._replica, self._replica.raft
         match message:
             case wire.ForwardedProposal():
-                self._on_forwarded_proposal(name, message.command)
+                self._on_forwarded_proposal(peer, message.command)
             case wire.WallClockReading():
-                replica.log_clock.record_peer_clock(name, message.wall_us, replica.clock.seconds())
+                replica.log_clock.record_peer_clock(peer, message.wall_us, replica.clock.seconds())
             case wire.SnapshotChunk():
-                self._on_snapshot_chunk(name, message)
+                self._on_snapshot_chunk(peer, message)
             case wire.SnapshotAck():
                 if message.term == raft.term and raft.is_leader:
-                    replica.snapshots.on_ack(name, message)
+                    replica.snapshots.on_ack(peer, message)
             case wire.FetchEntry():
-                replica.repairs.on_fetch_request(name, message.index, raft.commit_index)
+                replica.repairs.on_fetch_request(peer, message.index, raft.commit_index)
             case wire.EntryFetched():
                 replica.repairs.on_fetch_response(message)
             case wire.FetchDeadLetter():
-                replica.letters.on_fetch_request(name, message)
+                replica.letters.on_fetch_request(peer, message)
             case wire.DeadLetterFetched():
-                replica.letters.on_fetch_response(name, message)
-            case (
-                wire.SubscribeToDelivery()
-                | wire.DeliveryResultNotice()
-                | wire.StatusQuery()
-                | wire.StatusReply()
-            ):
-                self._dispatch_wait_or_status_message(name, message)
+                replica.letters.on_fetch_response(peer, message)
+            case wire.SubscribeToDelivery() | wire.DeliveryResultNotice():
+                _call_each(self.await_hooks, peer, message)
+            case wire.StatusQuery() | wire.StatusReply():
+                _call_each(self.status_hooks, peer, message)
             case _:
-                return raft.receive_message(name, message)
+                return raft.receive_message(peer, message)
         return False
 
-    def _dispatch_wait_or_status_message(
-        self,
-        name: str,
-        message: wire.SubscribeToDelivery
-        | wire.DeliveryResultNotice
-        | wire.StatusQuery
-        | wire.StatusReply,
-    ) -> None:
-        if isinstance(message, wire.SubscribeToDelivery | wire.DeliveryResultNotice):
-            for await_hook in self.await_hooks:
-                await_hook(name, message)
-        else:
-            for status_hook in self.status_hooks:
-                status_hook(name, message)
-
-    def _on_snapshot_chunk(self, name: str, chunk: wire.SnapshotChunk) -> None:
+    def _on_snapshot_chunk(self, peer: str, chunk: wire.SnapshotChunk) -> None:
         raft = self._replica.raft
         is_needed = chunk.index > raft.applied_index and self._installer.in_progress is None
-        if is_needed and name == raft.leader and chunk.term == raft.term:
-            self._replica.snapshots.on_chunk(name, chunk)
+        if is_needed and peer == raft.leader and chunk.term == raft.term:
+            self._replica.snapshots.on_chunk(peer, chunk)
 
-    def _on_forwarded_proposal(self, name: str, encoded: bytes) -> None:
-        """Validate a command that a follower forwarded, and append it to the log (D13)."""
+    def _on_forwarded_proposal(self, peer: str, encoded: bytes) -> None:
+        """Validate a command that a follower forwarded, and append it to the log.
+
+        An invalid entry would stop every node that applies it (defect D13).
+        """
         replica = self._replica
         is_leader = replica.raft.is_leader and not replica.is_transferring
         if not is_leader or not replica.backpressure.can_accept_proposals:
@@ -253,10 +237,15 @@ class PeerDispatcher:
         try:
             command = decode_command(encoded)
         except CrowdError as error:
-            self._disconnect(name, f"the peer forwarded an invalid command: {error}")
+            self._disconnect(peer, f"the peer forwarded an invalid command: {error}")
             return
         if not isinstance(command, FORWARDABLE_COMMANDS):
             kind = type(command).__name__
-            self._disconnect(name, f"the peer forwarded {kind}, which only the leader may propose")
+            self._disconnect(peer, f"the peer forwarded {kind}, which only the leader may propose")
             return
-        replica.append_forwarded_command(name, command, encoded)
+        replica.append_forwarded_command(peer, command, encoded)
+
+
+def _call_each(hooks: Iterable[Callable[..., None]], peer: str, message: wire.PeerMessage) -> None:
+    for hook in hooks:
+        hook(peer, message)

@@ -40,11 +40,18 @@ class ResultWaiter(Protocol):
     """
 
     def callback(self, outcome: AcceptResult, /) -> object:
-        """Receive the result for messages that are committed, now or by an earlier request (I1)."""
+        """Receive the sequence numbers of a request's messages, which are durable on a quorum.
+
+        They were committed now, or for an earlier request with the same idempotency key (invariant
+        I1).
+        """
 
     def errback(self, error: RefusedError | OutcomeUnknownError | KeyReusedError, /) -> object:
         """Receive an error: the messages are definitely not stored, or the outcome is unknown."""
 
+
+DuplicateSpan = tuple[int, int, int]
+"""Consecutive duplicates in a batch: (offset in the batch, count, first original's position)."""
 
 PendingWaiter = tuple[ResultWaiter, float, int]
 """A pending result: (waiter, deadline in seconds, group size or 0 for a single message)."""
@@ -63,9 +70,9 @@ MESSAGE_OVERHEAD_BYTES: Final = 16
 """Maximum overhead of a message in an entry: its route id and two lengths."""
 
 
-def max_encoded_size_of_messages(stored: Sequence[bytes], keys: bytes) -> int:
+def max_encoded_size_of_messages(messages: Sequence[bytes], idempotency_keys: bytes) -> int:
     """Return the maximum number of bytes that one request's messages occupy in a log entry."""
-    return sum(map(len, stored)) + len(stored) * MESSAGE_OVERHEAD_BYTES + len(keys)
+    return sum(map(len, messages)) + len(messages) * MESSAGE_OVERHEAD_BYTES + len(idempotency_keys)
 
 
 class Proposal:
@@ -99,69 +106,55 @@ class Proposal:
         self.waiters = self.waiters[self.notified :]
         self.notified = 0
 
-    def notify_committed(self, first: int, left_out: bytes) -> None:
-        """Send the waiting producers their positions in a batch stored from position `first`.
+    def notify_committed(self, first_position: int, packed_duplicates: bytes) -> None:
+        """Send the waiting producers the sequence numbers that their committed messages received.
 
-        `left_out` lists the duplicates, which got no position, packed by `crowd.model.idempotency`.
+        Duplicates received none. `crowd.model.idempotency` defines how their list is packed.
         """
-        if left_out:
-            self._notify_waiters_of_new_and_duplicates(
-                first, list(unpack_duplicate_spans(left_out))
-            )
+        if packed_duplicates:
+            duplicates = list(unpack_duplicate_spans(packed_duplicates))
+            self._notify_committed_with_duplicates(first_position, duplicates)
             return
         for number, (waiter, _, count) in enumerate(self.waiters):
             if number >= self.notified:
-                waiter.callback(
-                    BulkRequestResult(Position(first), count) if count else Position(first)
-                )  # fmt: skip
-            first += count or 1
+                position = Position(first_position)
+                waiter.callback(BulkRequestResult(position, count) if count else position)
+            first_position += count or 1
 
-    def _notify_waiters_of_new_and_duplicates(
-        self, first: int, spans: Sequence[tuple[int, int, int]]
+    def _notify_committed_with_duplicates(
+        self, first_position: int, duplicates: Sequence[DuplicateSpan]
     ) -> None:
         offset = at = 0
         for number, (waiter, _, count) in enumerate(self.waiters):
             begin, end = at, offset + (count or 1)
-            while at < len(spans) and spans[at][0] < end:
+            while at < len(duplicates) and duplicates[at][0] < end:
                 at += 1
-            own = spans[begin:at]
-            outcome = _build_accept_result(first, offset, count, own)
-            first += end - offset - sum([size for _, size, _ in own])
+            own = duplicates[begin:at]
+            if number >= self.notified:
+                notify_waiter(waiter, first_position, offset, count, own)
+            first_position += end - offset - sum([size for _, size, _ in own])
             offset = end
-            if number < self.notified:
-                continue
-            _notify_waiter(waiter, outcome)
 
 
-def notify_duplicate(waiter: ResultWaiter, count: int, left_out: bytes) -> None:
-    """Notify the waiter of a request of `count` messages whose idempotency keys are all known.
+def notify_waiter(
+    waiter: ResultWaiter,
+    first_position: int,
+    batch_offset: int,
+    group_size: int,
+    duplicates: Sequence[DuplicateSpan],
+) -> None:
+    """Send a request its result, given which of its messages repeat a known idempotency key.
 
-    Nothing is stored. `left_out` covers every message, packed by `crowd.model.idempotency`.
+    The request starts at `batch_offset`, and its new messages are numbered from `first_position`.
+    `group_size` is 0 for a single message. It fails if a key belongs to a different request.
     """
-    spans = list(unpack_duplicate_spans(left_out))
-    first = spans[0][2]  # arbitrary, because no message is stored
-    _notify_waiter(waiter, _build_accept_result(first, 0, count, spans))
-
-
-def _notify_waiter(waiter: ResultWaiter, outcome: AcceptResult | None) -> None:
-    if outcome is None:
-        waiter.errback(
-            KeyReusedError("this idempotency key was already used for a different request")
-        )
+    if any(position == MISMATCH for _, _, position in duplicates):
+        detail = "this idempotency key was already used for a different request"
+        waiter.errback(KeyReusedError(detail))
+    elif group_size:
+        replayed = tuple((at - batch_offset, size, position) for at, size, position in duplicates)
+        waiter.callback(BulkRequestResult(Position(first_position), group_size, replayed))
+    elif duplicates:
+        waiter.callback(DuplicateResult(Position(duplicates[0][2])))
     else:
-        waiter.callback(outcome)
-
-
-def _build_accept_result(
-    first: int, offset: int, count: int, own: Sequence[tuple[int, int, int]]
-) -> AcceptResult | None:
-    """Return the result for the request at `offset`, or None if its idempotency key was reused.
-
-    `own` holds its spans of duplicate messages. Its stored messages start at position `first`.
-    """
-    if any(position == MISMATCH for _, _, position in own):
-        return None
-    if count:
-        replayed = tuple((at - offset, size, position) for at, size, position in own)
-        return BulkRequestResult(Position(first), count, replayed)
-    return DuplicateResult(Position(own[0][2])) if own else Position(first)
+        waiter.callback(Position(first_position))

@@ -1,10 +1,10 @@
-"""Batching of producers' messages into proposals, and exactly-once acceptance (I1, I2).
+"""Batching of producers' messages into proposals, and exactly-once acceptance (invariants I1, I2).
 
 A proposal is identified by (session, number). It is sent to the leader, and resent with the same
 number after a leader change or a timeout, until this node's own ledger shows that it was accepted.
 Only then are its producers acknowledged. Nothing depends on a reply from the leader, so no reply
-can be lost (D12, L6). After `acknowledge_within_s`, a message that was never sent fails as not
-stored. Any other fails with an unknown outcome, because its entry may still commit.
+can be lost (defects D12, L6). After `acknowledge_within_s`, a message that was never sent fails as
+not stored. Any other fails with an unknown outcome, because its entry may still commit.
 
 Each message in an accepted batch has its own result: a new position or, if its idempotency key was
 already known, the original's position or a rejection. The ledger returns the same results for a
@@ -35,12 +35,17 @@ from crowd.model.errors import (
     RefusedError,
 )
 from crowd.model.histogram import LatencyHistogram
-from crowd.model.idempotency import NO_KEY, pack_idempotency_key_record, shift_key_record_offsets
+from crowd.model.idempotency import (
+    NO_KEY,
+    pack_idempotency_key_record,
+    shift_key_record_offsets,
+    unpack_duplicate_spans,
+)
 from crowd.replica.proposal import (
     MESSAGE_OVERHEAD_BYTES,
     Proposal,
     max_encoded_size_of_messages,
-    notify_duplicate,
+    notify_waiter,
 )
 from crowd.replica.retry_after import with_jitter
 
@@ -55,8 +60,7 @@ if TYPE_CHECKING:
     from crowd.replica.proposal import PendingWaiter, QueuedMessage, ResultWaiter, Submission
 
 IN_FLIGHT_MAX: Final = 4
-"""Maximum proposals in flight. More than one, so an occasional producer need not wait for others.
-"""
+"""Maximum proposals in flight. Above 1, so that an occasional producer need not wait for others."""
 BATCH_BYTES_MAX: Final = (1 << 20) - (1 << 14)
 """Keeps an entry below 1 MiB, unless a single message is larger."""
 BATCH_MESSAGES_MAX: Final = 4096
@@ -77,8 +81,7 @@ PIPELINE_BYTES_MIN: Final = 1 << 18
 RESEND_S: Final = 1.0
 """Timeout after which a proposal is resent. A leader change resends it immediately."""
 ASSUMED_BYTES_PER_S: Final = 4 << 20
-"""Assumed throughput, which extends the timeout so that a large proposal is not resent in transit.
-"""
+"""Assumed throughput. It extends the timeout, so that a large proposal is not resent in transit."""
 TIMEOUT_RETRY_AFTER_S: Final = 5
 """Retry-After once `acknowledge_within` has expired. By default no election takes that long, so a
 node has to come back first, which takes seconds. No jitter is needed: producers time out in the
@@ -89,7 +92,11 @@ DEADLINE_CHECK_S: Final = 0.05
 
 
 class Proposer:
-    """Write path that batches this node's messages into Raft proposals and reports the results."""
+    """Write path that batches this node's messages into Raft proposals and reports the results.
+
+    `send` submits a command to the leader and returns whether it could. `nonce` returns 16 random
+    bytes.
+    """
 
     _log = Logger()
 
@@ -102,7 +109,6 @@ class Proposer:
         *,
         acknowledge_within_s: float,
     ) -> None:
-        """`nonce` returns 16 random bytes. `send` submits a command and returns whether it could."""
         self._node = node
         self._clock = clock
         self._send = send
@@ -161,69 +167,52 @@ class Proposer:
         self._check_timeouts()
 
     def accept(
-        self, route: RouteId, stored: bytes, digests: bytes = NO_KEY
+        self, route: RouteId, message: bytes, idempotency_digests: bytes = NO_KEY
     ) -> Deferred[Position | DuplicateResult]:
-        """Submit a message. The Deferred fires with its position once it is committed (I1).
+        """Submit an encoded message. The Deferred fires with its position once committed (invariant I1).
 
-        `digests` are those of the idempotency key and the request, if there is a key. If the key is
-        already known, the Deferred fires with `DuplicateResult` or fails with KeyReusedError; this is
-        immediate while new messages are being rejected.
+        `idempotency_digests` are the hashes of the key and of the request, if there is a key. If
+        the key is already known, the Deferred fires with `DuplicateResult` or fails with
+        KeyReusedError; this is immediate while new messages are being rejected.
 
         It fails with RefusedError if the message is definitely not stored, and with
         OutcomeUnknownError if it may be. It always completes within `acknowledge_within_s`.
         """
-        if self.refusal is not None:
-            return self._reject_or_return_duplicate_result(self.refusal, digests)
-        if self.refusals and route in self.refusals:
-            return self._reject_or_return_duplicate_result(self.refusals[route], digests)
         waiter: Deferred[Any] = Deferred()
+        if self.refusal is not None or route in self.refusals:
+            self.accept_many([(route, message, idempotency_digests, waiter)])
+            return waiter
         deadline_s = self._clock.seconds() + self._within_s
-        size = len(stored) + len(digests) + MESSAGE_OVERHEAD_BYTES
-        self._queue.append((route, stored, waiter, deadline_s, digests, size, 0))
-        self._on_messages_queued()
+        size = len(message) + len(idempotency_digests) + MESSAGE_OVERHEAD_BYTES
+        self._queue.append((route, message, waiter, deadline_s, idempotency_digests, size, 0))
+        self._on_requests_queued()
         return waiter
 
     def accept_group(
-        self, route: RouteId, stored: Sequence[bytes], keys: bytes = NO_KEY
+        self, route: RouteId, messages: Sequence[bytes], idempotency_keys: bytes = NO_KEY
     ) -> Deferred[BulkRequestResult]:
-        """Submit the messages of one request, to be stored atomically in one entry.
+        """Submit the encoded messages of one bulk request, to be stored atomically in one entry.
 
-        `keys` are key records packed by `crowd.model.idempotency`, with offsets relative to the
-        group. `stored` must hold 1 to `BATCH_MESSAGES_MAX` messages. If it holds more than one,
+        `idempotency_keys` are records packed by `crowd.model.idempotency`, with offsets relative to
+        the request. There must be 1 to `BATCH_MESSAGES_MAX` messages. If there is more than one,
         their `max_encoded_size_of_messages` must not exceed `BATCH_BYTES_MAX`.
 
-        The Deferred fires with the group's result, or fails like that of `accept`. It fails with
+        The Deferred fires with the request's result, or fails like that of `accept`. It fails with
         KeyReusedError if any key was used for a different request, and also with RefusedError if
         the queue would exceed `GROUPS_BYTES_MAX`.
         """
-        if self.refusal is not None:
-            return self._reject_or_return_duplicate_result(self.refusal, keys, len(stored))
-        if self.refusals and route in self.refusals:
-            return self._reject_or_return_duplicate_result(self.refusals[route], keys, len(stored))
-        count, size = len(stored), max_encoded_size_of_messages(stored, keys)
-        assert 0 < count <= BATCH_MESSAGES_MAX, (
-            "empty request, or too many messages for one log entry"
-        )
-        assert size <= BATCH_BYTES_MAX or count == 1, "bulk request too large for one log entry"
-        if self._is_queue_full(size):
-            return self._reject_or_return_duplicate_result(
-                RefusedError(QUEUE_FULL_DETAIL, retry_after_s=1), keys, count
-            )
         waiter: Deferred[Any] = Deferred()
-        deadline_s = self._clock.seconds() + self._within_s
-        self._queue.append((route, stored, waiter, deadline_s, keys, size, count))
-        self._groups_bytes += size
-        self._on_messages_queued()
+        self.accept_many([(route, messages, idempotency_keys, waiter)])
         return waiter
 
-    def accept_many(self, submissions: Iterable[Submission], waited_s: float = 0.0) -> None:
+    def accept_many(self, submissions: Iterable[Submission], already_waited_s: float = 0.0) -> None:
         """Submit several requests for storage in the log; each has its own result callback.
 
-        They are handled as by `accept` and `accept_group`. `waited_s`, the time already waited, is
-        deducted from their deadline. Deadlines in the queue never decrease, so theirs may be
-        extended to that of the preceding message.
+        They are handled as by `accept` and `accept_group`. `already_waited_s` is deducted from
+        their timeout. Deadlines in the queue never decrease, so theirs may be extended to that of
+        the preceding message.
         """
-        deadline_s = self._clock.seconds() + self._within_s - waited_s
+        deadline_s = self._clock.seconds() + self._within_s - already_waited_s
         if self._queue:
             deadline_s = max(deadline_s, self._queue[-1][3])
         refusals, before = self.refusals, len(self._queue)
@@ -235,8 +224,8 @@ class Proposer:
                 size, count = len(stored) + len(keys) + MESSAGE_OVERHEAD_BYTES, 0
             else:
                 size, count = max_encoded_size_of_messages(stored, keys), len(stored)
-                if refusal is None and self._is_queue_full(size):
-                    refusal = RefusedError(QUEUE_FULL_DETAIL, retry_after_s=1)
+                if refusal is None:
+                    refusal = self._check_group_fits(count, size)
             if refusal is not None:
                 self._reject_unless_duplicate(waiter, refusal, keys, count)
                 continue
@@ -245,40 +234,39 @@ class Proposer:
             self._queue.append((route, stored, waiter, deadline_s, keys, size, count))
         queued = len(self._queue) - before
         if queued:
-            self._on_messages_queued(queued)
+            self._on_requests_queued(queued)
 
-    def _is_queue_full(self, group_size: int) -> bool:
-        """Return whether the queue has no room for this request. A lone request always fits."""
-        return bool(self._groups_bytes) and self._groups_bytes + group_size > GROUPS_BYTES_MAX
-
-    def _reject_or_return_duplicate_result(
-        self, error: RefusedError, keys: bytes, count: int = 0
-    ) -> Deferred[Any]:
-        refused: Deferred[Any] = Deferred()
-        self._reject_unless_duplicate(refused, error, keys, count)
-        return refused
+    def _check_group_fits(self, count: int, size_bytes: int) -> RefusedError | None:
+        """Return an error if the queue has no room for a request. A lone request always fits."""
+        assert 0 < count <= BATCH_MESSAGES_MAX, "empty request, or too many messages for an entry"
+        assert size_bytes <= BATCH_BYTES_MAX or count == 1, "bulk request too large for an entry"
+        if self._groups_bytes and self._groups_bytes + size_bytes > GROUPS_BYTES_MAX:
+            return RefusedError(QUEUE_FULL_DETAIL, retry_after_s=1)
+        return None
 
     def _reject_unless_duplicate(
-        self, waiter: ResultWaiter, error: RefusedError, keys: bytes, count: int
+        self, waiter: ResultWaiter, error: RefusedError, idempotency_keys: bytes, group_size: int
     ) -> None:
-        """Reject a request and count the rejection, unless its idempotency keys are already known.
+        """Fail a request with `error`, unless its idempotency keys show that it is already stored.
 
-        Retry-After is staggered so that producers rejected together do not retry together.
+        `group_size` is 0 for a single message. Retry-After is staggered so that producers rejected
+        together do not retry together.
         """
-        if keys and self._ledger is not None:
-            left_out = self._ledger.find_duplicates(
-                keys if count else pack_idempotency_key_record(0, keys), count or 1
-            )
-            if left_out:
-                notify_duplicate(waiter, count, left_out)
+        if idempotency_keys and self._ledger is not None:
+            if not group_size:
+                idempotency_keys = pack_idempotency_key_record(0, idempotency_keys)
+            if packed := self._ledger.find_duplicates(idempotency_keys, group_size or 1):
+                duplicates = list(unpack_duplicate_spans(packed))
+                unused_position = duplicates[0][2]  # no message is stored
+                notify_waiter(waiter, unused_position, 0, group_size, duplicates)
                 return
         self.refused += 1
         if isinstance(error, BacklogFullError):
             error = error.with_retry_after(with_jitter(error.retry_after_s, self.refused))
         waiter.errback(error)
 
-    def _on_messages_queued(self, queued: int = 1) -> None:
-        self._waiter_count += queued
+    def _on_requests_queued(self, request_count: int = 1) -> None:
+        self._waiter_count += request_count
         if self._deadline_timer is None:
             self._deadline_timer = self._clock.callLater(DEADLINE_CHECK_S, self._check_timeouts)
         if len(self._in_flight) < IN_FLIGHT_MAX:
@@ -295,17 +283,16 @@ class Proposer:
         elif not self._ledger.sessions.is_session_open(self._session):
             self._reopen_session()
             return
+        sessions = self._ledger.sessions
         for number in list(self._in_flight):
-            position = self._ledger.sessions.first_position_of_proposal(self._session, number)
+            position = sessions.first_position_of_proposal(self._session, number)
             if position is not None:
                 batch = self._in_flight.pop(number)
                 self._waiter_count -= len(batch.waiters) - batch.notified
                 self._last_batch_size = len(batch.waiters)
                 self._record_ack_latencies(batch)
-                batch.notify_committed(
-                    position,
-                    self._ledger.sessions.packed_duplicates_of_proposal(self._session, number),
-                )
+                duplicates = sessions.packed_duplicates_of_proposal(self._session, number)
+                batch.notify_committed(position, duplicates)
         if self._queue and len(self._in_flight) < IN_FLIGHT_MAX:
             self._schedule_flush()
         elif self._drained is not None:
@@ -341,8 +328,7 @@ class Proposer:
         self._flush_timer = self._deadline_timer = None
         self.refusal = DrainingError("this node is stopping")
         while self._queue:
-            self._waiter_count -= 1
-            self._dequeue()[2].errback(DrainingError("this node is stopping"))
+            self._fail_oldest_queued(DrainingError("this node is stopping"))
         for number in list(self._in_flight):
             self._fail_expired_waiters(number, float("inf"), "this node is stopping")
 
@@ -432,11 +418,12 @@ class Proposer:
         )
         self._in_flight[self._number] = Proposal(accept, waiters)
 
-    def _dequeue(self) -> QueuedMessage:
-        item = self._queue.popleft()
-        if item[6]:
-            self._groups_bytes -= item[5]
-        return item
+    def _fail_oldest_queued(self, error: RefusedError) -> None:
+        _, _, waiter, _, _, size_bytes, group_size = self._queue.popleft()
+        self._waiter_count -= 1
+        if group_size:
+            self._groups_bytes -= size_bytes
+        waiter.errback(error)
 
     def _send_due_proposals(self) -> None:
         now = self._clock.seconds()
@@ -457,9 +444,8 @@ class Proposer:
         self._deadline_timer = None
         now = self._clock.seconds()
         while self._queue and self._queue[0][3] <= now:
-            self._waiter_count -= 1
             detail = f"no quorum within {self._within_s:g} s; the message was not stored"
-            self._dequeue()[2].errback(NoQuorumError(detail, retry_after_s=TIMEOUT_RETRY_AFTER_S))
+            self._fail_oldest_queued(NoQuorumError(detail, retry_after_s=TIMEOUT_RETRY_AFTER_S))
         for number in list(self._in_flight):
             detail = f"no acknowledgement within {self._within_s:g} s"
             self._fail_expired_waiters(number, now, detail, TIMEOUT_RETRY_AFTER_S)
@@ -468,28 +454,25 @@ class Proposer:
             self._deadline_timer = self._clock.callLater(DEADLINE_CHECK_S, self._check_timeouts)
 
     def _fail_expired_waiters(
-        self, number: int, until_s: float, detail: str, retry_after_s: int = 1
+        self, proposal_number: int, now_s: float, detail: str, retry_after_s: int = 1
     ) -> None:
-        """Fail the requests in proposal `number` whose deadline is at or before `until_s`.
+        """Fail the requests of an in-flight proposal whose deadline is at or before `now_s`.
 
-        A proposal with no request left is dropped. Its number is never reused; `low` advances past
-        it.
+        A proposal with no request left is dropped, and its number is never reused.
         """
-        batch = self._in_flight[number]
-        while batch.notified < len(batch.waiters) and batch.waiters[batch.notified][1] <= until_s:
+        batch = self._in_flight[proposal_number]
+        while batch.notified < len(batch.waiters) and batch.waiters[batch.notified][1] <= now_s:
             waiter = batch.waiters[batch.notified][0]
             batch.notified += 1
             self._waiter_count -= 1
-            error: NoQuorumError | OutcomeUnknownError = NoQuorumError(
-                f"{detail}; the message was not stored", retry_after_s=retry_after_s
-            )
             if batch.was_sent:
-                error = OutcomeUnknownError(
-                    f"{detail}; the message may have been stored", retry_after_s=retry_after_s
-                )
-            waiter.errback(error)
+                reason = f"{detail}; the message may have been stored"
+                waiter.errback(OutcomeUnknownError(reason, retry_after_s=retry_after_s))
+            else:
+                reason = f"{detail}; the message was not stored"
+                waiter.errback(NoQuorumError(reason, retry_after_s=retry_after_s))
         if batch.notified == len(batch.waiters):
-            del self._in_flight[number]
+            del self._in_flight[proposal_number]
         elif batch.notified and not batch.was_sent:
             batch.drop_timed_out_messages()
 

@@ -8,6 +8,7 @@ Reactor thread only.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from twisted.logger import Logger
@@ -23,24 +24,22 @@ if TYPE_CHECKING:
     from crowd.storage.journal import Journal
 
 
+@dataclass(eq=False)
 class Reconfiguration:
-    """Manager of membership changes: saves Raft configurations in turn, calling `on_durable`."""
+    """Proposes membership changes, and saves each resulting Raft configuration before its use.
+
+    One configuration is written at a time. `_on_durable` is called when the newest is durable.
+    """
 
     _log = Logger()
 
-    def __init__(
-        self,
-        membership: Membership,
-        journal: Journal,
-        ledger: Ledger,
-        on_durable: Callable[[], object],
-        propose_until: Callable[[str, Callable[[Ledger], bool], Callable[[], Any]], None],
-    ) -> None:
-        self._membership = membership
-        self._journal = journal
-        self._ledger = ledger
-        self._on_durable = on_durable
-        self._propose_until = propose_until
+    _membership: Membership
+    _journal: Journal
+    _ledger: Ledger
+    _on_durable: Callable[[], object]
+    _propose_until: Callable[[str, Callable[[Ledger], bool], Callable[[], Any]], None]
+
+    def __post_init__(self) -> None:
         self._persisting = False
         self._after: list[Callable[[], None]] = []
 
@@ -66,7 +65,7 @@ class Reconfiguration:
             then()
 
     def sync_from_ledger(self) -> None:
-        """Adopt and persist the ledger's membership if it is newer than the current configuration."""
+        """Adopt and persist the membership in the replicated state, if it is newer than Raft's."""
         ledger, members = self._ledger, self._ledger.members
         index = ledger.last_membership_change_index
         # The term is known only if the change is the last applied entry, not after a snapshot.
@@ -79,12 +78,15 @@ class Reconfiguration:
             self._log.info("cluster members: {members}", members=", ".join(sorted(members)))
             self.persist_config()
 
-    def build_bootstrap_command(self, cluster: str, tag: str) -> BootstrapCluster:
+    def build_bootstrap_command(self, cluster_name: str, cluster_id: str) -> BootstrapCluster:
+        """Return the log's first command, which records the cluster's random id and its members."""
         configured = self._membership.config.members
         members = tuple(
             Member(member.name, member.address, member.journal_id) for member in configured
         )
-        return BootstrapCluster(cluster=cluster, tag=tag, members=members, format=BOOTSTRAP_FORMAT)
+        return BootstrapCluster(
+            cluster=cluster_name, tag=cluster_id, members=members, format=BOOTSTRAP_FORMAT
+        )
 
     def add_member(self, name: str, address: str) -> None:
         """Request that a node be added as a learner, or that a member's address be changed."""

@@ -4,7 +4,7 @@
 the entries. The state of a pass is replicated, so a new leader continues where the last one
 stopped.
 
-Invariant: at most one `RelocateMessages` entry is in flight, and building one reads a limited number of
+Invariant: at most one entry with copies is in flight, and building one reads a limited number of
 bytes, so producers and heartbeats are delayed by at most a few milliseconds.
 """
 
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
+from crowd.ledger.backlog import BacklogSize
 from crowd.ledger.relocations import RELOCATED_MAX
 from crowd.model.command import (
     RELOCATE_BATCH_MAX,
@@ -26,6 +27,7 @@ from crowd.model.errors import CorruptEntryError
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
+    from crowd.ledger.consumers import Consumer
     from crowd.replica.components import Replica
     from crowd.replica.message_reader import LogMessageReader
     from crowd.storage.checkpoints import Checkpoint
@@ -49,7 +51,10 @@ QUERIES_PER_CONSUMER_MAX: Final = 4
 
 
 class Relocator:
-    """Leader task that copies old pending messages to the end of the log to allow compaction."""
+    """Leader task that copies old undelivered messages to the end of the log.
+
+    Otherwise a few of them would prevent compaction of everything after them.
+    """
 
     _log = Logger()
 
@@ -60,28 +65,29 @@ class Relocator:
         self._in_flight_index = 0
         self._warning = ""
 
-    def forget_in_flight_relocation(self) -> None:
-        """Stop waiting for the proposed `RelocateMessages` entry: a new leader may never commit it."""
+    def forget_proposed_copies(self) -> None:
+        """Stop waiting for the proposed copies to be applied: a new leader may never commit them."""
         self._in_flight_index = 0
 
-    def can_relocate_pending_messages(self, through: Position) -> bool:
-        """Return whether pending messages up to `through` are few enough to copy to the log's end."""
-        messages, size_bytes = self._estimate_relocation_count_and_bytes(through)
+    def is_copying_worthwhile(self, last_position: Position) -> bool:
+        """Return whether copying the undelivered messages up to `last_position` would free disk space."""
+        messages, size_bytes = self._max_size_to_copy(last_position)
         return messages <= RELOCATED_MAX and self._does_copying_free_enough_space(size_bytes)
 
-    def next_command(self, pinned: Checkpoint | None) -> RelocateMessages | UpgradeLogFormat | None:
-        """Return the next command that copies forward the pending messages blocking compaction.
+    def next_command(
+        self, compact_to: Checkpoint | None
+    ) -> RelocateMessages | UpgradeLogFormat | None:
+        """Return the next command that copies forward the undelivered messages blocking compaction.
 
-        `pinned` is the checkpoint to compact up to. The caller must propose the command
-        immediately.
+        The caller must propose it immediately.
         """
         ledger = self._ledger
-        if pinned is None or ledger.applied_index < self._in_flight_index:
+        if compact_to is None or ledger.applied_index < self._in_flight_index:
             return None
-        through = Position(pinned.last_position)
-        if ledger.relocations.are_pending_messages_copied_through(Index(pinned.index), through):
+        through = Position(compact_to.last_position)
+        if ledger.relocations.are_pending_messages_copied_through(Index(compact_to.index), through):
             return None
-        messages, size_bytes = self._estimate_relocation_count_and_bytes(through)
+        messages, size_bytes = self._max_size_to_copy(through)
         if not self._does_copying_free_enough_space(size_bytes):
             return None
         if messages > RELOCATED_MAX:
@@ -90,15 +96,16 @@ class Relocator:
             )
             return None
         if ledger.format < RELOCATE_SINCE:
-            return self._log_format_upgrade_command(through)
-        return self._next_relocate_command(pinned, messages)
+            return self._format_upgrade_if_justified(through)
+        return self._next_copy_command(compact_to, messages)
 
-    def _next_relocate_command(self, pinned: Checkpoint, messages: int) -> RelocateMessages | None:
-        ledger, through = self._ledger, Position(pinned.last_position)
+    def _next_copy_command(
+        self, compact_to: Checkpoint, message_count: int
+    ) -> RelocateMessages | None:
+        ledger, through = self._ledger, Position(compact_to.last_position)
+        after = self._position_to_resume_copying_from(compact_to)
         try:
-            command = self._build_relocate_command(
-                self._position_to_resume_copying_from(pinned), through
-            )
+            command = self._build_copy_command(after, through)
         except CorruptEntryError as error:
             self._replica.repairs.on_corrupt_entry(error)
             return None
@@ -114,24 +121,23 @@ class Relocator:
         if not command.after:
             self._log.info(
                 "copying up to {count} pending messages of {names} to the end of the log to free disk space",
-                count=messages, names=self._lagging_consumer_names(through),
+                count=message_count, names=self._lagging_consumer_names(through),
             )  # fmt: skip
         self._in_flight_index = self._replica.proposed_index() + 1
         return command
 
-    def _position_to_resume_copying_from(self, pinned: Checkpoint) -> Position:
-        """Return the position after which to resume copying pending messages; 0 to start over."""
+    def _position_to_resume_copying_from(self, compact_to: Checkpoint) -> Position:
+        """Return the last message that the current copying pass has covered; 0 to start a new pass."""
         relocations = self._ledger.relocations
-        if pinned.index >= relocations.started_index:  # its copies would be released, too
+        if compact_to.index >= relocations.started_index:  # its copies would be released, too
             return Position(0)
         # A new pass drops the records of messages that were delivered since they were copied.
         is_crowded = relocations.count_copies_through(relocations.cursor) > RELOCATED_MAX
         return Position(0) if is_crowded else relocations.cursor
 
-    def _estimate_relocation_count_and_bytes(self, through: Position) -> tuple[int, int]:
-        """Return upper bounds on the number and the bytes of the messages to copy."""
-        lagging = [each for each in self._ledger.consumers.values() if each.watermark < through]
-        return sum(each.backlog for each in lagging), sum(each.backlog_bytes for each in lagging)
+    def _max_size_to_copy(self, last_position: Position) -> BacklogSize:
+        lagging = self._lagging_consumers(last_position)
+        return BacklogSize(sum(c.backlog for c in lagging), sum(c.backlog_bytes for c in lagging))
 
     def _does_copying_free_enough_space(self, size_bytes: int) -> bool:
         ledger = self._ledger
@@ -149,28 +155,28 @@ class Relocator:
     def _log_size_bytes(self) -> int:
         return self._ledger.position_index.bytes_after(self._ledger.released_position)
 
-    def _log_format_upgrade_command(self, through: Position) -> UpgradeLogFormat | None:
+    def _format_upgrade_if_justified(self, last_position: Position) -> UpgradeLogFormat | None:
         if (
             not self._replica.backpressure.is_disk_nearly_full
-            and self._log_size_bytes < self._replica.limits.format_upgrade_log_bytes
+            and self._log_size_bytes < self._replica.limits.log_bytes_justifying_format_upgrade
         ):
             return None
         if blockers := self._replica.formats.describe_upgrade_blockers(RELOCATE_SINCE):
             self._warn_cannot_compact(
                 f"copying them to the end of the log requires log format {RELOCATE_SINCE}, but {blockers}",
-                through,
+                last_position,
             )
             return None
         self._log.info(
             "raising the log format to {version}, to free the disk space held by pending messages of {names}",
-            version=RELOCATE_SINCE, names=self._lagging_consumer_names(through),
+            version=RELOCATE_SINCE, names=self._lagging_consumer_names(last_position),
         )  # fmt: skip
         self._in_flight_index = self._replica.proposed_index() + 1
         return UpgradeLogFormat(RELOCATE_SINCE)
 
-    def _build_relocate_command(self, after: Position, last: Position) -> RelocateMessages:
+    def _build_copy_command(self, after: Position, last: Position) -> RelocateMessages:
         """Build a command that copies the next pending messages above `after` to the log's end."""
-        pending, through = self._collect_pending_positions(after, last)
+        pending, through = self._next_undelivered_and_scan_end(after, last)
         entries: dict[Index, tuple[int, tuple[bytes, ...]]] = {}
         read_bytes = 0
         times_us: list[int] = []
@@ -181,7 +187,7 @@ class Relocator:
                 if read_bytes >= READ_BYTES_MAX:
                     through = Position(position - 1)
                     break
-                entries[run.index] = self._reader.read_time_and_messages(run.index)
+                entries[run.index] = self._reader.read_timestamp_us_and_messages(run.index)
                 read_bytes += sum(map(len, entries[run.index][1]))
             time_us, stored = entries[run.index]
             message = stored[run.offset + position - run.first]
@@ -194,10 +200,13 @@ class Relocator:
         positions = tuple(pending[: len(messages)])
         return RelocateMessages(after, through, positions, tuple(times_us), tuple(messages))
 
-    def _collect_pending_positions(
+    def _next_undelivered_and_scan_end(
         self, after: Position, last: Position
     ) -> tuple[list[Position], Position]:
-        """Return the next positions pending for any consumer, and the last position scanned."""
+        """Return the next messages that any consumer still needs, and the last position scanned.
+
+        The range excludes `after` and includes `last`. One call covers as much as fits in an entry.
+        """
         found: set[Position] = set()
         through = last
         for consumer in self._ledger.consumers.values():
@@ -214,14 +223,16 @@ class Relocator:
             through = Position(positions[RELOCATE_BATCH_MAX] - 1)
         return positions[:RELOCATE_BATCH_MAX], through
 
-    def _warn_cannot_compact(self, reason: str, through: Position) -> None:
+    def _warn_cannot_compact(self, reason: str, last_position: Position) -> None:
         if reason != self._warning:
             self._warning = reason
             self._log.warn(
                 "cannot compact the log past old pending messages of {names}: {why}",
-                names=self._lagging_consumer_names(through), why=reason,
+                names=self._lagging_consumer_names(last_position), why=reason,
             )  # fmt: skip
 
-    def _lagging_consumer_names(self, through: Position) -> str:
-        consumers = self._ledger.consumers.values()
-        return ", ".join(each.definition.name for each in consumers if each.watermark < through)
+    def _lagging_consumer_names(self, last_position: Position) -> str:
+        return ", ".join(each.definition.name for each in self._lagging_consumers(last_position))
+
+    def _lagging_consumers(self, last_position: Position) -> list[Consumer]:
+        return [each for each in self._ledger.consumers.values() if each.watermark < last_position]

@@ -1,9 +1,10 @@
 """Estimation of ``Retry-After`` from the rate at which a backlog drains. No I/O.
 
-The rate is computed from the ledger's settled totals. Every node applies the same entries, so all
-nodes give nearly the same estimate. ``crowd.replica.backpressure`` determines when a backlog is full.
+The rate is computed from the replicated totals of delivered, skipped and dead-lettered messages.
+Every node applies the same entries, so all nodes give nearly the same estimate.
+``crowd.replica.backpressure`` determines when a backlog is full.
 
-The rate is the higher of the averages over the last `SHORT_S` and the last `LONG_S`. The short
+The rate is the higher of the averages over the last `SHORT_WINDOW_S` and `LONG_WINDOW_S`. The short
 window reacts quickly when a consumer recovers, and the long one bridges the pauses of a bursty
 consumer. Overestimating costs a producer one more rejection; underestimating makes it wait
 needlessly. Periods with an empty backlog say nothing about the rate and are excluded.
@@ -28,23 +29,20 @@ WAIT_MIN_S: Final = 1
 WAIT_MAX_S: Final = 3_600
 """Maximum Retry-After. No estimate is meaningful beyond an hour."""
 STALLED_WAIT_MAX_S: Final = 60
-"""Maximum Retry-After while nothing drains. Below it, a backlog stalled for 3 s gives a wait of 3
-s.
-"""
+"""Maximum Retry-After while nothing drains. Below it, the wait equals the length of the stall."""
 MARGIN_SHARE: Final = 64
 """A producer should return when the backlog is 1/64 below its limit, so that slightly earlier
 producers have not refilled it. `MARGIN_S` caps this margin.
 """
 MARGIN_S: Final = 10.0
-"""Maximum time to drain the margin: once some messages fit, waiting longer is pointless.
-"""
+"""Maximum time to drain the margin: once some messages fit, waiting longer is pointless."""
 JITTER_SLOTS: Final = 16
 """Number of groups over which the retries of simultaneously rejected producers are spread."""
 _JITTER_STRIDE: Final = 5
-"""Coprime with `SPREAD`, so that consecutive producers land far apart and every group is used."""
+"""Coprime with `JITTER_SLOTS`, so that consecutive producers land far apart and every group is used."""
 
 
-class BacklogDrainSample(msgspec.Struct, frozen=True, gc=False):
+class _Sample(msgspec.Struct, frozen=True, gc=False):
     at_s: float
     drained: int
 
@@ -53,20 +51,20 @@ class DrainRate:
     """Estimator of how fast a backlog drains, from a cumulative count of bytes or messages."""
 
     def __init__(self) -> None:
-        self._samples: deque[BacklogDrainSample] = deque()
+        self._samples: deque[_Sample] = deque()
 
-    def record_sample(self, now_s: float, drained: int, *, idle: bool = False) -> None:
-        """Record the total amount `drained` from the backlog by monotonic time `now_s`.
+    def record_sample(self, now_s: float, total_drained: int, *, is_empty: bool = False) -> None:
+        """Record how much has left the backlog so far, at monotonic time `now_s`.
 
-        May be called at any frequency. The history is reset if there is nothing to drain (`idle`),
-        or if the total decreased, which means that the ledger was replaced.
+        May be called at any frequency. The history is reset if the backlog `is_empty`, or if the
+        total decreased, which means that the state was replaced by a snapshot.
         """
         samples = self._samples
-        if idle or (samples and drained < samples[-1].drained):
+        if is_empty or (samples and total_drained < samples[-1].drained):
             samples.clear()
         if len(samples) > 1 and samples[-1].at_s - samples[-2].at_s < SAMPLE_INTERVAL_S:
             samples.pop()
-        samples.append(BacklogDrainSample(now_s, drained))
+        samples.append(_Sample(now_s, total_drained))
         while now_s - samples[0].at_s > LONG_WINDOW_S:
             samples.popleft()
 
@@ -78,13 +76,10 @@ class DrainRate:
             return 0.0
         since_s = samples[-1].at_s - SHORT_WINDOW_S
         recent = next(each for each in samples if each.at_s >= since_s)
-        return max(
-            _drain_rate_between_samples(samples[0], samples[-1]),
-            _drain_rate_between_samples(recent, samples[-1]),
-        )
+        return max(_rate_between(samples[0], samples[-1]), _rate_between(recent, samples[-1]))
 
     @property
-    def stalled_s(self) -> float:
+    def seconds_without_progress(self) -> float:
         """Seconds since the backlog last drained at all, up to about `LONG_WINDOW_S`."""
         samples = self._samples
         if not samples:
@@ -92,8 +87,14 @@ class DrainRate:
         first = next(each for each in samples if each.drained == samples[-1].drained)
         return samples[-1].at_s - first.at_s
 
+    def level(self, size: int, limit: int, one_message: int) -> BacklogDrainState:
+        """Combine this drain rate with the backlog's size and limit, in the same unit."""
+        return BacklogDrainState(
+            size, limit, self.per_second, one_message, self.seconds_without_progress
+        )
 
-def _drain_rate_between_samples(first: BacklogDrainSample, last: BacklogDrainSample) -> float:
+
+def _rate_between(first: _Sample, last: _Sample) -> float:
     elapsed_s = last.at_s - first.at_s
     return (last.drained - first.drained) / elapsed_s if elapsed_s >= SAMPLE_INTERVAL_S else 0.0
 
@@ -126,17 +127,15 @@ class BacklogDrainState(msgspec.Struct, frozen=True, gc=False):
         return max(math.ceil(min(excess / self.rate, WAIT_MAX_S)), WAIT_MIN_S)
 
 
-def estimate_retry_after_s(levels: Sequence[BacklogDrainState]) -> int:
-    """Return the estimated seconds until none of `levels` is full, or 0 if none is full now."""
-    return max((level.retry_after_s for level in levels if level.is_full), default=0)
+def estimate_retry_after_s(backlogs: Sequence[BacklogDrainState]) -> int:
+    """Return the estimated seconds until none of `backlogs` is full, or 0 if none is full now."""
+    return max((each.retry_after_s for each in backlogs if each.is_full), default=0)
 
 
-def with_jitter(wait: int, sequence: int) -> int:
-    """Return `wait` with deterministic jitter for the `sequence`-th rejected producer.
+def with_jitter(retry_after_s: int, rejection_number: int) -> int:
+    """Return `retry_after_s` plus a deterministic jitter, so that producers do not retry at once.
 
-    The result ranges from `wait` to 1.5 times `wait`, spanning at least one second, so that
-    producers do not all retry at once.
+    The jitter ranges up to half of `retry_after_s`, and spans at least one second.
     """
-    return (
-        wait + (sequence * _JITTER_STRIDE % JITTER_SLOTS) * (max(1, wait // 2) + 1) // JITTER_SLOTS
-    )
+    slot = rejection_number * _JITTER_STRIDE % JITTER_SLOTS
+    return retry_after_s + slot * (max(1, retry_after_s // 2) + 1) // JITTER_SLOTS

@@ -1,4 +1,4 @@
-"""Timers of the engine, and fail-stop handling of errors in them (I8).
+"""Timers of the engine, and fail-stop handling of errors in them (invariant I8).
 
 A proposal, a peer's message or an fsync requests a tick, and requests are coalesced. A periodic
 tick drives elections and heartbeats. Any exception stops the node, because its state may be

@@ -1,4 +1,7 @@
-"""Restoring of the ledger from a local checkpoint or from the leader's snapshot (D5, D10)."""
+"""Restores the replicated state from a local checkpoint or from the leader's snapshot.
+
+This replaces pysyncobj's snapshot loading, which can lose acknowledged entries (defects D5, D10).
+"""
 
 from __future__ import annotations
 

@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 def build_status_document(engine: Engine) -> dict[str, Any]:
-    """Return the engine's state as JSON-compatible values, with hashes in hexadecimal.
+    """Return this member's Raft, storage and backlog state as JSON-compatible values.
 
-    ``digest`` is the ledger's digest at the last index divisible by 4,096, and ``now`` is its
-    digest at the applied index.
+    Two hexadecimal hashes of the replicated state let operators detect diverged nodes: ``digest``
+    as of the last index divisible by 4,096, and ``now`` as of the applied index.
     """
     raft, journal, ledger = engine.raft, engine.journal, engine.ledger
     latest = max(ledger.digests, default=Index(0))

@@ -283,31 +283,29 @@ KEYED = (
     Mutation(
         "bulk request takes one position",
         "later messages are positioned after the whole bulk request", PROPOSAL,
-        "            first += count or 1\n", "            first += 1\n",
+        "            first_position += count or 1\n", "            first_position += 1\n",
         profile="keys",
     ),
     Mutation(
         "a duplicate takes a position", "reported positions skip duplicates", PROPOSAL,
-        "first += end - offset - sum([size for _, size, _ in own])", "first += end - offset",
+        "first_position += end - offset - sum([size for _, size, _ in own])", "first_position += end - offset",
         profile="keys",
     ),
     Mutation(
         "report key reuse as a duplicate", "a different request with the same key gets an error",
         PROPOSAL,
-        "    if any(position == MISMATCH for _, _, position in own):\n        return None\n", "",
+        "    if any(position == MISMATCH for _, _, position in duplicates):\n", "    if False:\n",
         profile="keys",
     ),
     Mutation(
         "report a duplicate as stored", "a duplicate gets the original's id", PROPOSAL,
-        "    return DuplicateResult(Position(own[0][2])) if own else Position(first)\n",
-        "    return Position(first)\n",
+        "    elif duplicates:\n", "    elif False:\n",
         profile="keys",
     ),
     Mutation(
         "report a duplicate bulk request as stored",
         "a duplicate bulk request gets the originals' ids", PROPOSAL,
-        "        return BulkRequestResult(Position(first), count, replayed)\n",
-        "        return BulkRequestResult(Position(first), count)\n",
+        "group_size, replayed))", "group_size))",
         profile="keys",
     ),
     Mutation(
@@ -318,12 +316,13 @@ KEYED = (
     ),
     Mutation(
         "notify a producer twice", "a producer gets only one result", PROPOSAL,
-        "            if number < self.notified:\n                continue\n", "",
+        "if number >= self.notified:\n                notify_waiter(",
+        "if True:\n                notify_waiter(",
         profile="keys",
     ),
     Mutation(
         "refuse before checking keys", "a node without capacity refuses only new keys", PROPOSER,
-        "        if keys and self._ledger is not None:\n", "        if False:\n",
+        "        if idempotency_keys and self._ledger is not None:\n", "        if False:\n",
         profile="disk",
     ),
     Mutation(

@@ -411,7 +411,7 @@ MUTATIONS = (
     Mutation(
         "single node stops at once",
         "a single-node cluster logs its last proposals before it stops", "crowd/replica/engine.py",
-        "            await self._wait_until_applied()\n", "",
+        "            await self._wait_until_proposals_applied()\n", "",
         test="tests/unit/replica/test_engine.py::test_single_node_persists_final_proposals_before_stopping",
     ),
     # --- The journal (I1, I8, D6 to D9) -----------------------------------------------------------------
@@ -641,7 +641,7 @@ MUTATIONS = (
     Mutation(
         "depose the sender of a large message", "a transfer in progress counts as peer activity",
         "crowd/replica/peer_dispatcher.py",
-        "lambda: self._replica.raft.record_peer_activity(name)", "lambda: None",
+        "lambda: replica.raft.record_peer_activity(peer)", "lambda: None",
         profile="thin", seeds=20,
     ),
     Mutation(

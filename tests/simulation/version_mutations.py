@@ -10,7 +10,7 @@ VERSIONED = (
     Mutation(
         "raise the format despite an old member",
         "every member supports a format before it is raised", FORMATS,
-        "            elif newest < version:\n", "            elif False:\n",
+        "            elif newest < format_version:\n", "            elif False:\n",
         profile="versions",
     ),
     Mutation(
@@ -18,7 +18,7 @@ VERSIONED = (
         "an unreachable member may return with an older version", FORMATS,
         "            if newest is None:\n", "            if False:\n",
         profile="versions",
-        also=((FORMATS, "            elif newest < version:\n", "            elif newest and newest < version:\n"),),
+        also=((FORMATS, "            elif newest < format_version:\n", "            elif newest and newest < format_version:\n"),),
     ),
     Mutation(
         "use a feature before raising the format",
@@ -38,7 +38,7 @@ VERSIONED = (
     Mutation(
         "send WallClockReading to old nodes", "an old node gets no message type that it does not know",
         "crowd/replica/peer_dispatcher.py",
-        "is not None and self._replica.formats.peer_supports_format(name, 2):\n", "is not None:\n",
+        "is not None and self._replica.formats.peer_supports_format(peer, 2):\n", "is not None:\n",
         profile="versions",
     ),
     Mutation(
@@ -50,13 +50,13 @@ VERSIONED = (
     ),
     Mutation(
         "keep a disconnected peer's version", "a peer may reconnect with an older version", FORMATS,
-        "        self._peer_formats.pop(name, None)\n", "        pass\n",
+        "        self._peer_formats.pop(peer, None)\n", "        pass\n",
         profile="versions",
     ),
     Mutation(
         "bootstrap with a new format", "a new log is readable by old nodes",
         "crowd/replica/reconfiguration.py",
-        "members=members, format=BOOTSTRAP_FORMAT)", "members=members, format=2)",
+        "members, format=BOOTSTRAP_FORMAT", "members, format=2",
         profile="versions",
     ),
 )  # fmt: skip

@@ -153,13 +153,13 @@ class Pair:
         replica = SimpleNamespace(
             ledger=self.compacted,
             backpressure=EMPTY_DISK,
-            limits=SimpleNamespace(format_upgrade_log_bytes=0),
+            limits=SimpleNamespace(log_bytes_justifying_format_upgrade=0),
             proposed_index=lambda: self.full.applied_index,
         )
         self.relocator = Relocator(replica, self)
         self.sync()
 
-    def read_time_and_messages(self, index):
+    def read_timestamp_us_and_messages(self, index):
         assert index > self.full.released_index
         return 1_000_000 * index, self.history.commands[index - 2].messages
 
@@ -252,7 +252,7 @@ class Pair:
                 self.compacted.message_run_containing(position),
                 self.compacted.relocations.get(position),
             )
-            time_us, messages = self.read_time_and_messages(run.index)
+            time_us, messages = self.read_timestamp_us_and_messages(run.index)
             found = (
                 messages[run.offset + position - run.first],
                 copy.accepted_us if copy else time_us,

@@ -40,13 +40,13 @@ class Rig:
 
     def drain(self, rate, seconds, *, who=1):
         """Settle consumer `who`'s oldest messages at `rate` per second for `seconds`."""
-        self.backpressure.retry_full_disk_and_should_step_down()
+        self.backpressure.sample_drain_rates()
         for _ in range(seconds):
             self.clock.advance(1.0)
             first = self.history.ledger.watermark(who) + 1
             if rate:
                 self.history.settle(who, (first, first + rate - 1))
-            self.backpressure.retry_full_disk_and_should_step_down()
+            self.backpressure.sample_drain_rates()
         return self
 
     @property
@@ -167,7 +167,7 @@ def test_full_disk_is_rejected_with_fixed_retry_after(space, journal_is_full, re
 def test_ledger_restore_resets_drain_rates():
     rig = Rig(consumer("c", backlog_bytes=1_000)).accept(100).drain(2, 10)
     rig.history.ledger.restore(rig.history.ledger.take_snapshot())
-    rig.backpressure.retry_full_disk_and_should_step_down()
+    rig.backpressure.sample_drain_rates()
     error = rig.backpressure.rejections_by_route()[1]
     assert isinstance(error, BacklogFullError)
     assert error.retry_after_s == 1

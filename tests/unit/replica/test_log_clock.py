@@ -14,7 +14,7 @@ YEAR = 365 * 24 * HOUR
 
 def test_the_first_stamp_is_the_wall_clock():
     clock = LogClock()
-    assert clock.sync_to_majority_wall_clock(WALL, 0.0, 1) == 0
+    assert clock.sync_and_return_jump_us(WALL, 0.0, 1) == 0
     assert clock.next_timestamp_us(WALL, 0.0) == WALL
 
 
@@ -23,7 +23,7 @@ def test_first_stamp_follows_majority_of_clocks():
     clock = LogClock()
     clock.record_peer_clock("b", WALL, 0.0)
     clock.record_peer_clock("c", WALL + S, 0.0)
-    assert clock.sync_to_majority_wall_clock(WALL + HOUR, 0.0, 3) == 0
+    assert clock.sync_and_return_jump_us(WALL + HOUR, 0.0, 3) == 0
     assert clock.next_timestamp_us(WALL + HOUR, 0.0) == WALL + S
 
 
@@ -75,7 +75,7 @@ def test_majority_of_clocks_determines_downtime(own, others, expected):
     clock.advance_to(WALL, 5.0)
     for number, ahead in enumerate(others):
         clock.record_peer_clock(str(number), WALL + ahead, 5.0)
-    assert clock.sync_to_majority_wall_clock(WALL + own, 5.0, 3) == expected
+    assert clock.sync_and_return_jump_us(WALL + own, 5.0, 3) == expected
     assert clock.next_timestamp_us(WALL + own, 5.0) == WALL + max(0, expected)
 
 
@@ -83,23 +83,18 @@ def test_peer_clock_is_extrapolated_and_dropped_on_disconnection():
     clock = LogClock()
     clock.advance_to(WALL, 0.0)
     clock.record_peer_clock("b", WALL + HOUR, 1.0)
-    assert (
-        clock.sync_to_majority_wall_clock(WALL + YEAR, 11.0, 3) == HOUR - S - 11 * S // SLEW_DIVISOR
-    )
+    assert clock.sync_and_return_jump_us(WALL + YEAR, 11.0, 3) == HOUR - S - 11 * S // SLEW_DIVISOR
     clock.forget_peer("b")
-    assert clock.sync_to_majority_wall_clock(WALL + YEAR, 12.0, 3) == 0
+    assert clock.sync_and_return_jump_us(WALL + YEAR, 12.0, 3) == 0
 
 
 def test_single_node_trusts_clock_jump_of_up_to_one_week():
     """A larger jump may be a wrong clock; ignoring it only keeps data longer."""
     clock = LogClock()
     clock.advance_to(WALL, 0.0)
-    assert (
-        clock.sync_to_majority_wall_clock(WALL + TRUSTED_JUMP_US + 1, 0.0, 1)
-        == -TRUSTED_JUMP_US - 1
-    )
+    assert clock.sync_and_return_jump_us(WALL + TRUSTED_JUMP_US + 1, 0.0, 1) == -TRUSTED_JUMP_US - 1
     assert clock.next_timestamp_us(WALL + TRUSTED_JUMP_US + 1, 0.0) == WALL
-    assert clock.sync_to_majority_wall_clock(WALL + TRUSTED_JUMP_US, 0.0, 1) == TRUSTED_JUMP_US
+    assert clock.sync_and_return_jump_us(WALL + TRUSTED_JUMP_US, 0.0, 1) == TRUSTED_JUMP_US
     assert clock.next_timestamp_us(WALL + TRUSTED_JUMP_US, 0.0) == WALL + TRUSTED_JUMP_US
 
 

@@ -72,14 +72,17 @@ def test_drain_rate_uses_short_window_or_last_minute(figures, rate):
 def test_retry_after_equals_stall_duration_up_to_60s(figures, still_s, wait):
     drain = drained(*figures)
     assert drain.per_second == 0
-    assert drain.stalled_s == still_s
-    assert BacklogDrainState(10, 10, drain.per_second, 1, drain.stalled_s).retry_after_s == wait
+    assert drain.seconds_without_progress == still_s
+    assert (
+        BacklogDrainState(10, 10, drain.per_second, 1, drain.seconds_without_progress).retry_after_s
+        == wait
+    )
 
 
 def test_idle_time_does_not_lower_drain_rate():
     drain = drained(*range(60))
-    drain.record_sample(200.0, 60, idle=True)
-    assert (drain.per_second, drain.stalled_s) == (0, 0)
+    drain.record_sample(200.0, 60, is_empty=True)
+    assert (drain.per_second, drain.seconds_without_progress) == (0, 0)
     drain.record_sample(202.0, 100)
     assert drain.per_second == 20
 

@@ -49,11 +49,11 @@ def options_of(command):
 
 def shared_options():
     """Return the options shared by many commands as (syntax, help) pairs."""
-    shown, changing = argparse.ArgumentParser(), argparse.ArgumentParser()
-    arguments.add_connection_options(shown)
-    arguments.add_output_options(shown)
-    arguments.add_wait_options(changing)
-    arguments.add_yes_option(changing)
+    shown, changing = arguments.CommandParser(), arguments.CommandParser()
+    shown.add_connection_options()
+    shown.add_output_options()
+    changing.add_wait_options()
+    changing.add_yes_option()
     return [*options_of(shown).items(), *options_of(changing).items()]
 
 

@@ -7,13 +7,13 @@ itself is started with ``twistd crowd``.
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from crowd import __version__
+from crowd.cli.arguments import CommandParser
 from crowd.cli.terminal import print_error
 from crowd.model.errors import ConfigurationError, CrowdError, UsageError
 
@@ -77,9 +77,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return status
 
 
-def build_parser(only_command: str | None = None) -> argparse.ArgumentParser:
+def build_parser(only_command: str | None = None) -> CommandParser:
     """Return the argument parser. With `only_command`, no other command's module is imported."""
-    parser = argparse.ArgumentParser(
+    parser = CommandParser(
         prog="crowd",
         description="Set up and operate a crowd cluster. To start a node, run `twistd crowd`.",
         epilog="Run `crowd COMMAND --help` for options and examples.",

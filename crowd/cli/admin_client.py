@@ -46,11 +46,75 @@ JsonObject = dict[str, Any]
 
 
 class AdminEndpoint(msgspec.Struct, frozen=True):
-    """A node's admin URL, its token file if known, and a CA file (None: the system's CAs)."""
+    """Client for one node's admin API: its URL, its token file if known, and an optional CA file.
+
+    Requests raise AdminResponseError for an error response, and AdminClientError if the node is
+    unreachable or its response is invalid.
+    """
 
     admin: str
     token_file: Path | None
     cacert: str | None = None
+
+    def read_token(self) -> str:
+        """Read the admin token. Raises CrowdError if the token file is unknown or unreadable."""
+        if self.token_file is None:
+            raise CrowdError(
+                "this command requires the admin token; pass --token-file, or --directory with the node's data directory"
+            )
+        return read_token(self.token_file)
+
+    def read_token_if_available(self) -> str | None:
+        try:
+            return self.read_token()
+        except CrowdError:  # for example, the file belongs to another user
+            return None
+
+    def request(
+        self, method: str, path: str, value: Any = None, *, token: str | None = None
+    ) -> JsonObject:
+        """Send a request with `value` as its JSON body; return the decoded response."""
+        with self._open_response(method, path, token, REQUEST_TIMEOUT_S, value) as response:
+            return msgspec.json.decode(response.read(RESPONSE_BYTES_MAX), type=JsonObject)
+
+    def stream_bytes(self, path: str, *, token: str) -> Iterator[bytes]:
+        """GET a response of any length and yield its chunks."""
+        with self._open_response("GET", path, token, READ_TIMEOUT_S) as response:
+            while chunk := response.read1(CHUNK_BYTES):
+                yield chunk
+
+    def stream_json_lines(self, path: str, *, token: str) -> Iterator[JsonObject]:
+        """GET a newline-delimited JSON stream and yield each object."""
+        with self._open_response("GET", path, token, READ_TIMEOUT_S) as response:
+            while line := response.readline(RESPONSE_BYTES_MAX):
+                yield msgspec.json.decode(line, type=JsonObject)
+
+    @contextmanager
+    def _open_response(
+        self, method: str, path: str, token: str | None, timeout_s: float, value: Any = None
+    ) -> Iterator[HTTPResponse]:
+        """Yield a successful response. Errors in reading or decoding it become AdminClientError."""
+        url = self.admin
+        connection = create_connection(url, timeout_s, self.cacert)
+        headers, body = auth_headers(url, token), None
+        if value is not None:
+            headers["Content-Type"] = "application/json"
+            body = msgspec.json.encode(value)
+        try:
+            connection.request(method, path, body, headers)
+            response = connection.getresponse()
+            if (status := response.status) not in {200, 202}:
+                detail = _format_error_response(url, status, response.read(RESPONSE_BYTES_MAX))
+                raise AdminResponseError(detail, status=status)
+            yield response
+        except msgspec.MsgspecError as error:
+            raise AdminClientError(f"{url}: {describe_connection_error(error, url)}") from error
+        except (OSError, HTTPException) as error:
+            caveat = "" if method == "GET" else "; the request may still have been applied"
+            detail = describe_connection_error(error, url)
+            raise AdminClientError(f"{url}: {detail}{caveat}") from error
+        finally:
+            connection.close()
 
 
 class AdminClientError(CrowdError):
@@ -130,95 +194,15 @@ def _endpoints_from_config_files(
     return [AdminEndpoint(url, token_file) for url, token_file in token_files.items()]
 
 
-def read_admin_token(endpoint: AdminEndpoint) -> str:
-    """Read a node's admin token. Raises CrowdError if the token file is unknown or unreadable."""
-    if endpoint.token_file is None:
-        raise CrowdError(
-            "this command requires the admin token; pass --token-file, or --directory with the node's data directory"
-        )
-    return read_token(endpoint.token_file)
-
-
-def read_token_if_available(endpoint: AdminEndpoint) -> str | None:
-    try:
-        return read_admin_token(endpoint)
-    except CrowdError:  # for example, the file belongs to another user
-        return None
-
-
-def request_json(
-    endpoint: AdminEndpoint, method: str, path: str, value: Any = None, *, token: str | None = None
-) -> JsonObject:
-    """Send a request with `value` as its JSON body; return the decoded response.
-
-    Raises AdminResponseError for an error response, and AdminClientError if the node is unreachable.
-    """
-    with _open_http_response(endpoint, method, path, token, REQUEST_TIMEOUT_S, value) as response:
-        return msgspec.json.decode(response.read(RESPONSE_BYTES_MAX), type=dict[str, Any])
-
-
-def stream_bytes(endpoint: AdminEndpoint, path: str, *, token: str) -> Iterator[bytes]:
-    """GET a response of any length and yield its chunks. Raises AdminClientError."""
-    with _open_http_response(endpoint, "GET", path, token, READ_TIMEOUT_S) as response:
-        while chunk := response.read1(CHUNK_BYTES):
-            yield chunk
-
-
-def stream_json_lines(endpoint: AdminEndpoint, path: str, *, token: str) -> Iterator[JsonObject]:
-    """GET a newline-delimited JSON stream and yield each object. Raises AdminClientError."""
-    with _open_http_response(endpoint, "GET", path, token, READ_TIMEOUT_S) as response:
-        while line := response.readline(RESPONSE_BYTES_MAX):
-            yield msgspec.json.decode(line, type=dict[str, Any])
-
-
-@contextmanager
-def _open_http_response(
-    endpoint: AdminEndpoint,
-    method: str,
-    path: str,
-    token: str | None,
-    timeout_s: float,
-    value: Any = None,
-) -> Iterator[HTTPResponse]:
-    """Yield a successful response. Errors while it is read or decoded become AdminClientError."""
-    admin = endpoint.admin
-    connection = create_connection(admin, timeout_s, endpoint.cacert)
-    headers, body = auth_headers(admin, token), None
-    if value is not None:
-        headers["Content-Type"] = "application/json"
-        body = msgspec.json.encode(value)
-    try:
-        connection.request(method, path, body, headers)
-        response = connection.getresponse()
-        if response.status not in {200, 202}:
-            detail = _format_error_response(
-                admin, response.status, response.read(RESPONSE_BYTES_MAX)
-            )
-            raise AdminResponseError(detail, status=response.status)
-        yield response
-    except msgspec.MsgspecError as error:
-        raise AdminClientError(
-            f"{admin}: invalid response; is this a crowd admin port? Details: {error}"
-        ) from error
-    except (OSError, HTTPException) as error:
-        caveat = "" if method == "GET" else "; the request may still have been applied"
-        raise AdminClientError(
-            f"{admin}: {describe_connection_error(error, admin)}{caveat}"
-        ) from error
-    finally:
-        connection.close()
-
-
 def _format_error_response(admin: str, status: int, payload: bytes) -> str:
     try:
-        problem = msgspec.json.decode(payload, type=dict[str, Any])
+        problem = msgspec.json.decode(payload, type=JsonObject)
     except msgspec.MsgspecError:
         return f"{admin}: responded with HTTP {status}"
     if problem.get("type") == "/problems/unknown-route":
         return f"{admin} runs an older version that does not support this command; upgrade it, or use --admin with an upgraded node"
-    return f"{admin}: {problem.get('title', status)}: {problem.get('detail', '')}".removesuffix(
-        ": "
-    )
+    text = f"{admin}: {problem.get('title', status)}: {problem.get('detail', '')}"
+    return text.removesuffix(": ")
 
 
 def create_connection(address: str, timeout_s: float, cacert: str | None = None) -> HTTPConnection:
@@ -283,7 +267,9 @@ def operator_identity() -> str:
     return quote(f"{user}@{socket.gethostname()}", safe="@.-_+ ")
 
 
-def describe_connection_error(error: OSError | HTTPException, address: str) -> str:
+def describe_connection_error(error: Exception, address: str) -> str:
+    if isinstance(error, msgspec.MsgspecError):
+        return f"invalid response; is this a crowd admin port? Details: {error}"
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
             f"certificate verification failed: {error.verify_message}; "

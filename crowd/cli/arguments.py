@@ -1,11 +1,12 @@
-"""Command-line options, value parsers and completers that several commands share."""
+"""The argument parser of `crowd`, with the options and value parsers that commands share."""
 
 from __future__ import annotations
 
 import argparse
 import re
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from crowd.model.units import (
     format_utc_time,
@@ -16,9 +17,6 @@ from crowd.model.units import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import TypeAlias
-
-    Subcommands: TypeAlias = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
 
 
 WATCH_INTERVAL_S: Final = 2.0
@@ -36,139 +34,133 @@ COMPLETION_TIMEOUT_S: Final = 0.5
 """Timeout for fetching names during shell completion."""
 
 
-def set_command_description(
-    command: argparse.ArgumentParser, description: str, *examples: str
-) -> None:
-    command.description = description
-    command.epilog = "\n".join(["examples:", *(f"  {example}" for example in examples)])
-    command.formatter_class = argparse.RawDescriptionHelpFormatter
+class CommandParser(argparse.ArgumentParser):
+    """Argument parser of one command or subcommand, with methods that add the shared options."""
 
+    def describe(self, description: str, *examples: str) -> None:
+        """Set the description and the example command lines that `--help` prints."""
+        self.description = description
+        self.epilog = "\n".join(["examples:", *(f"  {example}" for example in examples)])
+        self.formatter_class = argparse.RawDescriptionHelpFormatter
 
-def add_subcommand_group(command: argparse.ArgumentParser) -> Subcommands:
-    return command.add_subparsers(title="subcommands", required=True, metavar="SUBCOMMAND")
+    @cached_property
+    def _subcommands(self) -> Any:
+        return self.add_subparsers(title="subcommands", required=True, metavar="SUBCOMMAND")
 
+    def add_subcommand(
+        self, name: str, summary: str, run: Callable[[argparse.Namespace], int], example_args: str
+    ) -> CommandParser:
+        """Add a subcommand, such as the ``list`` of `crowd dead list`, with connection options."""
+        subcommand: CommandParser = self._subcommands.add_parser(name, help=summary)
+        example = f"{subcommand.prog} {example_args}"
+        subcommand.describe(f"{summary[0].upper()}{summary[1:]}.", example)
+        subcommand.add_connection_options()
+        subcommand.set_defaults(run=run)
+        return subcommand
 
-def add_subcommand(
-    group: Subcommands,
-    name: str,
-    summary: str,
-    run: Callable[[argparse.Namespace], int],
-    example: str,
-) -> argparse.ArgumentParser:
-    """Add a subcommand, such as the ``list`` of `crowd dead list`, with the connection options."""
-    subcommand = group.add_parser(name, help=summary)
-    set_command_description(subcommand, f"{summary[0].upper()}{summary[1:]}.", example)
-    add_connection_options(subcommand)
-    subcommand.set_defaults(run=run)
-    return subcommand
+    def add_name_argument(
+        self,
+        flag: str,
+        names_of: Literal["consumers", "members"],
+        metavar: str = "NAME",
+        **more: Any,
+    ) -> None:
+        """Add an argument that the shell completes with consumer or member names from a node."""
+        argument: Any = self.add_argument(flag, metavar=metavar, **more)
+        argument.completer = partial(_fetch_names, names_of)  # argcomplete's convention
 
-
-def add_connection_options(command: argparse.ArgumentParser, *, several: bool = False) -> None:
-    group = command.add_argument_group("connection options")
-    nodes = group.add_mutually_exclusive_group()
-    nodes.add_argument(
-        "--directory",
-        metavar="DIR",
-        help="directory with the nodes' configuration files (*.toml), or one node's data directory",
-    )
-    nodes.add_argument(
-        "--admin",
-        metavar="URL",
-        nargs="+" if several else None,
-        help="URL of a node's admin API, http or https (default: $CROWD_ADMIN)",
-    )
-    group.add_argument(
-        "--token-file",
-        metavar="FILE",
-        help="file with the admin token, for use with --admin (default: $CROWD_TOKEN_FILE)",
-    )
-    group.add_argument(
-        "--cacert",
-        metavar="FILE",
-        help="verify https with this CA bundle (PEM) instead of the system's (default: $CROWD_CACERT)",
-    )
-
-
-def add_json_option(command: argparse.ArgumentParser, output: str = "a JSON object") -> None:
-    command.add_argument("--json", action="store_true", help=f"print {output}")
-
-
-def add_output_options(command: argparse.ArgumentParser, output: str = "a JSON object") -> None:
-    """Add the `--json` and `--watch` options, which select the output format and refresh interval."""
-    add_json_option(command, output)
-    command.add_argument(
-        "--watch",
-        metavar="SECONDS",
-        type=_parse_watch_interval_s,
-        nargs="?",
-        const=WATCH_INTERVAL_S,
-        help=f"refresh the output at this interval until interrupted (default: {WATCH_INTERVAL_S:g})",
-    )
-
-
-def add_wait_options(command: argparse.ArgumentParser, default_s: float = 60.0) -> None:
-    """Add `--wait` (how long to wait for a change to take effect) and `--json`."""
-    command.add_argument(
-        "--wait",
-        metavar="DURATION",
-        type=parse_duration_s,
-        default=default_s,
-        help=f"maximum time to wait for the change to take effect (default: {default_s:g}s)",
-    )
-    add_json_option(command, "one JSON object per change")
-
-
-def add_time_range_options(command: argparse.ArgumentParser, event: str) -> None:
-    """Add `--since` and `--until`. `event` is the verb in their help text, such as "accepted"."""
-    for name, relation in (("--since", "at or after"), ("--until", "before")):
-        text = (
-            f"only messages {event} {relation} this time: 10:03, RFC 3339, '2h ago' or a message ID"
+    def add_connection_options(self, *, multiple_urls: bool = False) -> None:
+        """Add the options that select nodes. With `multiple_urls`, `--admin` takes several."""
+        group = self.add_argument_group("connection options")
+        nodes = group.add_mutually_exclusive_group()
+        nodes.add_argument(
+            "--directory",
+            metavar="DIR",
+            help="directory with the nodes' configuration files (*.toml), or one node's data directory",
         )
-        command.add_argument(name, type=parse_time_or_message_id, metavar="TIME", help=text)
+        nodes.add_argument(
+            "--admin",
+            metavar="URL",
+            nargs="+" if multiple_urls else None,
+            help="URL of a node's admin API, http or https (default: $CROWD_ADMIN)",
+        )
+        group.add_argument(
+            "--token-file",
+            metavar="FILE",
+            help="file with the admin token, for use with --admin (default: $CROWD_TOKEN_FILE)",
+        )
+        group.add_argument(
+            "--cacert",
+            metavar="FILE",
+            help="verify https with this CA bundle (PEM) instead of the system's (default: $CROWD_CACERT)",
+        )
+
+    def add_json_option(self, output: str = "a JSON object") -> None:
+        self.add_argument("--json", action="store_true", help=f"print {output}")
+
+    def add_output_options(self, output: str = "a JSON object") -> None:
+        """Add `--json` and `--watch`, which select the output format and refresh interval."""
+        self.add_json_option(output)
+        self.add_argument(
+            "--watch",
+            metavar="SECONDS",
+            type=_parse_watch_interval_s,
+            nargs="?",
+            const=WATCH_INTERVAL_S,
+            help=f"refresh the output at this interval until interrupted (default: {WATCH_INTERVAL_S:g})",
+        )
+
+    def add_wait_options(self, default_s: float = 60.0) -> None:
+        """Add `--wait` (how long to wait for a change to take effect) and `--json`."""
+        self.add_argument(
+            "--wait",
+            metavar="DURATION",
+            type=parse_duration_s,
+            default=default_s,
+            help=f"maximum time to wait for the change to take effect (default: {default_s:g}s)",
+        )
+        self.add_json_option("one JSON object per change")
+
+    def add_time_range_options(self, help_verb: str) -> None:
+        """Add `--since` and `--until`. Their help begins "only messages `help_verb` ..."."""
+        for name, relation in (("--since", "at or after"), ("--until", "before")):
+            text = f"only messages {help_verb} {relation} this time: 10:03, RFC 3339, '2h ago' or a message ID"
+            self.add_argument(name, type=parse_time_or_message_id, metavar="TIME", help=text)
+
+    def add_paging_options(self) -> None:
+        """Add `--limit` and `--after`. The limit is None unless it was given."""
+        self.add_argument(
+            "--limit",
+            metavar="N",
+            type=parse_positive_int,
+            help=f"maximum number of results (default: {LIMIT_DEFAULT}; unlimited with --json)",
+        )
+        self.add_argument(
+            "--after",
+            metavar="ID",
+            type=parse_page_cursor,
+            help="list only results after this message ID or dead letter number",
+        )
+
+    def add_reveal_option(self) -> None:
+        text = "show the Authorization, Cookie and Proxy-Authorization headers (--json always does)"
+        self.add_argument("--reveal", action="store_true", help=text)
+
+    def add_yes_option(self) -> None:
+        self.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
 
 
-def add_paging_options(command: argparse.ArgumentParser) -> None:
-    """Add `--limit` and `--after`. The limit is None unless it was given."""
-    add = command.add_argument
-    add(
-        "--limit",
-        metavar="N",
-        type=parse_positive_int,
-        help=f"maximum number of results (default: {LIMIT_DEFAULT}; unlimited with --json)",
-    )
-    add(
-        "--after",
-        metavar="ID",
-        type=parse_page_cursor,
-        help="list only results after this message ID or dead letter number",
-    )
+def _fetch_names(names_of: str, parsed_args: argparse.Namespace, **_: Any) -> list[str]:
+    # Imported here so that offline commands do not load the HTTP client.
+    from crowd.cli.admin_client import endpoints_from_options  # noqa: PLC0415
+    from crowd.cli.cluster_status import fetch_node_status  # noqa: PLC0415
 
-
-def add_reveal_option(command: argparse.ArgumentParser) -> None:
-    text = "show the Authorization, Cookie and Proxy-Authorization headers (--json always does)"
-    command.add_argument("--reveal", action="store_true", help=text)
-
-
-def add_yes_option(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
-
-
-def enable_shell_name_completion(argument: argparse.Action, kind: str) -> None:
-    """Complete an argument with names fetched from a node. `kind` is "consumers" or "members"."""
-
-    def fetch_names(parsed_args: argparse.Namespace, **_: Any) -> list[str]:
-        # Imported here so that offline commands do not load the HTTP client.
-        from crowd.cli.admin_client import endpoints_from_options  # noqa: PLC0415
-        from crowd.cli.cluster_status import fetch_node_status  # noqa: PLC0415
-
-        defaults = dict.fromkeys(("admin", "directory", "token_file", "cacert"))
-        for endpoint in endpoints_from_options(argparse.Namespace(**defaults | vars(parsed_args))):
-            status = fetch_node_status(endpoint.admin, endpoint.cacert, COMPLETION_TIMEOUT_S)
-            if kind in status:
-                return [item if isinstance(item, str) else item["name"] for item in status[kind]]
-        return []
-
-    argument.completer = fetch_names  # type: ignore[attr-defined]  # argcomplete's convention
+    defaults = dict.fromkeys(("admin", "directory", "token_file", "cacert"))
+    for endpoint in endpoints_from_options(argparse.Namespace(**defaults | vars(parsed_args))):
+        status = fetch_node_status(endpoint.admin, endpoint.cacert, COMPLETION_TIMEOUT_S)
+        if names_of in status:
+            return [item if isinstance(item, str) else item["name"] for item in status[names_of]]
+    return []
 
 
 def parse_duration_s(text: str) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
@@ -35,14 +35,19 @@ HEADER_BYTES_MAX: Final = 64 << 10
 _LENGTH_BYTES: Final = 4
 _TRAILER_BYTES: Final = _LENGTH_BYTES + hashlib.sha256().digest_size
 
+ClusterAncestors: TypeAlias = dict[str, int]
+"""The clusters that one was restored or recovered from: by cluster ID, the log index that ended it."""
+
+Frame: TypeAlias = list[Any]
+"""A decoded frame of a backup: its type, such as ``"entry"``, followed by its fields."""
+
 decode_frame: Final = msgspec.msgpack.Decoder().decode
 
 
 class BackupHeader(msgspec.Struct, frozen=True):
-    """A backup file's first frame. Nodes of 0.2.0 do not send the last three fields.
+    """A backup file's first frame. Nodes of release 0.2.0 do not send the last three fields.
 
-    ``tag`` identifies the cluster. ``ancestors`` are the clusters that it was restored or recovered from:
-    each one's tag, with the index of the entry that ended it.
+    ``tag`` is the cluster's ID. ``current`` means that the backup has every acknowledged message.
     """
 
     cluster: str
@@ -55,7 +60,7 @@ class BackupHeader(msgspec.Struct, frozen=True):
     messages: int = 0
     current: bool | None = None
     floor_index: int = 0
-    ancestors: dict[str, int] | None = None
+    ancestors: ClusterAncestors | None = None
 
     @property
     def is_full(self) -> bool:
@@ -96,9 +101,8 @@ def read_backup_file_metadata(path: Path) -> BackupFile:
     name = NAME.fullmatch(path.name)
     assert name is not None
     with path.open("rb") as file:
-        header = decode_header(
-            file.read(min(int.from_bytes(file.read(_LENGTH_BYTES)), HEADER_BYTES_MAX))
-        )
+        size_bytes = int.from_bytes(file.read(_LENGTH_BYTES))
+        header = decode_header(file.read(min(size_bytes, HEADER_BYTES_MAX)))
     if header is None:
         raise _corruption_error(path)
     first_index, last_index, last_term = map(int, name.group(2, 3, 4))
@@ -116,7 +120,7 @@ def is_intact(path: Path) -> bool:
         return file.read() == encode_frame(sha256.digest())
 
 
-def read_frames(path: Path) -> Iterator[list[Any]]:
+def read_frames(path: Path) -> Iterator[Frame]:
     """Yield a file's decoded frames. A checksum mismatch raises CorruptDataError after the last."""
     decoder, sha256 = FrameDecoder(), hashlib.sha256()
     previous = b""
@@ -134,7 +138,7 @@ def read_frames(path: Path) -> Iterator[list[Any]]:
         raise _corruption_error(path)
 
 
-def read_ancestor_cluster_tags(path: Path, header: BackupHeader) -> dict[str, int]:
+def read_cluster_ancestors(path: Path, header: BackupHeader) -> ClusterAncestors:
     """Return the clusters that a full backup's cluster was restored or recovered from.
 
     If the header lacks them, they are read from the checkpoint and the entries. A corrupt file has
@@ -144,7 +148,7 @@ def read_ancestor_cluster_tags(path: Path, header: BackupHeader) -> dict[str, in
         return header.ancestors
     if not is_intact(path):
         return {}
-    ancestors: dict[str, int] = {}
+    ancestors: ClusterAncestors = {}
     tag: str | None = None
     checkpoint = CheckpointVerifier(str(path), header.cluster, keep=True)
     for kind, *fields in read_frames(path):

@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
@@ -20,16 +21,17 @@ import msgspec
 from crowd.cli.backup_file import (
     NAME,
     BackupFile,
+    ClusterAncestors,
     is_intact,
-    read_ancestor_cluster_tags,
     read_backup_file_metadata,
+    read_cluster_ancestors,
 )
 from crowd.cli.formatting import format_time
 from crowd.model.errors import CorruptDataError, CrowdError
 from crowd.model.units import format_count, parse_duration_us
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
     from pathlib import Path
 
 DAY_US: Final = 86_400_000_000
@@ -52,19 +54,16 @@ class BackupRetentionPolicy(msgspec.Struct, frozen=True):
 
 def parse_retention(text: str) -> BackupRetentionPolicy:
     """Parse a duration such as ``7d``, or a number of full backups. Raises ValueError."""
-    try:
-        retention = (
-            BackupRetentionPolicy(count=int(text))
-            if text.isdecimal()
-            else BackupRetentionPolicy(0, parse_duration_us(text))
-        )
-    except ValueError:
-        retention = BackupRetentionPolicy()
-    if retention == BackupRetentionPolicy():
-        raise ValueError(
-            f"--keep: found {text!r}; expected a duration such as 7d, or a positive number of full backups"
-        )
-    return retention
+    with suppress(ValueError):
+        if text.isdecimal():
+            retention = BackupRetentionPolicy(count=int(text))
+        else:
+            retention = BackupRetentionPolicy(age_us=parse_duration_us(text))
+        if retention.count or retention.age_us:
+            return retention
+    raise ValueError(
+        f"--keep: found {text!r}; expected a duration such as 7d, or a positive number of full backups"
+    )
 
 
 class BackupFolder:
@@ -90,64 +89,66 @@ class BackupFolder:
     def add_verified_file(self, file: BackupFile) -> None:
         self.files.append(file)
         self._intact.add(file.path)
-        vars(self).pop("newest_clusters", None)
+        vars(self).pop("latest_cluster_ids", None)
 
-    def files_of_cluster(self, tag: str) -> list[BackupFile]:
-        """Return the backup files of cluster `tag` by last log index; on a tie, full ones last."""
-        files = [file for file in self.files if file.header.tag == tag]
+    def files_of_cluster(self, cluster_id: str) -> list[BackupFile]:
+        """Return a cluster's backup files by last log index; on a tie, full ones last."""
+        files = [file for file in self.files if file.header.tag == cluster_id]
         return sorted(files, key=lambda f: (f.last_index, f.is_full, f.header.taken_us))
 
-    def last_log_index(self, tag: str) -> int:
+    def last_log_index(self, cluster_id: str) -> int:
         """Return the highest log index in a cluster's backup files, or 0 if there are none."""
-        return max((file.last_index for file in self.files_of_cluster(tag)), default=0)
+        return max((file.last_index for file in self.files_of_cluster(cluster_id)), default=0)
 
     @cached_property
-    def newest_clusters(self) -> list[str]:
-        """Ids of the backed-up clusters with no restored successor. Only 0.2.0 left several."""
+    def latest_cluster_ids(self) -> list[str]:
+        """The IDs of the folder's clusters, except those from which another of them was restored.
+
+        There is at most one, unless release 0.2.0 wrote backups of unrelated clusters here.
+        """
         tags = {file.header.tag for file in self.files}
         newest = set(tags)
-        for tag in sorted(tags, key=self.last_log_index, reverse=True):
-            if tag in newest and len(newest) > 1:
-                newest -= self._ancestor_cluster_tags(tag).keys()
+        for cluster_id in sorted(tags, key=self.last_log_index, reverse=True):
+            if cluster_id in newest and len(newest) > 1:
+                newest -= self._ancestors_of(cluster_id).keys()
         return sorted(newest)
 
-    def _ancestor_cluster_tags(self, tag: str) -> Mapping[str, int]:
-        files = self.files_of_cluster(tag)
+    def _ancestors_of(self, cluster_id: str) -> ClusterAncestors:
+        files = self.files_of_cluster(cluster_id)
         for file in files:
             if file.header.ancestors is not None:
                 return file.header.ancestors
-        scanned = (
-            read_ancestor_cluster_tags(file.path, file.header) for file in files if file.is_full
-        )
+        scanned = (read_cluster_ancestors(file.path, file.header) for file in files if file.is_full)
         return next(filter(None, scanned), {})
 
-    def describe_cluster(self, tag: str) -> str:
-        """Format a cluster's tag, message count and last backup time."""
-        header = self.files_of_cluster(tag)[-1].header
+    def describe_cluster(self, cluster_id: str) -> str:
+        """Format a cluster's ID, message count and last backup time."""
+        header = self.files_of_cluster(cluster_id)[-1].header
         messages = format_count(header.messages, "message")
-        return f"{tag} ({messages} accepted, last backup {format_time(header.taken_us)})"
+        return f"{cluster_id} ({messages} accepted, last backup {format_time(header.taken_us)})"
 
-    def require_same_or_restored_cluster(self, tag: str, ancestors: Mapping[str, int]) -> None:
-        """Raise CrowdError unless cluster `tag` made this folder's backups, or was restored from them."""
-        newest = self.newest_clusters
-        if not newest or {tag, *ancestors} & set(newest):
+    def require_same_or_restored_cluster(
+        self, cluster_id: str, ancestors: ClusterAncestors
+    ) -> None:
+        """Raise CrowdError unless a cluster made this folder's backups, or was restored from them."""
+        newest = self.latest_cluster_ids
+        if not newest or {cluster_id, *ancestors} & set(newest):
             return
         owners = " and ".join(map(self.describe_cluster, newest))
         raise CrowdError(
-            f"{self.path} holds backups of cluster {owners}, but the node belongs to cluster {tag}, which "
+            f"{self.path} holds backups of cluster {owners}, but the node belongs to cluster {cluster_id}, which "
             "was not restored from it. Nothing was written. If the nodes lost their data, stop them and run "
             "`crowd restore`; to back up a different cluster, use another folder"
         )
 
-    def longest_intact_backup_chain(self, tag: str) -> list[BackupFile]:
+    def longest_intact_backup_chain(self, cluster_id: str) -> list[BackupFile]:
         """Return the intact full and incremental backups that reach furthest in a cluster's log.
 
         Reads all of the cluster's files.
         """
         while True:
-            chain = _longest_backup_chain(
-                [f for f in self.files_of_cluster(tag) if f.path not in self.corrupt]
-            )
+            files = [f for f in self.files_of_cluster(cluster_id) if f.path not in self.corrupt]
+            chain = _longest_backup_chain(files)
             if all(self.verify_file(file.path) for file in chain):
                 return chain
 
@@ -160,15 +161,18 @@ class BackupFolder:
     def expired_backup_files(
         self,
         chain: Sequence[BackupFile],
-        ancestors: Mapping[str, int],
+        ancestors: ClusterAncestors,
         retention: BackupRetentionPolicy,
         now_us: int,
     ) -> list[Path]:
-        """Return the files to delete, given the newest verified `chain` and its cluster's `ancestors`."""
+        """Return the files of a cluster and its `ancestors` that `retention` no longer keeps.
+
+        `chain`, the newest full backup and its incremental ones, is always kept.
+        """
         lineage = [*sorted(ancestors, key=ancestors.__getitem__), chain[0].header.tag]
         groups: list[list[BackupFile]] = [[]]  # older chains, oldest first
         protected = {file.path for file in chain}
-        for file in (file for tag in lineage for file in self.files_of_cluster(tag)):
+        for file in (file for cluster_id in lineage for file in self.files_of_cluster(cluster_id)):
             if file.path not in protected:
                 if file.is_full:
                     groups.append([])

@@ -19,7 +19,6 @@ from crowd.cli.admin_client import (
     JsonObject,
     create_connection,
     describe_connection_error,
-    request_json,
 )
 from crowd.model.errors import CrowdError
 
@@ -42,13 +41,8 @@ def fetch_node_status(
         if response.status != 200:
             return {"admin": address, "error": f"responded with HTTP {response.status}"}
         node: JsonObject = msgspec.json.decode(body, type=JsonObject)
-    except (OSError, HTTPException) as error:
+    except (OSError, HTTPException, msgspec.MsgspecError) as error:
         return {"admin": address, "error": describe_connection_error(error, address)}
-    except msgspec.MsgspecError as error:
-        return {
-            "admin": address,
-            "error": f"invalid response; is this a crowd admin port? Details: {error}",
-        }
     finally:
         connection.close()
     return {"admin": address, **node}
@@ -57,16 +51,18 @@ def fetch_node_status(
 def fetch_statuses_concurrently(
     addresses: Sequence[str],
     *,
-    at: int | None = None,
+    digest_index: int | None = None,
     fetch: Callable[[str], JsonObject] = fetch_node_status,
 ) -> JsonObject:
     """Query all nodes concurrently; return the ``leader``, the ``term`` and the ``nodes``' statuses.
 
-    Each node's ``digest`` is the hash of its replicated state at log index `at`, by default the
-    last multiple of 4,096. It is null if the node no longer has that hash.
+    Each node's ``digest`` is the hash of its replicated state at log index `digest_index`, by
+    default the last multiple of 4,096. It is null if the node no longer has that hash.
     """
     with ThreadPoolExecutor(max(len(addresses), 1)) as threads:
-        nodes = [_add_node_summary_fields(node, at) for node in threads.map(fetch, addresses)]
+        nodes = [
+            _add_node_summary_fields(node, digest_index) for node in threads.map(fetch, addresses)
+        ]
     leaders = [node for node in nodes if node.get("role") == "leader"]
     leader = max(leaders, key=lambda node: node["term"], default=None)
     terms = [node["term"] for node in nodes if "error" not in node]
@@ -77,14 +73,18 @@ def fetch_statuses_concurrently(
     }
 
 
-def _add_node_summary_fields(node: JsonObject, at: int | None) -> JsonObject:
+def _add_node_summary_fields(node: JsonObject, digest_index: int | None) -> JsonObject:
     if "error" in node:
         return node
     digest = node.get("digest")
-    if at is not None:
+    if digest_index is not None:
         now = node.get("now") or {}
-        sha256 = node.get("digests", {}).get(str(at))
-        digest = now if now.get("index") == at else sha256 and {"index": at, "sha256": sha256}
+        sha256 = node.get("digests", {}).get(str(digest_index))
+        digest = (
+            now
+            if now.get("index") == digest_index
+            else sha256 and {"index": digest_index, "sha256": sha256}
+        )
     return node | {
         "commit": node.get("commit_index"),
         "applied": node.get("applied_index"),
@@ -124,11 +124,18 @@ def most_up_to_date_node(status: JsonObject) -> JsonObject:
     return best
 
 
-def fetch_statuses(endpoints: Sequence[AdminEndpoint], *, at: int | None = None) -> JsonObject:
+def endpoint_of(node: JsonObject, endpoints: Sequence[AdminEndpoint]) -> AdminEndpoint:
+    """Return the endpoint from which the status `node` was fetched."""
+    return next(endpoint for endpoint in endpoints if endpoint.admin == node["admin"])
+
+
+def fetch_statuses(
+    endpoints: Sequence[AdminEndpoint], *, digest_index: int | None = None
+) -> JsonObject:
     cacerts = {endpoint.admin: endpoint.cacert for endpoint in endpoints}
     return fetch_statuses_concurrently(
         [endpoint.admin for endpoint in endpoints],
-        at=at,
+        digest_index=digest_index,
         fetch=lambda admin: fetch_node_status(admin, cacerts[admin]),
     )
 
@@ -146,12 +153,11 @@ def select_leader_or_freshest_node(
     if prefer_upgraded:
         nodes = [node for node in status["nodes"] if "version" in node]
         status["nodes"] = nodes or status["nodes"]
-    best = most_up_to_date_node(status)
-    return next(endpoint for endpoint in endpoints if endpoint.admin == best["admin"])
+    return endpoint_of(most_up_to_date_node(status), endpoints)
 
 
 def fetch_cluster_status(
-    endpoints: Sequence[AdminEndpoint], *, at: int | None = None
+    endpoints: Sequence[AdminEndpoint], *, digest_index: int | None = None
 ) -> JsonObject:
     """Fetch the nodes' statuses, plus alerts and unqueried members from the most up-to-date node.
 
@@ -159,32 +165,29 @@ def fetch_cluster_status(
     nodes that were not queried. If a queried node did not respond, disconnected nodes are omitted,
     because it may be one of them. Release 0.1 has no ``/api/cluster``, so such a node is skipped.
     """
-    status = fetch_statuses(endpoints, at=at)
+    status = fetch_statuses(endpoints, digest_index=digest_index)
     responding = [node for node in status["nodes"] if "error" not in node]
     while responding:
         best = most_up_to_date_node(status | {"nodes": responding})
-        endpoint = next(endpoint for endpoint in endpoints if endpoint.admin == best["admin"])
+        endpoint = endpoint_of(best, endpoints)
         try:
-            return _merge_peer_status_reports(status, request_json(endpoint, "GET", "/api/cluster"))
+            return _merge_peer_status_reports(status, endpoint.request("GET", "/api/cluster"))
         except AdminClientError:
             responding.remove(best)
     return status
 
 
-def _merge_peer_status_reports(status: JsonObject, view: JsonObject) -> JsonObject:
-    nodes = {node["name"]: node for node in view.get("nodes", [])}
+def _merge_peer_status_reports(status: JsonObject, overview: JsonObject) -> JsonObject:
+    nodes = {node["name"]: node for node in overview.get("nodes", [])}
     any_unreachable = any("error" in node for node in status["nodes"])
     queried = {node.get("name") for node in status["nodes"]}
-    leader = view.get("leader")
-    if (
-        status["leader"] is None
-        and leader not in queried
-        and nodes.get(leader, {}).get("connected")
-    ):
+    leader = overview.get("leader")
+    is_leader_connected = nodes.get(leader, {}).get("connected")
+    if status["leader"] is None and leader not in queried and is_leader_connected:
         status = status | {"leader": leader}
     others = [
         node
         for name, node in nodes.items()
         if name not in queried and (node["connected"] or not any_unreachable)
     ]
-    return status | {"others": others, "alerts": view.get("alerts", [])}
+    return status | {"others": others, "alerts": overview.get("alerts", [])}

@@ -55,9 +55,6 @@ def format_message(message: JsonObject, *, reveal: bool = False) -> list[str]:
             )
         return lines
     body = base64.b64decode(message["body"])
-    body_lines = [repr(body[:256])[2:-1]] if body else []
-    return [
-        *lines,
-        *body_lines,
-        f"({message['body_bytes']:,} bytes of binary data; use --json to get them)",
-    ]
+    if body:
+        lines.append(repr(body[:256])[2:-1])
+    return [*lines, f"({message['body_bytes']:,} bytes of binary data; use --json to get them)"]

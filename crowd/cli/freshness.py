@@ -14,14 +14,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from crowd.cli.admin_client import (
-    AdminClientError,
-    AdminEndpoint,
-    AdminResponseError,
-    JsonObject,
-    read_admin_token,
-    request_json,
-)
+from crowd.cli.admin_client import AdminClientError, AdminEndpoint, AdminResponseError, JsonObject
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.terminal import print_error
 
@@ -42,20 +35,24 @@ MEMBER_STATES: Final = frozenset({"voter", "learner"})
 _ADVICE: Final = "Check `crowd status`, and run the command against the leader."
 
 
+class _NodeIsolatedError(Exception):
+    """A node cannot tell how far behind it is. The text continues the sentence "node NAME ..."."""
+
+
 def find_staleness_reason(endpoint: AdminEndpoint) -> str | None:
     """Return why a node's state may be out of date, or None if it is current. Raises CrowdError."""
     deadline_s = time.monotonic() + CATCH_UP_TIMEOUT_S
     target: int | None = None
     while True:
-        status = request_json(endpoint, "GET", "/api/status")
-        required = _catch_up_target_index(endpoint, status) if target is None else target
-        if isinstance(required, str):
-            reason = required
-        else:
-            target = required
+        status = endpoint.request("GET", "/api/status")
+        try:
+            if target is None:
+                target = _catch_up_target_index(endpoint, status)
             if status["applied_index"] >= target:
                 return None
             reason = f"is {target - status['applied_index']:,} log entries behind"
+        except _NodeIsolatedError as error:
+            reason = str(error)
         if time.monotonic() >= deadline_s:
             return f"node {status['name']} {reason}"
         time.sleep(POLL_S)
@@ -68,7 +65,7 @@ def require_node_up_to_date(endpoint: AdminEndpoint) -> None:
 
 
 def warn_if_stale(endpoint: AdminEndpoint) -> bool:
-    """Print a warning and return True if a node's state is stale. For read-only commands."""
+    """Return whether a node's state is stale, and print a warning if so. For read-only commands."""
     if reason := find_staleness_reason(endpoint):
         print_error(f"the result may be incomplete or out of date: {reason}. {_ADVICE}")
     return reason is not None
@@ -80,7 +77,7 @@ def fetch_peer_status_reports(endpoint: AdminEndpoint) -> dict[str, JsonObject]:
     Empty for a node of release 0.1, which has no ``/api/cluster``.
     """
     try:
-        nodes = request_json(endpoint, "GET", "/api/cluster")["nodes"]
+        nodes = endpoint.request("GET", "/api/cluster")["nodes"]
     except AdminResponseError as error:
         if error.status != 404:
             raise
@@ -91,28 +88,29 @@ def fetch_peer_status_reports(endpoint: AdminEndpoint) -> dict[str, JsonObject]:
     return {node["name"]: node for node in nodes}
 
 
-def _catch_up_target_index(endpoint: AdminEndpoint, status: JsonObject) -> int | str:
-    """Return the log index at which a node is up to date, or a text on why it is unknown."""
+def _catch_up_target_index(endpoint: AdminEndpoint, status: JsonObject) -> int:
+    """Return the log index that a node must apply to be up to date. Raises _NodeIsolatedError."""
     leader = status["leader"]
     if status["standing"] not in MEMBER_STATES:
-        return "is not a member of a running cluster"
+        raise _NodeIsolatedError("is not a member of a running cluster")
     if leader is None:
-        return "is not connected to a leader"
+        raise _NodeIsolatedError("is not connected to a leader")
     is_leader = leader == status["name"]
     index: int = status["last_index" if is_leader else "commit_index"]
-    view = fetch_peer_status_reports(endpoint) if len(status["members"]) > 1 else {}
-    if not view:
+    reports = fetch_peer_status_reports(endpoint) if len(status["members"]) > 1 else {}
+    if not reports:
         return index
     formats = status["format"]["members"]
     # Peers of release 0.1 (log format 1) report nothing, so a connection has to be enough.
-    responding = {name for name, node in view.items() if node["said"] or formats.get(name) == 1}
+    responding = {name for name, node in reports.items() if node["said"] or formats.get(name) == 1}
     if is_leader:
         voters = {name for name, member in status["members"].items() if member["votes"]}
-        has_quorum = 2 * len(voters & responding) > len(voters)
-        return index if has_quorum else "has lost contact with a quorum"
+        if 2 * len(voters & responding) <= len(voters):
+            raise _NodeIsolatedError("has lost contact with a quorum")
+        return index
     if leader not in responding:
-        return f"has lost contact with leader {leader}"
-    report = view[leader]["said"]
+        raise _NodeIsolatedError(f"has lost contact with leader {leader}")
+    report = reports[leader]["said"]
     return max(index, report["applied_index"]) if report else index
 
 
@@ -124,15 +122,14 @@ def get_json_with_node_failover(
     Raises CrowdError.
     """
     first = select_leader_or_freshest_node(endpoints)
-    last: AdminResponseError | None = None
+    errors = []
     for endpoint in (first, *(endpoint for endpoint in endpoints if endpoint != first)):
         try:
-            token = read_admin_token(endpoint)
+            token = endpoint.read_token()
             is_stale = warn_if_stale(endpoint)  # first: it also explains a 404
-            return request_json(endpoint, "GET", path, token=token), is_stale
+            return endpoint.request("GET", path, token=token), is_stale
         except AdminResponseError as error:
             if error.status != 503:
                 raise
-            last = error
-    assert last is not None
-    raise last
+            errors.append(error)
+    raise errors[-1]

@@ -35,35 +35,25 @@ def load_admin_urls(files: Iterable[Path], *, ignore_invalid: bool = False) -> d
     ConfigurationError, or ValueError for an unusable admin endpoint. With `ignore_invalid`, the files
     may belong to another project, and invalid ones are skipped silently.
     """
-    nodes: list[Configuration] = []
+    token_files: dict[str, Path] = {}
     problems: list[Exception] = []
     for file in files:
         try:
-            node = load_file(file)
-            _node_admin_url(node)
+            configuration = load_file(file)
+            url = _node_admin_url(configuration)
         except (ConfigurationError, ValueError) as error:
             problems.append(error)
-        else:
-            nodes.append(node)
+            continue
+        # Admin ports are on loopback by default, so nodes on different machines can have the same
+        # URL. The node whose token file exists on this machine wins.
+        token = Path(configuration.node.directory) / FILE_NAME
+        if url not in token_files or token.is_file():
+            token_files[url] = token
     if problems and not ignore_invalid:
-        if not nodes:
+        if not token_files:
             raise problems[0]
         for problem in problems:
             print_error(f"WARNING: skipping a node: {problem}")
-    return token_files_by_admin_url(nodes)
-
-
-def token_files_by_admin_url(nodes: Iterable[Configuration]) -> dict[str, Path]:
-    """Map each node's admin URL to its token file.
-
-    Admin ports are on loopback by default, so nodes on different machines can have the same URL. In
-    that case the node whose token file exists on this machine wins.
-    """
-    token_files: dict[str, Path] = {}
-    for configuration in nodes:
-        url, token = _node_admin_url(configuration), Path(configuration.node.directory) / FILE_NAME
-        if url not in token_files or token.is_file():
-            token_files[url] = token
     return token_files
 
 
@@ -90,7 +80,6 @@ def print_config_warnings(configuration: Configuration, prefix: str = "") -> Non
                 f"{prefix}WARNING: route {route.path}: {match[0]} is matched literally; use <name> for one path "
                 "segment, or <path:rest> for the rest of the path"
             )
-    if warning := no_consumer_warning_text(
-        routes_without_consumer(configuration.routes, configuration.consumers)
-    ):
+    unconsumed = routes_without_consumer(configuration.routes, configuration.consumers)
+    if warning := no_consumer_warning_text(unconsumed):
         print_error(f"{prefix}WARNING: {warning}")

@@ -1,7 +1,8 @@
 """Steps shared by the commands that write a stopped node's data: restore, recover and repair.
 
 Restore and recover create a new cluster, whose log ``crowd.storage.repair.offline_node`` writes. It
-has a new tag, so its message IDs cannot collide with any that the old cluster assigned.
+gets a new cluster ID (``tag``), the prefix of every message ID, so its message IDs cannot collide
+with any that the old cluster assigned.
 """
 
 from __future__ import annotations
@@ -57,35 +58,35 @@ def lock_data_directory(directory: Path) -> Lock:
 @contextmanager
 def open_stopped_node_data(configuration: Configuration, directory: Path) -> Iterator[OfflineNode]:
     """Open a stopped node's data for writing. Under root, new files get the directory's owner."""
-    node = configuration.node
+    node, cluster = configuration.node, configuration.cluster_name
     try:
-        with OfflineNode(
-            str(directory), cluster=configuration.cluster_name, node=node.name
-        ) as opened:
+        with OfflineNode(str(directory), cluster=cluster, node=node.name) as opened:
             yield opened
     finally:
         chown_files_if_root(Path(node.directory), directory)
 
 
 def select_new_cluster_members(
-    name: str,
+    node_name: str,
     members_in_log: Mapping[str, str],
     configured: Mapping[str, str],
     *,
-    use_file: bool = False,
+    members_from_config: bool = False,
 ) -> dict[str, str]:
-    """Return the new cluster's members with their addresses.
+    """Return the names and peer addresses of a restored or recovered cluster's members.
 
-    Membership changes are recorded in the log and not in configuration files, so the `members_in_log` members
-    win; a `configured` address overrides a logged one, as in a running node. The file decides only with
-    `use_file`, or where it describes another deployment: no peers on either side, or no name in common.
+    Membership changes are recorded in the log and not in configuration files, so the members are
+    normally `members_in_log`. A `configured` address overrides a logged one, as in a running node.
+
+    The `configured` members are used instead with `members_from_config`, or if they describe
+    another deployment: either side has no peers, or they have no name in common.
     """
     had_peers = any(members_in_log.values())
-    if use_file or not had_peers or not configured.keys() & members_in_log.keys():
-        return {name: "", **configured}
+    if members_from_config or not had_peers or not configured.keys() & members_in_log.keys():
+        return {node_name: "", **configured}
     return {
         each: configured.get(each) or members_in_log.get(each, "")
-        for each in sorted({*members_in_log, name})
+        for each in sorted({*members_in_log, node_name})
     }
 
 
@@ -94,17 +95,21 @@ def _configured_members(configuration: Configuration) -> dict[str, str]:
 
 
 def new_cluster_members(
-    configuration: Configuration, state: ReplayedLogState, *, use_file: bool
+    configuration: Configuration, state: ReplayedLogState, *, members_from_config: bool
 ) -> dict[str, str]:
     name = configuration.node.name
     return select_new_cluster_members(
-        name, state.members, _configured_members(configuration), use_file=use_file
+        name,
+        state.members,
+        _configured_members(configuration),
+        members_from_config=members_from_config,
     )
 
 
-def bootstrap_new_cluster(
+def bootstrap_cluster_with_new_id(
     node: OfflineNode, state: ReplayedLogState, members: Mapping[str, str]
 ) -> str:
+    """Make a stopped node the first member of a new cluster; return the new cluster's ID."""
     tag = secrets.token_hex(4)
     node.force_new_cluster(state, members, tag, time.time_ns() // 1_000)
     return tag
@@ -119,37 +124,39 @@ def summarize_restored_state(state: ReplayedLogState) -> dict[str, Any]:
     }
 
 
-def report_pending_messages(state: ReplayedLogState, report: Callable[[str], None]) -> None:
+def report_undelivered_counts(state: ReplayedLogState, print_text: Callable[[str], None]) -> None:
     summary = summarize_restored_state(state)
     pending = [
         f"{format_count(n, 'message')} for {name}" for name, n in summary["pending"].items() if n
     ]
     letters = format_count(summary["letters"], "dead letter")
-    report(f"Pending: {', '.join(pending) or 'no messages'}; {letters}.")
+    print_text(f"Pending: {', '.join(pending) or 'no messages'}; {letters}.")
 
 
 def print_startup_instructions(
     configuration: Configuration,
     members: Mapping[str, str],
-    tag: str,
-    report: Callable[[str], None],
+    cluster_id: str,
+    print_text: Callable[[str], None],
 ) -> None:
     name = configuration.node.name
     for other, address in _configured_members(configuration).items():
         if other not in members:
-            report(
+            print_text(
                 f"{other} is in cluster.peers but was not a member. To add it: crowd member add {other} {address}"
             )
-    report(
+    print_text(
         "Positions will be reused. If a consumer detects duplicates by storing the highest Crowd-Position it has seen, reset the stored position."
     )
-    report(f"Start {name}: it delivers the pending messages. New message IDs begin with {tag}.")
+    print_text(
+        f"Start {name}: it delivers the pending messages. New message IDs begin with {cluster_id}."
+    )
     if others := sorted(members.keys() - {name}):
-        report(
+        print_text(
             f"Then start {', '.join(others)} with empty directories: they copy the data and become voters."
         )
 
 
-def add_members_option(command: argparse.ArgumentParser, source: str) -> None:
-    text = f"source of the member list: 'data' (the default) reads {source}; 'file' reads cluster.peers in FILE"
+def add_members_option(command: argparse.ArgumentParser, data_description: str) -> None:
+    text = f"source of the member list: 'data' (the default) reads {data_description}; 'file' reads cluster.peers in FILE"
     command.add_argument("--members", choices=("data", "file"), default="data", help=text)

@@ -10,6 +10,7 @@ import msgspec
 
 from crowd.cli.admin_client import AdminResponseError
 from crowd.cli.terminal import (
+    CLEAR_LINE,
     SeverityColor,
     can_redraw,
     colorize,
@@ -40,21 +41,30 @@ def fetch_and_print(
     return print_output(options, lambda: CommandOutput(value := fetch(), format_lines(value)))
 
 
-def print_output(options: argparse.Namespace, fetch: Callable[[], CommandOutput]) -> int:
-    """Print the result of `fetch`, honoring `--json` and `--watch`; return the exit status."""
+def print_output(options: argparse.Namespace, get_output: Callable[[], CommandOutput]) -> int:
+    """Print a command's result, honoring `--json` and `--watch`; return its exit status."""
     if getattr(options, "watch", None) is not None:
-        return _print_until_interrupted(options, fetch)
-    output = fetch()
-    print_line(render_output(output, as_json=options.json))
+        return _print_until_interrupted(options, get_output)
+    output = get_output()
+    print_line(_render_output(output, as_json=options.json))
     return output.status
 
 
-def render_output(output: CommandOutput, *, as_json: bool) -> str:
+def print_json(value: Any) -> None:
+    print_line(msgspec.json.encode(value).decode())
+
+
+def text_printer(options: argparse.Namespace) -> Callable[[str], None]:
+    """Return the function that prints text lines: to standard error if `--json` is given."""
+    return print_error if options.json else print_line
+
+
+def _render_output(output: CommandOutput, *, as_json: bool) -> str:
     return msgspec.json.encode(output.value).decode() if as_json else "\n".join(output.lines)
 
 
 def _print_until_interrupted(
-    options: argparse.Namespace, fetch: Callable[[], CommandOutput]
+    options: argparse.Namespace, get_output: Callable[[], CommandOutput]
 ) -> int:
     """Repeat the output until Ctrl-C, continuing while nodes are unreachable.
 
@@ -67,7 +77,7 @@ def _print_until_interrupted(
         while True:
             failure = ""
             try:
-                text = render_output(fetch(), as_json=options.json)
+                text = _render_output(get_output(), as_json=options.json)
             except CrowdError as error:
                 if _is_permanent_error(error):
                     raise
@@ -83,7 +93,7 @@ def _print_until_interrupted(
         return 0
     finally:
         if screen is not None:
-            screen.clear_current_line()
+            print(CLEAR_LINE, end="", flush=True)  # erase the ^C that the terminal echoed
 
 
 def _is_permanent_error(error: CrowdError) -> bool:
@@ -96,7 +106,7 @@ class _WatchModeDisplay:
     """Redraws text in place on a terminal, truncated to the terminal's height."""
 
     def __init__(self) -> None:
-        self._drawn = 0
+        self._drawn_lines = 0
 
     def draw(self, text: str, failure: str, interval_s: float) -> None:
         """Replace the previous output with `text` and a footer with the time or the error."""
@@ -113,10 +123,6 @@ class _WatchModeDisplay:
         if len(lines) > rows_free:
             lines = [*lines[:rows_free], f"({len(lines) - rows_free} more lines)"]
         # Turn off auto-wrap while drawing: a wrapped line would make the line count wrong.
-        up = f"\x1b[{self._drawn}A" if self._drawn else ""
+        up = f"\x1b[{self._drawn_lines}A" if self._drawn_lines else ""
         print(f"\r{up}\x1b[J\x1b[?7l" + "\n".join([*lines, *footer]) + "\x1b[?7h", flush=True)
-        self._drawn = len(lines) + len(footer)
-
-    def clear_current_line(self) -> None:
-        """Erase the ^C that the terminal echoed."""
-        print("\r\x1b[K", end="", flush=True)
+        self._drawn_lines = len(lines) + len(footer)

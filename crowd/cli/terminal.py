@@ -73,11 +73,9 @@ def colorize(text: str, severity: SeverityColor | None, stream: TextIO | None = 
 
     Honors ``NO_COLOR`` (https://no-color.org).
     """
-    use_color = severity is not None and text and not os.environ.get("NO_COLOR")
-    if not use_color or not can_redraw(stream or sys.stdout):
+    if severity is None or not text or os.environ.get("NO_COLOR"):
         return text
-    assert severity is not None
-    return f"\x1b[{severity.value}m{text}\x1b[m"
+    return f"\x1b[{severity.value}m{text}\x1b[m" if can_redraw(stream or sys.stdout) else text
 
 
 class ProgressLine:
@@ -124,19 +122,16 @@ def format_table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> l
     """Format a table with aligned columns. Integers are right-aligned, and None is a dash."""
     cells = [["-" if value is None else str(value) for value in row] for row in rows]
     widths = [max(map(_visible_width, column)) for column in zip(headings, *cells, strict=True)]
-    right = [
-        bool(rows) and all(value is None or isinstance(value, int) for value in column)
-        for column in zip(*rows, strict=True)
-    ] or [False] * len(headings)
-    return [
-        "  ".join(
-            " " * (width - _visible_width(text)) + text
-            if number
-            else text + " " * (width - _visible_width(text))
-            for text, width, number in zip(line, widths, right, strict=True)
-        ).rstrip()
-        for line in (headings, *cells)
+    are_numeric = [
+        bool(rows) and all(isinstance(row[column], int | None) for row in rows)
+        for column in range(len(headings))
     ]
+
+    def pad(text: str, width: int, is_numeric: bool) -> str:  # noqa: FBT001  called by `map`
+        padding = " " * (width - _visible_width(text))
+        return padding + text if is_numeric else text + padding
+
+    return ["  ".join(map(pad, line, widths, are_numeric)).rstrip() for line in (headings, *cells)]
 
 
 def _visible_width(text: str) -> int:

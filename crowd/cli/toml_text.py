@@ -18,22 +18,16 @@ def format_toml(content: dict[str, Any]) -> str:
 
     Supports strings, integers, floats, booleans, and lists and dicts of these.
     """
-    parts = [f"{_format_key(key)} = {_format_value(value)}" for key, value in content.items()
-             if not _is_table(value)]  # fmt: skip
+    scalars, tables = {}, []
     for key, value in content.items():
         if isinstance(value, dict):
-            parts.append("\n".join([f"[{_format_key(key)}]", *_format_key_value_lines(value)]))
-        elif _is_table(value):
-            parts += [
-                "\n".join([f"[[{_format_key(key)}]]", *_format_key_value_lines(table)])
-                for table in value
-            ]
-    return "\n\n".join(parts) + "\n"
-
-
-def _is_table(value: Any) -> bool:
-    tables = isinstance(value, list) and value and all(isinstance(item, dict) for item in value)
-    return isinstance(value, dict) or bool(tables)
+            tables.append((f"[{_format_key(key)}]", value))
+        elif isinstance(value, list) and value and all(isinstance(item, dict) for item in value):
+            tables += [(f"[[{_format_key(key)}]]", table) for table in value]
+        else:
+            scalars[key] = value
+    sections = ["\n".join([header, *_format_key_value_lines(table)]) for header, table in tables]
+    return "\n\n".join([*_format_key_value_lines(scalars), *sections]) + "\n"
 
 
 def _format_key_value_lines(table: dict[str, Any]) -> list[str]:

@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
-from crowd.cli.admin_client import AdminEndpoint, read_admin_token, stream_json_lines
+from crowd.cli.admin_client import AdminEndpoint
 from tests.bench.backlog_memory import resident_mib
 from tests.bench.bulk import ELEMENT, ELEMENT_BYTES, Connection, load
 from tests.bench.varied import Nodes
@@ -69,9 +69,7 @@ def search(endpoint, text):
     """Run a search, assert that it is complete, and return (start, end, matches)."""
     began_s = time.time()
     query = urlencode({"text": text, "within": "10 min"})
-    lines = list(
-        stream_json_lines(endpoint, f"/api/find?{query}", token=read_admin_token(endpoint))
-    )
+    lines = list(endpoint.stream_json_lines(f"/api/find?{query}", token=endpoint.read_token()))
     coverage = lines[-1]["looked"]
     assert coverage["end"] == "all", coverage
     return began_s, time.time(), sum("id" in line for line in lines)

@@ -160,7 +160,7 @@ class SimulatedSource:
                 json.loads(replies[0].body)["detail"], status=replies[0].status
             )
 
-    def is_legacy_backup_up_to_date(self, last_index):
+    def guess_if_backup_is_current(self, last_index):
         raise AssertionError("must be called only for a 0.2.0 node")
 
     def report_backup_verified(self, header):

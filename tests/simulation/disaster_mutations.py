@@ -11,7 +11,7 @@ OFFLINE = "crowd/storage/repair/offline_node.py"
 DISASTERS = (
     Mutation(
         "backup of any cluster", "a folder belongs to one lineage", FOLDER,
-        "if not newest or {tag, *ancestors} & set(newest):", "if True:", test=SIMULATION,
+        "if not newest or {cluster_id, *ancestors} & set(newest):", "if True:", test=SIMULATION,
     ),
     Mutation(
         "backup without a quorum", "a current backup has every acknowledged write",
@@ -28,7 +28,7 @@ DISASTERS = (
     ),
     Mutation(
         "restore uses the file's members", "the members come from the log", "crowd/cli/offline.py",
-        "if use_file or not had_peers", "if True or not had_peers", test=SIMULATION,
+        "if members_from_config or not had_peers", "if True or not had_peers", test=SIMULATION,
     ),
     Mutation(
         "restore omits dead letters", "a backup carries the letters' bytes", "crowd/cli/commands/restore.py",

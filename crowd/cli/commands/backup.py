@@ -14,8 +14,9 @@ from __future__ import annotations
 import hashlib
 import os
 from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -24,19 +25,16 @@ from crowd.cli.admin_client import (
     AdminResponseError,
     JsonObject,
     endpoints_from_options,
-    read_admin_token,
-    request_json,
-    stream_bytes,
 )
-from crowd.cli.arguments import add_connection_options, add_json_option, set_command_description
 from crowd.cli.backup_file import (
     BackupFile,
     BackupHeader,
+    ClusterAncestors,
     decode_frame,
     decode_header,
     is_intact,
-    read_ancestor_cluster_tags,
     read_backup_file_metadata,
+    read_cluster_ancestors,
 )
 from crowd.cli.backup_folder import BackupFolder, BackupRetentionPolicy, parse_retention
 from crowd.cli.cluster_status import fetch_statuses
@@ -51,14 +49,15 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Generator, Iterator, Sequence
 
+    from crowd.cli.arguments import CommandParser
+
 UNAVAILABLE: Final = 503
 
 _END_FRAME_BYTES_MAX: Final = 64
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Back up a cluster to a folder. The backup is incremental if the folder already has one.",
         "crowd backup /srv/crowd-backup --keep 7d",
     )
@@ -70,8 +69,8 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         help="how long to keep backups, such as 7d, or how many full backups to keep "
         "(default: delete nothing)",
     )
-    add_json_option(command)
-    add_connection_options(command)
+    command.add_json_option()
+    command.add_connection_options()
     command.set_defaults(run=run_backup)
 
 
@@ -112,9 +111,7 @@ def run_backup(options: argparse.Namespace) -> int:
         "newest_us": header.log_time_us,
         "pruned": [str(path) for path in result.pruned],
     }
-    return print_output(
-        options, lambda: CommandOutput(value, lines, status=0 if result.current else 1)
-    )
+    return print_output(options, lambda: CommandOutput(value, lines, int(not result.current)))
 
 
 def _format_summary(result: BackupResult, size_bytes: int) -> str:
@@ -129,47 +126,41 @@ def _format_summary(result: BackupResult, size_bytes: int) -> str:
 class BackupDownloadSource(Protocol):
     """Interface of a node from which backups are downloaded. The methods raise CrowdError."""
 
-    def download(self, query: str) -> Generator[bytes, None, None]:
-        """Yield the response to ``GET /api/backup?query``; a rejection is an AdminResponseError."""
+    def download(self, query_string: str) -> Generator[bytes, None, None]:
+        """Yield the response to ``GET /api/backup``. A rejection is an AdminResponseError."""
 
-    def is_legacy_backup_up_to_date(self, last_index: int) -> bool:
-        """Estimate whether a backup from a 0.2.0 node has every acknowledged message."""
+    def guess_if_backup_is_current(self, last_index: int) -> bool:
+        """Guess if a backup has every acknowledged message. Release 0.2.0 does not report that."""
 
     def report_backup_verified(self, header: BackupHeader) -> None:
         """Report that the backup with this header is stored and verified."""
 
 
+@dataclass(frozen=True)
 class AdminApiBackupSource:
     """Client that downloads backups through a node's admin API.
 
     `status` is the node's ``/api/status`` from before the backup.
     """
 
-    def __init__(self, endpoint: AdminEndpoint, status: JsonObject) -> None:
-        self._endpoint = endpoint
-        self._status = status
+    endpoint: AdminEndpoint
+    status: JsonObject
 
-    def download(self, query: str) -> Generator[bytes, None, None]:
-        yield from stream_bytes(
-            self._endpoint, f"/api/backup?{query}", token=read_admin_token(self._endpoint)
-        )
+    def download(self, query_string: str) -> Generator[bytes, None, None]:
+        token = self.endpoint.read_token()
+        yield from self.endpoint.stream_bytes(f"/api/backup?{query_string}", token=token)
 
-    def is_legacy_backup_up_to_date(self, last_index: int) -> bool:
-        """Guess whether a 0.2.0 node's backup is up to date: a connected voter sent all commits."""
-        status = self._status
+    def guess_if_backup_is_current(self, last_index: int) -> bool:
+        """Return whether the node was a connected voter and sent all of its committed entries."""
+        status = self.status
         is_connected = status.get("leader") is not None and status.get("standing") == "voter"
         return is_connected and last_index >= min(status["commit_index"], status["durable_index"])
 
     def report_backup_verified(self, header: BackupHeader) -> None:
         """Report a verified backup to the node, which updates its last-backup metric."""
         body = {"tag": header.tag, "taken_us": header.taken_us}
-        request_json(
-            self._endpoint,
-            "POST",
-            "/api/backup/verified",
-            body,
-            token=read_admin_token(self._endpoint),
-        )
+        token = self.endpoint.read_token()
+        self.endpoint.request("POST", "/api/backup/verified", body, token=token)
 
 
 def backup_sources_followers_first(
@@ -185,6 +176,12 @@ def backup_sources_followers_first(
     nodes = {node["admin"]: node for node in fetch_statuses(endpoints)["nodes"]}
     pairs = sorted(((endpoint, nodes[endpoint.admin]) for endpoint in endpoints), key=rank)
     return [AdminApiBackupSource(*pair) for pair in pairs]
+
+
+class _DownloadedBackup(NamedTuple):
+    header: BackupHeader
+    last_index: int
+    last_term: int
 
 
 class BackupResult(msgspec.Struct):
@@ -241,46 +238,40 @@ def take_backup(
         return result
 
 
+@dataclass(frozen=True)
 class _BackupRun:
     """One run of `crowd backup`, which holds the backup folder's lock."""
 
-    def __init__(
-        self,
-        folder: BackupFolder,
-        part: Path,
-        retention: BackupRetentionPolicy | None,
-        progress: Callable[[str], None],
-        *,
-        full: bool,
-    ) -> None:
-        self._folder, self._part, self._keep = folder, part, retention
-        self._progress, self._full = progress, full
+    folder: BackupFolder
+    temporary_file: Path
+    retention: BackupRetentionPolicy | None
+    progress: Callable[[str], None]
+    full: bool
 
     def download_and_store_backup(
         self, source: BackupDownloadSource, *, allow_stale: bool
     ) -> BackupResult:
         """Download and store one backup. Raises CrowdError before anything in the folder has changed."""
-        folder = self._folder
+        folder = self.folder
         suffix = "&stale=allow" if allow_stale else ""
         chain = self._find_backup_chain_to_extend()
         received = None
         if chain:
-            query = f"after={chain[-1].last_index}&term={chain[-1].last_term}{suffix}"
+            query_string = f"after={chain[-1].last_index}&term={chain[-1].last_term}{suffix}"
             received = self._download_and_verify(
-                source, query, lambda header: self._is_offered_backup_acceptable(header, chain)
+                source,
+                query_string,
+                lambda header: self._is_offered_backup_acceptable(header, chain),
             )
         received = received or self._download_and_verify(
             source, f"after=0&term=0{suffix}", lambda _: True
         )
         assert received is not None
-        header, last_index, last_term = received
-        ancestors = self._find_ancestor_clusters(header, chain)
+        header, last_index, _ = received
+        ancestors = self._read_cluster_ancestors(header, chain)
         folder.require_same_or_restored_cluster(header.tag, ancestors)
-        current = (
-            source.is_legacy_backup_up_to_date(last_index)
-            if header.current is None
-            else header.current
-        )
+        if (current := header.current) is None:
+            current = source.guess_if_backup_is_current(last_index)
         if last_index < folder.last_log_index(header.tag):
             raise CrowdError(
                 f"node {header.node} has entries up to {last_index}, the newest from "
@@ -290,23 +281,32 @@ class _BackupRun:
             )
         warnings = self._warnings_about_other_clusters(header.tag, ancestors)
         has_entries = header.is_full or header.first_index <= last_index
-        written = has_entries and self._rename_to_final_backup_file(header, last_index, last_term)
+        written = has_entries and self._add_to_folder_if_new(received)
         chain = folder.longest_intact_backup_chain(header.tag)
         warnings += [f"{path} is corrupt and is not used" for path in sorted(folder.corrupt)]
         result = BackupResult(chain[-1], header, written, current, warnings=warnings)
-        if current:
-            self._report_backup_and_delete_expired(source, result, chain, ancestors)
+        if current and header.current is not None:  # a 0.2.0 node has no such metric
+            try:
+                source.report_backup_verified(header)
+            except CrowdError as error:
+                result.warnings.append(f"the node could not record the backup's time: {error}")
+        if current and (retention := self.retention) is not None:
+            result.pruned = folder.expired_backup_files(
+                chain, ancestors, retention, header.taken_us
+            )
+            for path in result.pruned:
+                path.unlink()
         return result
 
     def _find_backup_chain_to_extend(self) -> list[BackupFile]:
         """Return the verified backups that the next one can extend; empty if it must be full."""
-        folder = self._folder
-        if self._full or not folder.files:
+        folder = self.folder
+        if self.full or not folder.files:
             return []
         tag = max(
-            folder.newest_clusters, key=lambda t: folder.files_of_cluster(t)[-1].header.taken_us
+            folder.latest_cluster_ids, key=lambda t: folder.files_of_cluster(t)[-1].header.taken_us
         )
-        self._progress("verifying earlier backups")
+        self.progress("verifying earlier backups")
         chain = folder.longest_intact_backup_chain(tag)
         return chain if chain and chain[-1].last_index == folder.last_log_index(tag) else []
 
@@ -322,22 +322,26 @@ class _BackupRun:
         if header.floor_index >= full.first_index:
             return False
         age_us = header.taken_us - full.header.taken_us
-        return self._keep is None or len(chain) == 1 or age_us < self._keep.full_backup_interval_us
+        return (
+            self.retention is None
+            or len(chain) == 1
+            or age_us < self.retention.full_backup_interval_us
+        )
 
-    def _find_ancestor_clusters(
+    def _read_cluster_ancestors(
         self, header: BackupHeader, chain: Sequence[BackupFile]
-    ) -> dict[str, int]:
+    ) -> ClusterAncestors:
         if header.ancestors is not None:
             return header.ancestors
-        if all(file.header.tag == header.tag for file in self._folder.files):
+        if all(file.header.tag == header.tag for file in self.folder.files):
             return {}  # no need to scan a backup from a 0.2.0 node
         if header.is_full:
-            return read_ancestor_cluster_tags(self._part, header)
-        return read_ancestor_cluster_tags(chain[0].path, chain[0].header)
+            return read_cluster_ancestors(self.temporary_file, header)
+        return read_cluster_ancestors(chain[0].path, chain[0].header)
 
-    def _warnings_about_other_clusters(self, tag: str, ancestors: dict[str, int]) -> list[str]:
-        folder, warnings = self._folder, []
-        for other in folder.newest_clusters:
+    def _warnings_about_other_clusters(self, tag: str, ancestors: ClusterAncestors) -> list[str]:
+        folder, warnings = self.folder, []
+        for other in folder.latest_cluster_ids:
             if other != tag and other not in ancestors:
                 warnings.append(
                     f"{folder.path} also holds backups of the unrelated cluster {folder.describe_cluster(other)}. "
@@ -351,21 +355,24 @@ class _BackupRun:
         return warnings
 
     def _download_and_verify(
-        self, source: BackupDownloadSource, query: str, should_keep: Callable[[BackupHeader], bool]
-    ) -> tuple[BackupHeader, int, int] | None:
-        """Write a backup to the temporary file and verify it; return its header, last index and term.
-
-        Returns None early if `should_keep` rejects the header.
-        """
+        self,
+        source: BackupDownloadSource,
+        query_string: str,
+        should_keep: Callable[[BackupHeader], bool],
+    ) -> _DownloadedBackup | None:
+        """Download a backup to the temporary file and verify it; None if `should_keep` declines."""
         decoder, sha256 = FrameDecoder(), hashlib.sha256()
         header: BackupHeader | None = None
         end: list[Any] = []
-        self._part.touch(0o640)
-        with self._part.open("wb") as file, closing(source.download(query)) as chunks:
+        self.temporary_file.touch(0o640)
+        with (
+            self.temporary_file.open("wb") as file,
+            closing(source.download(query_string)) as chunks,
+        ):
             for chunk in chunks:
                 file.write(chunk)
                 sha256.update(chunk)
-                self._progress(f"{file.tell() / 1e6:,.0f} MB copied")
+                self.progress(f"{file.tell() / 1e6:,.0f} MB copied")
                 for frame in decoder.feed(chunk):
                     if header is None:
                         if (header := decode_header(frame)) is None:
@@ -381,19 +388,16 @@ class _BackupRun:
             file.write(encode_frame(sha256.digest()))
             file.flush()
             os.fsync(file.fileno())  # make the content durable before the rename
-        self._progress("verifying")
-        if not is_intact(self._part):
-            raise CrowdError(f"{self._part} differs from what was written; check the disk")
-        return header, end[1], end[2]
+        self.progress("verifying")
+        if not is_intact(self.temporary_file):
+            raise CrowdError(f"{self.temporary_file} differs from what was written; check the disk")
+        return _DownloadedBackup(header, end[1], end[2])
 
-    def _rename_to_final_backup_file(
-        self, header: BackupHeader, last_index: int, last_term: int
-    ) -> bool:
+    def _add_to_folder_if_new(self, backup: _DownloadedBackup) -> bool:
         """Rename the temporary file into place; return False if the same backup already exists."""
-        folder = self._folder
-        prefix = (
-            f"{'full' if header.is_full else 'more'}-{header.first_index:016d}-{last_index:016d}"
-        )
+        folder, (header, last_index, last_term) = self.folder, backup
+        kind = "full" if header.is_full else "more"
+        prefix = f"{kind}-{header.first_index:016d}-{last_index:016d}"
         own = {file.path for file in folder.files_of_cluster(header.tag)}
         digits = 6
         # A corrupt file, or another cluster's, may have the name. Every version reads a longer term.
@@ -401,30 +405,10 @@ class _BackupRun:
             if path in own and folder.verify_file(path):
                 return False
             digits += 1
-        self._part.rename(path)
+        self.temporary_file.rename(path)
         DiskFileSystem().sync_directory(str(folder.path))  # durable before any pruning
         folder.add_verified_file(read_backup_file_metadata(path))
         return True
-
-    def _report_backup_and_delete_expired(
-        self,
-        source: BackupDownloadSource,
-        result: BackupResult,
-        chain: Sequence[BackupFile],
-        ancestors: dict[str, int],
-    ) -> None:
-        header = result.header
-        if header.current is not None:  # a 0.2.0 node has no such metric
-            try:
-                source.report_backup_verified(header)
-            except CrowdError as error:
-                result.warnings.append(f"the node could not record the backup's time: {error}")
-        if self._keep is not None:
-            result.pruned = self._folder.expired_backup_files(
-                chain, ancestors, self._keep, header.taken_us
-            )
-            for path in result.pruned:
-                path.unlink()
 
 
 @contextmanager

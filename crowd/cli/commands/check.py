@@ -3,49 +3,53 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.cli.arguments import add_json_option, set_command_description
 from crowd.cli.node_configs import print_config_warnings
 from crowd.cli.terminal import SeverityColor, colorize, print_error, print_line
-from crowd.config.loader import Configuration, load_with_settings_report
-from crowd.config.table_reader import REQUIRED, EffectiveSetting
+from crowd.config.loader import load_with_settings_report
+from crowd.config.table_reader import REQUIRED
 from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
     import argparse
 
+    from crowd.cli.arguments import CommandParser
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Validate configuration files and print their effective settings, including defaults.",
         "crowd check /etc/crowd/node.toml",
     )
     command.add_argument("files", metavar="FILE", nargs="+")
-    add_json_option(command, "one JSON object per file")
+    command.add_json_option("one JSON object per file")
     command.set_defaults(run=run_check)
 
 
 def run_check(options: argparse.Namespace) -> int:
     all_problems: list[str] = []
     for file in options.files:
-        configuration, settings, warnings, problems = _load_settings_and_problems(file)
+        problems: tuple[str, ...] = ()
+        try:
+            configuration, settings, warnings = load_with_settings_report(file)
+        except ConfigurationError as error:
+            configuration, settings, warnings, problems = None, (), (), error.problems
         all_problems += problems
         if options.json:
-            result: dict[str, Any] = {
+            result = {
                 "file": file,
                 "good": not problems,
                 "problems": problems,
                 "warnings": warnings,
             }
-            result["settings"] = [
+            shown = [
                 msgspec.structs.replace(each, default=None) if each.default is REQUIRED else each
                 for each in settings
             ]
-            print_line(msgspec.json.encode(result).decode())
+            print_line(msgspec.json.encode(result | {"settings": shown}).decode())
         elif not problems:
             print_line(f"{file}: {colorize('valid', SeverityColor.GOOD)}")
             for setting in settings:
@@ -59,12 +63,3 @@ def run_check(options: argparse.Namespace) -> int:
         for problem in all_problems:
             print_error(colorize(problem, SeverityColor.BAD, sys.stderr))
     return 1 if all_problems else 0
-
-
-def _load_settings_and_problems(
-    file: str,
-) -> tuple[Configuration | None, tuple[EffectiveSetting, ...], tuple[str, ...], tuple[str, ...]]:
-    try:
-        return *load_with_settings_report(file), ()
-    except ConfigurationError as error:
-        return None, (), (), error.problems

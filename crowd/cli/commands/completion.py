@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING
 
 import argcomplete
 
-from crowd.cli.arguments import set_command_description
 from crowd.cli.terminal import print_line
 
 if TYPE_CHECKING:
     import argparse
 
+    from crowd.cli.arguments import CommandParser
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Print a shell completion script for commands, options, and consumer and member names.",
         'eval "$(crowd completion bash)"         # in ~/.bashrc',
         'eval "$(crowd completion zsh)"          # in ~/.zshrc, after compinit',

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 from urllib.parse import urlencode
 
 import msgspec
@@ -13,29 +13,13 @@ from crowd.cli.admin_client import (
     AdminEndpoint,
     JsonObject,
     endpoints_from_options,
-    read_admin_token,
-    request_json,
 )
-from crowd.cli.arguments import (
-    LIMIT_DEFAULT,
-    STATES,
-    add_output_options,
-    add_paging_options,
-    add_reveal_option,
-    add_subcommand,
-    add_subcommand_group,
-    add_time_range_options,
-    add_wait_options,
-    add_yes_option,
-    enable_shell_name_completion,
-    parse_rate,
-    set_command_description,
-)
-from crowd.cli.change_waiter import ClusterChangePoller
+from crowd.cli.arguments import LIMIT_DEFAULT, STATES, CommandParser, parse_rate
+from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import escape_unprintable, format_message, format_time
 from crowd.cli.freshness import get_json_with_node_failover, require_node_up_to_date, warn_if_stale
-from crowd.cli.output import CommandOutput, fetch_and_print, print_output
+from crowd.cli.output import CommandOutput, fetch_and_print, print_output, text_printer
 from crowd.cli.terminal import (
     ProgressLine,
     SeverityColor,
@@ -48,7 +32,7 @@ from crowd.model.units import format_count
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
 REASONS = ("answer", "attempts", "age", "undeliverable", "operator", "window")
 
@@ -72,41 +56,29 @@ class DeadLetterFilters(msgspec.Struct, frozen=True, omit_defaults=True):
     until: str | None = None
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Manage the dead-letter queue.",
         "crowd dead list --consumer audit",
         "crowd dead replay --consumer audit --all",
     )
-    group = add_subcommand_group(command)
-
-    def add(
-        name: str, summary: str, run: Callable[[argparse.Namespace], int], example: str
-    ) -> argparse.ArgumentParser:
-        return add_subcommand(group, name, summary, run, f"crowd dead {name} {example}")
-
+    add = command.add_subcommand
     listing = add("list", "list dead letters, oldest first", _run_list, "--consumer audit --watch")
-    add_paging_options(listing)
-    add_output_options(listing)
+    listing.add_paging_options()
+    listing.add_output_options()
     show = add("show", "show a dead letter and its message", _run_show, "7")
     show.add_argument("number", type=int, metavar="NUMBER")
-    add_reveal_option(show)
-    add_output_options(show)
+    show.add_reveal_option()
+    show.add_output_options()
     jobs = add("orders", "show the progress of replay and purge jobs", _run_list_jobs, "--watch")
-    add_output_options(jobs, "a JSON array")
+    jobs.add_output_options("a JSON array")
     replay = add(
-        "replay",
-        "redeliver dead letters",
-        _run_replay_dead_letters,
-        "--consumer audit --all --rate 50/s",
+        "replay", "redeliver dead letters", _run_replay, "--consumer audit --all --rate 50/s"
     )
     to_help = "deliver to this consumer instead of the original one"
-    enable_shell_name_completion(
-        replay.add_argument("--to", metavar="NAME", help=to_help), "consumers"
-    )
-    purge = add("purge", "delete dead letters permanently", _run_purge_dead_letters, "7 8")
-    add_yes_option(purge)
+    replay.add_name_argument("--to", "consumers", help=to_help)
+    purge = add("purge", "delete dead letters permanently", _run_purge, "7 8")
+    purge.add_yes_option()
     for subcommand in (replay, purge):
         option = subcommand.add_argument
         option("numbers", metavar="NUMBER", type=int, nargs="*")
@@ -120,19 +92,17 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
             type=parse_rate,
             help="rate limit, such as 50/s (default: a few thousand per second)",
         )
-        add_wait_options(subcommand, 3_600.0)
+        subcommand.add_wait_options(3_600.0)
     for subcommand in (listing, replay, purge):
         option = subcommand.add_argument
-        enable_shell_name_completion(
-            option("--consumer", metavar="NAME", help="filter by consumer"), "consumers"
-        )
+        subcommand.add_name_argument("--consumer", "consumers", help="filter by consumer")
         option("--reason", choices=REASONS, help="filter by the reason for dead-lettering")
         option(
             "--state",
             choices=STATES,
             help="filter by state; 'waiting' selects both 'parked' and 'replay' (default with --all: dead)",
         )
-        add_time_range_options(subcommand, "dead-lettered")
+        subcommand.add_time_range_options("dead-lettered")
 
 
 def _filters_from_options(options: argparse.Namespace) -> DeadLetterFilters:
@@ -187,31 +157,24 @@ def _build_job_request(options: argparse.Namespace) -> JsonObject:
     )
 
 
-def _run_replay_dead_letters(options: argparse.Namespace) -> int:
+def _run_replay(options: argparse.Namespace) -> int:
     selection = _build_job_request(options)
     if options.to is not None:
         selection["to"] = options.to
-    run_dead_letter_job(
-        endpoints_from_options(options),
-        "replay",
-        selection,
-        ClusterChangePoller.from_options(options),
-    )
-    return 0
+    return _run_job(options, "replay", selection)
 
 
-def _run_purge_dead_letters(options: argparse.Namespace) -> int:
-    selection, waiter = _build_job_request(options), ClusterChangePoller.from_options(options)
+def _run_purge(options: argparse.Namespace) -> int:
+    selection = _build_job_request(options)
     if not options.yes:
         scope = (
             format_count(len(options.numbers), "dead letter")
             if options.numbers
             else f"all matching messages of {options.consumer} in state {options.state or 'dead'}"
         )
-        waiter.print_progress(f"{scope} will be deleted permanently")
+        text_printer(options)(f"{scope} will be deleted permanently")
         require_confirmation("Purge them? Type yes: ")
-    run_dead_letter_job(endpoints_from_options(options), "purge", selection, waiter)
-    return 0
+    return _run_job(options, "purge", selection)
 
 
 def fetch_dead_letters(
@@ -221,7 +184,7 @@ def fetch_dead_letters(
 
     The cursor is None on the last page. Raises CrowdError.
     """
-    token = read_admin_token(endpoint)
+    token = endpoint.read_token()
     items: list[JsonObject] = []
     cursor: int | None = after
     while cursor is not None and len(items) <= limit:  # an extra one shows that more follow
@@ -229,7 +192,7 @@ def fetch_dead_letters(
             "after": cursor,
             "limit": min(PAGE_SIZE_MAX, limit + 1 - len(items)),
         }
-        page = request_json(endpoint, "GET", f"/api/dead?{urlencode(query)}", token=token)
+        page = endpoint.request("GET", f"/api/dead?{urlencode(query)}", token=token)
         items += page["letters"]
         cursor = page["next"]
     return items[:limit], items[limit - 1]["number"] if len(items) > limit else None
@@ -237,9 +200,8 @@ def fetch_dead_letters(
 
 def last_dead_letter_number(endpoints: Sequence[AdminEndpoint], message_id: str) -> int:
     """Return the number of a message's newest dead letter. Raises CrowdError if it has none."""
-    consumers = get_json_with_node_failover(endpoints, f"/api/find/{message_id}")[0]["found"][
-        "consumers"
-    ]
+    response, _ = get_json_with_node_failover(endpoints, f"/api/find/{message_id}")
+    consumers = response["found"]["consumers"]
     numbers: list[int] = [each["letter"] for each in consumers if "letter" in each]
     if not numbers:
         raise CrowdError(f"message {message_id} is not a dead letter")
@@ -249,27 +211,22 @@ def last_dead_letter_number(endpoints: Sequence[AdminEndpoint], message_id: str)
 def format_dead_letter_table(items: Sequence[JsonObject], cursor: int | None) -> list[str]:
     if not items:
         return ["no dead letters"]
-    headings = (
-        "number",
-        "consumer",
-        "state",
-        "reason",
-        "status",
-        "attempts",
-        "dead-lettered",
-        "size",
-        "id",
-    )
     rows = [
-        [
-            letter["number"], letter["consumer"], colorize(letter["state"], _STATE_SEVERITIES.get(letter["state"])),
-            letter["reason"], letter["status"],
-            letter["attempts"], format_time(letter["buried_us"]), letter["size"], letter["id"],
-        ]
+        {
+            "number": letter["number"],
+            "consumer": letter["consumer"],
+            "state": colorize(letter["state"], _STATE_SEVERITIES.get(letter["state"])),
+            "reason": letter["reason"],
+            "status": letter["status"],
+            "attempts": letter["attempts"],
+            "dead-lettered": format_time(letter["buried_us"]),
+            "size": letter["size"],
+            "id": letter["id"],
+        }
         for letter in items
-    ]  # fmt: skip
+    ]
     more = [] if cursor is None else [f"more: --after {cursor}"]
-    return format_table(headings, rows) + more
+    return format_table(list(rows[0]), [list(row.values()) for row in rows]) + more
 
 
 def format_dead_letter(response: JsonObject, *, reveal: bool = False) -> list[str]:
@@ -292,7 +249,7 @@ def fetch_jobs_from_all_nodes(endpoints: Sequence[AdminEndpoint]) -> list[JsonOb
     return [
         {"admin": endpoint.admin, **job}
         for endpoint in endpoints
-        for job in _fetch_jobs(endpoint, read_admin_token(endpoint))
+        for job in _fetch_dead_letter_jobs(endpoint, endpoint.read_token())
     ]
 
 
@@ -315,56 +272,52 @@ def _format_job_state(job: JsonObject) -> str:
     return colorize("done", SeverityColor.GOOD)
 
 
-def _fetch_jobs(endpoint: AdminEndpoint, token: str) -> list[JsonObject]:
-    items: list[JsonObject] = request_json(endpoint, "GET", "/api/dead/orders", token=token)[
-        "orders"
-    ]
-    return items
+def _fetch_dead_letter_jobs(endpoint: AdminEndpoint, token: str) -> list[JsonObject]:
+    return list(endpoint.request("GET", "/api/dead/orders", token=token)["orders"])
 
 
-def run_dead_letter_job(
-    endpoints: Sequence[AdminEndpoint],
-    kind: str,
-    selection: JsonObject,
-    waiter: ClusterChangePoller,
-) -> None:
-    """Start a "replay" or "purge" job for the selected dead letters, and wait for it to finish.
+def _run_job(
+    options: argparse.Namespace, action: Literal["replay", "purge"], request_body: JsonObject
+) -> int:
+    """Start a job that replays or purges dead letters, and wait for it; return the exit status.
 
     Raises CrowdError if the job is rejected, stops early or times out. It outlives a timeout.
     """
-    endpoint = select_leader_or_freshest_node(endpoints)
-    token = read_admin_token(endpoint)
+    poller = ClusterChangePoller(options.wait, options.json)
+    endpoint = select_leader_or_freshest_node(endpoints_from_options(options))
+    token = endpoint.read_token()
     require_node_up_to_date(endpoint)  # the node selects the dead letters from its own state
-    number = request_json(endpoint, "POST", f"/api/dead/{kind}", selection, token=token)["order"]
-    job = _wait_for_job(endpoint, token, number, waiter)
+    job_number = endpoint.request("POST", f"/api/dead/{action}", request_body, token=token)["order"]
+    job = _wait_for_dead_letter_job(endpoint, token, job_number, poller)
     processed = format_count(job["done"], "dead letter")
     if job["problem"] is not None:
-        raise AdminClientError(f"job {number} stopped after {processed}: {job['problem']}")
-    result = {"replay": "queued for redelivery", "purge": "purged"}[kind]
-    waiter.print_result(f"{processed} {result}", kind, order=number, letters=job["done"])
+        raise AdminClientError(f"job {job_number} stopped after {processed}: {job['problem']}")
+    result = {"replay": "queued for redelivery", "purge": "purged"}[action]
+    poller.print_result(f"{processed} {result}", action, order=job_number, letters=job["done"])
+    return 0
 
 
-def _wait_for_job(
-    endpoint: AdminEndpoint, token: str, number: int, waiter: ClusterChangePoller
+def _wait_for_dead_letter_job(
+    endpoint: AdminEndpoint, token: str, job_number: int, poller: ClusterChangePoller
 ) -> JsonObject:
-    """Poll a job, showing progress, and return its final state. Raises AdminClientError."""
+    """Poll a replay or purge job until it ends; return its final state. Raises AdminClientError."""
     done = 0
     with ProgressLine() as progress:
-        for _ in waiter.poll():
-            job = next(
-                (job for job in _fetch_jobs(endpoint, token) if job["order"] == number), None
+        for _ in poller.poll():
+            job = {job["order"]: job for job in _fetch_dead_letter_jobs(endpoint, token)}.get(
+                job_number
             )
             if job is None:
                 raise AdminClientError(
-                    f"job {number} no longer exists on {endpoint.admin}; the node may have restarted"
+                    f"job {job_number} no longer exists on {endpoint.admin}; the node may have restarted"
                 )
             if job["ended"]:
                 return job
             if job["done"] > done:
                 done = job["done"]
-                text = f"job {number}: {format_count(done, 'dead letter')} so far"
-                (progress.update if progress.is_shown else waiter.print_progress)(text)
+                text = f"job {job_number}: {format_count(done, 'dead letter')} so far"
+                (progress.update if progress.is_shown else poller.print_progress)(text)
     raise AdminClientError(
-        f"timed out after {waiter.timeout_s:g} s: job {number} is still running on {endpoint.admin}, "
+        f"timed out after {poller.timeout_s:g} s: job {job_number} is still running on {endpoint.admin}, "
         f"{format_count(done, 'dead letter')} so far; follow it with `crowd dead orders`"
     )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -21,17 +22,10 @@ from crowd.cli.admin_client import (
     AdminEndpoint,
     JsonObject,
     endpoints_from_options,
-    read_admin_token,
-    request_json,
-)
-from crowd.cli.arguments import (
-    add_connection_options,
-    add_json_option,
-    add_yes_option,
-    set_command_description,
 )
 from crowd.cli.cluster_status import fetch_statuses, select_leader_or_freshest_node
 from crowd.cli.freshness import MEMBER_STATES, fetch_peer_status_reports, require_node_up_to_date
+from crowd.cli.output import text_printer
 from crowd.cli.terminal import print_error, print_line, require_confirmation
 from crowd.model.command import ERASE_BATCH_MAX
 from crowd.model.errors import CrowdError, UsageError
@@ -41,7 +35,10 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterable, Sequence
 
-Report = Callable[[str, JsonObject], None]
+    from crowd.cli.arguments import CommandParser
+
+ResultPrinter = Callable[[str, JsonObject], None]
+"""Prints one result, given both as a line of text and as the object for `--json`."""
 
 
 ERASE_TIMEOUT_S: Final = 600.0
@@ -57,9 +54,8 @@ UNREACHABLE_S: Final = 5.0
 """How long a connected member may fail to report its progress: several polls by its peer."""
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Permanently erase the content of messages on every node.",
         "crowd erase 5f0c21aa-00000000000004d2",
         "crowd find ana@example.com --json | crowd erase - --yes",
@@ -70,9 +66,9 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         nargs="+",
         help="a Crowd-Message-Id, or - to read the output of `crowd find --json` from standard input",
     )
-    add_yes_option(command)
-    add_json_option(command, "one JSON object per message and per node")
-    add_connection_options(command)
+    command.add_yes_option()
+    command.add_json_option("one JSON object per message and per node")
+    command.add_connection_options()
     command.set_defaults(run=run_erase)
 
 
@@ -82,11 +78,12 @@ def run_erase(options: argparse.Namespace) -> int:
     if ids == ["-"]:
         if not options.yes:
             raise UsageError("reading message IDs from standard input requires --yes")
-        ids, is_complete = read_message_ids(sys.stdin)
+        lines = _parse_input_lines(sys.stdin)
+        ids, is_complete = [line.id for line in lines], not any(line.incomplete for line in lines)
     if not ids:
         raise CrowdError("no message IDs in the input; nothing was erased")
     if not options.yes:
-        (print_error if options.json else print_line)(
+        text_printer(options)(
             f"{format_count(len(ids), 'message')} will be permanently erased on every node, and pending deliveries cancelled"
         )
         require_confirmation("Erase them? Type yes: ", "nothing was erased")
@@ -105,10 +102,10 @@ class _FindCommandOutputLine(msgspec.Struct, frozen=True):
     incomplete: bool = False
 
 
-def read_message_ids(lines: Iterable[str]) -> tuple[list[str], bool]:
-    """Return the IDs in `crowd find --json` or plain lines, and False if the search was partial."""
+def _parse_input_lines(lines: Iterable[str]) -> list[_FindCommandOutputLine]:
+    """Parse lines that are either message IDs or the output of `crowd find --json`."""
     try:
-        parsed = [
+        return [
             msgspec.json.decode(line, type=_FindCommandOutputLine)
             if line.startswith("{")
             else _FindCommandOutputLine(line)
@@ -118,7 +115,6 @@ def read_message_ids(lines: Iterable[str]) -> tuple[list[str], bool]:
         raise UsageError(
             f"standard input: {error}; expected message IDs, or the output of `crowd find --json`"
         ) from None
-    return [each.id for each in parsed], not any(each.incomplete for each in parsed)
 
 
 def erase_messages(
@@ -130,13 +126,12 @@ def erase_messages(
         print_line(msgspec.json.encode(fields).decode() if as_json else text)
 
     endpoint = select_leader_or_freshest_node(endpoints)
-    token, request_id = read_admin_token(endpoint), ""
+    token, request_id = endpoint.read_token(), ""
     require_node_up_to_date(endpoint)
     for start in range(0, len(ids), ERASE_BATCH_MAX):
+        batch = ids[start : start + ERASE_BATCH_MAX]
         try:
-            request_id = _commit_erase_batch(
-                endpoint, token, ids[start : start + ERASE_BATCH_MAX], report
-            )
+            request_id = _commit_erase_batch(endpoint, token, batch, report)
         except CrowdError:
             if start:
                 print_error(f"only the first {start:,} of {len(ids):,} messages are being erased")
@@ -150,12 +145,12 @@ def erase_messages(
 
 def _warn_about_unerased_copies(endpoint: AdminEndpoint) -> None:
     """Warn if checkpoints or a replay's search text may still contain the erased data."""
-    if request_json(endpoint, "GET", "/api/status").get("checkpoints"):
+    if endpoint.request("GET", "/api/status").get("checkpoints"):
         print_error(
             "note: existing checkpoints are not rewritten, and can hold a message or an error response "
             "until the log is compacted past them"
         )
-    for replay in request_json(endpoint, "GET", "/api/replays")["replays"]:
+    for replay in endpoint.request("GET", "/api/replays")["replays"]:
         if replay.get("text") is not None:
             print_error(
                 f"note: the search text of {replay['name']} is stored until that replay ends; "
@@ -164,13 +159,13 @@ def _warn_about_unerased_copies(endpoint: AdminEndpoint) -> None:
 
 
 def _commit_erase_batch(
-    endpoint: AdminEndpoint, token: str, ids: Sequence[str], report: Report
+    endpoint: AdminEndpoint, token: str, ids: Sequence[str], report: ResultPrinter
 ) -> str:
     """Submit one batch of message IDs and wait until it is applied; return the request ID."""
-    response = request_json(endpoint, "POST", "/api/erase", {"messages": list(ids)}, token=token)
+    response = endpoint.request("POST", "/api/erase", {"messages": list(ids)}, token=token)
     request_id: str = response["order"]
     deadline_s = time.monotonic() + COMMIT_TIMEOUT_S
-    while not (progress := request_json(endpoint, "GET", f"/api/erase/{request_id}"))["heard"]:
+    while not (progress := endpoint.request("GET", f"/api/erase/{request_id}"))["heard"]:
         if time.monotonic() > deadline_s:
             raise AdminClientError(
                 "the erasure was not committed; run the command again once `crowd status` shows a leader"
@@ -189,18 +184,21 @@ def _commit_erase_batch(
 
 
 def _wait_until_all_members_erased(
-    endpoints: Sequence[AdminEndpoint], endpoint: AdminEndpoint, request_id: str, report: Report
+    endpoints: Sequence[AdminEndpoint],
+    endpoint: AdminEndpoint,
+    request_id: str,
+    report: ResultPrinter,
 ) -> list[str]:
     """Wait for every member to finish erasing; return an error for each that did not.
 
-    `endpoint` is the node that has applied the last batch, `request_id`.
+    `request_id` identifies the last erase request, which the node `endpoint` has already applied.
     """
-    status = request_json(endpoint, "GET", "/api/status")
+    status = endpoint.request("GET", "/api/status")
     remaining, index = sorted(status["members"]), status["applied_index"]
-    direct, problems = _match_endpoints_to_members(endpoints, remaining)
-    for name in set(remaining).intersection(
-        request_json(endpoint, "GET", f"/api/erase/{request_id}").get("empty_members", ())
-    ):
+    problems: list[str] = []
+    direct = _endpoints_by_member(endpoints, remaining, problems.append)
+    empty = endpoint.request("GET", f"/api/erase/{request_id}").get("empty_members", ())
+    for name in set(remaining).intersection(empty):
         print_error(f"{name}: has never connected, so it has nothing to erase")
         remaining.remove(name)
     started_s = time.monotonic()
@@ -243,36 +241,38 @@ def _wait_until_all_members_erased(
     ]
 
 
-def _match_endpoints_to_members(
-    endpoints: Sequence[AdminEndpoint], members: Sequence[str]
-) -> tuple[dict[str, AdminEndpoint], list[str]]:
-    """Return the reachable endpoints by member name, and an error for each non-member."""
-    direct, problems = {}, []
+def _endpoints_by_member(
+    endpoints: Sequence[AdminEndpoint], members: Sequence[str], add_problem: Callable[[str], None]
+) -> dict[str, AdminEndpoint]:
+    """Return the reachable endpoints by member name. A node that is not a member is a problem."""
+    direct = {}
     for endpoint, node in zip(endpoints, fetch_statuses(endpoints)["nodes"], strict=True):
         if "error" in node:
             print_error(f"{endpoint.admin}: {node['error']}")
         elif node["name"] in members and node["standing"] in MEMBER_STATES:
             direct[node["name"]] = endpoint
         else:
-            problems.append(
+            add_problem(
                 f"{node['name']} at {endpoint.admin} is not a member, so nothing is erased there; "
                 "if it was removed, stop it and delete its data directory"
             )
-    return direct, problems
+    return direct
 
 
 def _fetch_erase_progress(
-    endpoint: AdminEndpoint | None, request_id: str, peer_report: JsonObject | None, index: int
+    endpoint: AdminEndpoint | None,
+    request_id: str,
+    relayed_status: JsonObject | None,
+    erase_log_index: int,
 ) -> JsonObject | None:
     """Return a member's erase progress from its admin API or a peer's report; None if unknown."""
     if endpoint is not None:
-        try:
-            return request_json(endpoint, "GET", f"/api/erase/{request_id}")
-        except CrowdError:
-            pass  # its peers may still reach it
-    if peer_report is None or peer_report.get("erasing") is None:
+        with suppress(CrowdError):  # its peers may still reach it
+            return endpoint.request("GET", f"/api/erase/{request_id}")
+    if relayed_status is None or relayed_status.get("erasing") is None:
         return None
     return {
-        "done": peer_report["applied_index"] >= index and not peer_report["erasing"],
-        "unreadable_entries": peer_report["unerased_entries"],
+        "done": relayed_status["applied_index"] >= erase_log_index
+        and not relayed_status["erasing"],
+        "unreadable_entries": relayed_status["unerased_entries"],
     }

@@ -11,20 +11,8 @@ from crowd.cli.admin_client import (
     AdminEndpoint,
     JsonObject,
     endpoints_from_options,
-    read_admin_token,
-    stream_json_lines,
 )
-from crowd.cli.arguments import (
-    LIMIT_DEFAULT,
-    STATES,
-    add_connection_options,
-    add_json_option,
-    add_paging_options,
-    add_reveal_option,
-    add_time_range_options,
-    enable_shell_name_completion,
-    set_command_description,
-)
+from crowd.cli.arguments import LIMIT_DEFAULT, STATES, CommandParser
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import (
     escape_unprintable,
@@ -47,9 +35,8 @@ LIMIT_MAX: Final = 1_000_000
 _FILTERS: Final = ("text", "header", "path", "key", "since", "until", "state", "consumer")
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Search messages by content and delivery state.",
         "crowd find anna@example.com --since 10:00",
         "crowd find --consumer audit --state dead",
@@ -68,32 +55,30 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     )
     add("--path", metavar="TEXT", help="text to find in the path or query string")
     add("--key", help="exact Idempotency-Key to find")
-    add_time_range_options(command, "accepted")
+    command.add_time_range_options("accepted")
     add(
         "--state",
         choices=STATES,
         help="only messages in this delivery state for any consumer, or for the one given with --consumer",
     )
-    enable_shell_name_completion(
-        add("--consumer", metavar="NAME", help="filter by consumer"), "consumers"
-    )
+    command.add_name_argument("--consumer", "consumers", help="filter by consumer")
     add("--id", metavar="ID", help="show the message with this ID in full")
-    add_reveal_option(command)
-    add_listing_options(command)
+    command.add_reveal_option()
+    add_search_output_options(command)
     add(
         "--within",
         default="60s",
         metavar="DURATION",
         help="time limit for the search, at most 1h (default: 60s)",
     )
-    add_connection_options(command)
+    command.add_connection_options()
     command.set_defaults(run=run_find)
 
 
-def add_listing_options(command: argparse.ArgumentParser) -> None:
+def add_search_output_options(command: CommandParser) -> None:
     """Add the paging options and ``--json``, whose output is ASCII and safe for a terminal."""
-    add_paging_options(command)
-    add_json_option(command, "one JSON object per line")
+    command.add_paging_options()
+    command.add_json_option("one JSON object per line")
 
 
 def run_find(options: argparse.Namespace) -> int:
@@ -123,27 +108,23 @@ def search_messages(
     and either everything was searched or an explicit ``limit`` was reached. Raises CrowdError.
     """
     endpoint = select_leader_or_freshest_node(endpoints)
-    token = read_admin_token(endpoint)
+    token = endpoint.read_token()
     is_stale = warn_if_stale(endpoint)
     query = criteria | {"limit": min(criteria["limit"] or LIMIT_MAX, LIMIT_MAX)}
     printed_max = LIMIT_MAX
     if criteria["limit"] is None and not as_json:
         # One more than is shown, to learn whether there are more.
         printed_max, query["limit"] = LIMIT_DEFAULT, LIMIT_DEFAULT + 1
-    if isinstance(after := criteria["after"], int):
-        query["after"] = (
-            get_json_with_node_failover(endpoints, f"/api/dead/{after}")[0]["letter"]["id"]
-            if after
-            else None
-        )
-    path = "/api/find?" + urlencode(
-        {key: value for key, value in query.items() if value is not None}
-    )
+    if (after := criteria["after"]) == 0:
+        query["after"] = None
+    elif isinstance(after, int):  # a dead letter's number
+        response, _ = get_json_with_node_failover(endpoints, f"/api/dead/{after}")
+        query["after"] = response["letter"]["id"]
+    query = {key: value for key, value in query.items() if value is not None}
     output, is_complete = _ResultPrinter(as_json=as_json), False
     try:
-        coverage = _print_results(
-            stream_json_lines(endpoint, path, token=token), output, printed_max
-        )
+        lines = endpoint.stream_json_lines(f"/api/find?{urlencode(query)}", token=token)
+        coverage = _print_matches_and_get_summary(lines, output, printed_max)
         if coverage is None or coverage["end"] is None:
             raise AdminClientError(
                 f"{endpoint.admin}: the response was cut off before the search finished"
@@ -181,7 +162,7 @@ class _ResultPrinter:
             print_line(json.dumps(self.last if is_complete else self.last | {"incomplete": True}))
 
 
-def _print_results(
+def _print_matches_and_get_summary(
     lines: Iterable[JsonObject], output: _ResultPrinter, printed_max: int
 ) -> JsonObject | None:
     """Print up to `printed_max` matches; return the search's final summary, if it sent one."""

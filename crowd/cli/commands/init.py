@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.cli.arguments import add_json_option, parse_port, set_command_description
+from crowd.cli.arguments import CommandParser, parse_port
 from crowd.cli.node_configs import print_config_warnings
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import print_error
@@ -70,9 +70,8 @@ class NewNodeAddress(msgspec.Struct, frozen=True):
         return f"{host}:{self.port + 1}"
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Generate configuration files and certificates for a new cluster, or for an additional node.",
         "crowd init cluster --nodes 3 --upstream http://127.0.0.1:8080",
         "crowd init cluster --add node4",
@@ -100,7 +99,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         help="generate the files of an additional node of the cluster in DIR",
     )
     add("--renew", action="store_true", help="renew the certificates and keys of the nodes in DIR")
-    add_json_option(command, "a JSON object that lists the files")
+    command.add_json_option("a JSON object that lists the files")
     command.set_defaults(run=run_init)
 
 
@@ -110,23 +109,24 @@ def run_init(options: argparse.Namespace) -> int:
 
 
 def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
+    directory = Path(options.directory)
     if options.renew:
         if any((options.add, options.nodes, options.cluster, options.upstream, options.host)):
             raise UsageError("--renew cannot be combined with other options")
-        return renew_node_certificates(Path(options.directory))
+        return renew_node_certificates(directory)
     hosts = tuple(options.host or ["127.0.0.1"])
     if options.add is not None:
         if len(hosts) > 1:
             raise UsageError(f"--host: found {len(hosts)} values; expected 1")
         if options.nodes or options.cluster or options.upstream:
             raise UsageError("--add cannot be combined with --nodes, --cluster or --upstream")
-        path = write_new_node_files(Path(options.directory), options.add, hosts[0], options.port)
+        path = write_new_node_files(directory, options.add, hosts[0], options.port)
         if names := ", ".join(consumer.name for consumer in load_file(path).consumers):
             print_error(
                 f"note: {path} defines these consumers, copied from the first node's file: {names}. Delete any that were removed from the cluster, or they will be recreated"
             )
         return [path]
-    plan = NewClusterSettings(
+    settings = NewClusterSettings(
         cluster=options.cluster or "crowd",
         nodes=3 if options.nodes is None else options.nodes,
         hosts=hosts,
@@ -134,8 +134,7 @@ def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
         upstream=options.upstream,
     )
     try:
-        directory = Path(options.directory)
-        paths = write_cluster_files(directory, plan, free_bytes=free_disk_bytes(directory))
+        paths = write_cluster_files(directory, settings, free_bytes=free_disk_bytes(directory))
     except ConfigurationError as error:  # the configuration comes only from the arguments
         raise UsageError("\n".join(error.problems)) from None
     print_config_warnings(load_file(paths[0]))
@@ -143,7 +142,7 @@ def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
 
 
 def assign_node_names_and_ports(settings: NewClusterSettings) -> tuple[NewNodeAddress, ...]:
-    """Return each node's name, host and port; raise ValueError if the plan is invalid."""
+    """Return each node's name, host and port; raise ValueError if `settings` is invalid."""
     if not 1 <= settings.nodes <= NODES_MAX:
         raise ValueError(f"--nodes: found {settings.nodes}; expected 1 to {NODES_MAX}")
     if len(settings.hosts) not in {1, settings.nodes}:
@@ -204,10 +203,11 @@ def write_cluster_files(
 ) -> list[Path]:
     """Write a cluster's files to `directory`; return the configurations' paths.
 
-    If `free_bytes` is at least twice `limits.backlog`, `node.retain` is set to half of that limit.
-    The log then retains messages for a day, in at most as much disk space as the backlog.
+    `free_bytes` is the free disk space. If it is at least twice the backlog limit, `node.retain` is
+    set to half of that limit: delivered messages are then kept for a day, in at most as much disk
+    space as the backlog.
 
-    Raises ValueError or ConfigurationError for an invalid plan, before anything is written, and
+    Raises ValueError or ConfigurationError for invalid settings, before anything is written, and
     DataDirectoryError if one of the files already exists.
     """
     nodes = assign_node_names_and_ports(settings)
@@ -242,7 +242,7 @@ def write_new_node_files(directory: Path, name: str, host: str, port: int | None
     lacks a cluster or its CA, or already has one of the node's files. Nothing is written in those
     cases.
     """
-    cluster, peers, extra = _read_cluster_configs(directory)
+    settings, peers = _read_cluster_settings_and_peers(directory)
     if port is None:
         port = _next_base_port(peers, host)
     if not 1 <= port <= 65_535 - 2:
@@ -250,16 +250,13 @@ def write_new_node_files(directory: Path, name: str, host: str, port: int | None
     node = NewNodeAddress(name, host, port)
     if name in peers:
         raise DataDirectoryError(f"{directory}: node {name} already exists")
-    plan = NewClusterSettings(cluster=cluster, extra=extra)
-    content = build_node_config(plan, node, ())
+    content = build_node_config(settings, node, ())
     content["cluster"]["peers"] = peers | {name: node.peer_address}
     path = directory / f"{name}.toml"
     text = format_toml(content)
     from_text(text, str(path), directory)
-    _create_files(
-        directory,
-        _issue_node_certificate(directory, cluster, name, host) | {path.name: text.encode()},
-    )
+    files = _issue_node_certificate(directory, settings.cluster, name, host)
+    _create_files(directory, files | {path.name: text.encode()})
     return path
 
 
@@ -269,10 +266,11 @@ def renew_node_certificates(directory: Path) -> list[Path]:
     Returns the certificates' paths. They are signed by the first certificate in ``authority.pem``.
     Raises ConfigurationError, or DataDirectoryError if the directory lacks a cluster or its CA.
     """
-    cluster, peers, _ = _read_cluster_configs(directory)
+    settings, peers = _read_cluster_settings_and_peers(directory)
     files: dict[str, bytes] = {}
     for name, address in peers.items():
-        files |= _issue_node_certificate(directory, cluster, name, split_address(address)[0])
+        host, _ = split_address(address)
+        files |= _issue_node_certificate(directory, settings.cluster, name, host)
     for file, content in files.items():
         part = directory / f"{file}.new"
         part.unlink(missing_ok=True)
@@ -302,8 +300,8 @@ def _next_base_port(peers: dict[str, str], host: str) -> int:
     return max(used) + PORT_STRIDE if used else DEFAULT_PORT
 
 
-def _read_cluster_configs(directory: Path) -> tuple[str, dict[str, str], dict[str, Any]]:
-    """Return the cluster's name, its peer addresses, and the first file's other settings."""
+def _read_cluster_settings_and_peers(directory: Path) -> tuple[NewClusterSettings, dict[str, str]]:
+    """Return the settings that a new node copies from the first file, and addresses by node name."""
     clusters: set[str] = set()
     peers: dict[str, str] = {}
     paths = sorted(directory.glob("*.toml"))
@@ -323,7 +321,7 @@ def _read_cluster_configs(directory: Path) -> tuple[str, dict[str, str], dict[st
     content = tomllib.loads(decode_text_file(paths[0].read_bytes()))
     extra = {key: value for key, value in content.items() if key not in {"node", "cluster"}}
     extra["node"] = {key: value for key, value in content["node"].items() if key == "retain"}
-    return clusters.pop(), peers, extra
+    return NewClusterSettings(cluster=clusters.pop(), extra=extra), peers
 
 
 def _read_ca_file(path: Path) -> bytes:
@@ -358,6 +356,8 @@ def deep_merge(defaults: dict[str, Any], overrides: dict[str, Any]) -> dict[str,
     result = dict(defaults)
     for key, value in overrides.items():
         base = result.get(key)
-        both = isinstance(base, dict) and isinstance(value, dict)
-        result[key] = deep_merge(base, value) if both else value  # type: ignore[arg-type]  # `both`
+        if isinstance(base, dict) and isinstance(value, dict):
+            result[key] = deep_merge(base, value)
+        else:
+            result[key] = value
     return result

@@ -6,20 +6,19 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.cli.arguments import add_json_option, set_command_description
 from crowd.cli.terminal import print_line
 from crowd.storage.journal import dump_journal
 
 if TYPE_CHECKING:
     import argparse
 
+    from crowd.cli.arguments import CommandParser
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command, "Print a stopped node's log as text.", "crowd journal crowd-data"
-    )
+
+def add_arguments(command: CommandParser) -> None:
+    command.describe("Print a stopped node's log as text.", "crowd journal crowd-data")
     command.add_argument("directory", metavar="DIR", help="the node's data directory")
-    add_json_option(command, "one JSON object per line")
+    command.add_json_option("one JSON object per line")
     command.set_defaults(run=run_journal)
 
 

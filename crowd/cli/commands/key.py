@@ -10,7 +10,6 @@ import secrets
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from crowd.cli.arguments import add_json_option, set_command_description
 from crowd.cli.output import CommandOutput, print_output
 from crowd.config import value_types
 from crowd.config.table_reader import format_for_error
@@ -18,20 +17,21 @@ from crowd.config.table_reader import format_for_error
 if TYPE_CHECKING:
     import argparse
 
+    from crowd.cli.arguments import CommandParser
+
 PREFIX: Final = "crowd_"
 
 KEY_BYTES: Final = 32
 """256 bits, so brute force is infeasible even though the hash is fast."""
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Generate an API key for a producer, and the table to add to each node's configuration file.",
         "crowd key shop",
     )
     command.add_argument("name", metavar="NAME", help="name of the producer")
-    add_json_option(command)
+    command.add_json_option()
     command.set_defaults(run=run_key)
 
 

@@ -16,19 +16,10 @@ from crowd.cli.admin_client import (
     AdminEndpoint,
     JsonObject,
     endpoints_from_options,
-    read_admin_token,
-    request_json,
 )
-from crowd.cli.arguments import (
-    add_output_options,
-    add_subcommand,
-    add_subcommand_group,
-    add_wait_options,
-    enable_shell_name_completion,
-    set_command_description,
-)
-from crowd.cli.change_waiter import ClusterChangePoller
+from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import (
+    endpoint_of,
     fetch_cluster_status,
     fetch_node_status,
     fetch_statuses,
@@ -41,6 +32,8 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
 
+    from crowd.cli.arguments import CommandParser
+
 
 class MemberChange(msgspec.Struct, frozen=True):
     """A membership change. ``address`` is None for a removal."""
@@ -48,37 +41,22 @@ class MemberChange(msgspec.Struct, frozen=True):
     name: str
     address: str | None
 
-    @property
-    def action(self) -> str:
-        return "remove" if self.address is None else "add"
 
-    @property
-    def description(self) -> str:
-        if self.address is None:
-            return f"remove {self.name}"
-        return f"add {self.name} at {self.address}"
-
-
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(command, "Manage cluster membership.", "crowd member list")
-    group = add_subcommand_group(command)
+def add_arguments(command: CommandParser) -> None:
+    command.describe("Manage cluster membership.", "crowd member list")
     summary = "list members with their role and replication progress"
-    listing = add_subcommand(group, "list", summary, _run_list, "crowd member list --watch")
-    add_output_options(listing, "a JSON array")
+    listing = command.add_subcommand("list", summary, _run_list, "--watch")
+    listing.add_output_options("a JSON array")
     summary = "add a member to the cluster, or change its address"
-    add = add_subcommand(
-        group, "add", summary, _run_add_or_remove, "crowd member add node4 10.0.0.4:2105"
-    )
+    add = command.add_subcommand("add", summary, _run_add_or_remove, "node4 10.0.0.4:2105")
     add.add_argument("name", metavar="NAME")
     add.add_argument("address", metavar="HOST:PORT", help="the node's peer address")
-    add_wait_options(add)
+    add.add_wait_options()
     summary = "remove a member from the cluster permanently"
-    remove = add_subcommand(
-        group, "remove", summary, _run_add_or_remove, "crowd member remove node4"
-    )
-    enable_shell_name_completion(remove.add_argument("name", metavar="NAME"), "members")
+    remove = command.add_subcommand("remove", summary, _run_add_or_remove, "node4")
+    remove.add_name_argument("name", "members")
     remove.set_defaults(address=None)
-    add_wait_options(remove)
+    remove.add_wait_options()
 
 
 def _run_list(options: argparse.Namespace) -> int:
@@ -89,11 +67,9 @@ def _run_list(options: argparse.Namespace) -> int:
 
 
 def _run_add_or_remove(options: argparse.Namespace) -> int:
-    change_membership(
-        endpoints_from_options(options),
-        MemberChange(options.name, options.address),
-        ClusterChangePoller.from_options(options),
-    )
+    poller = ClusterChangePoller(options.wait, options.json)
+    change = MemberChange(options.name, options.address)
+    change_membership(endpoints_from_options(options), change, poller)
     return 0
 
 
@@ -110,9 +86,8 @@ def list_members(status: JsonObject) -> list[JsonObject]:
     for name, member in sorted(node["members"].items()):
         is_self = name == node["name"]
         peer = node["peers"].get(name, {})
-        match = (
-            peer.get("match_index") if is_leader else reported.get(name, {}).get("applied_index")
-        )
+        applied_index = reported.get(name, {}).get("applied_index")
+        match = peer.get("match_index") if is_leader else applied_index
         members.append(
             {
                 "name": name,
@@ -131,12 +106,9 @@ def format_members(members: Sequence[JsonObject]) -> list[str]:
     width = max(len(member["name"]) for member in members)
     lines = []
     for member in members:
-        is_connected = member["connected"]
-        connected = (
-            colorize("connected", SeverityColor.GOOD)
-            if is_connected
-            else colorize("unreachable", SeverityColor.BAD)
-        )
+        connected = colorize("connected", SeverityColor.GOOD)
+        if not member["connected"]:
+            connected = colorize("unreachable", SeverityColor.BAD)
         match = member["match_index"]
         lines.append(
             f"{member['name']:<{width}}  {member['role']:<7}  {member['address'] or 'no address'}  "
@@ -146,7 +118,7 @@ def format_members(members: Sequence[JsonObject]) -> list[str]:
 
 
 def change_membership(
-    endpoints: Sequence[AdminEndpoint], change: MemberChange, waiter: ClusterChangePoller
+    endpoints: Sequence[AdminEndpoint], change: MemberChange, poller: ClusterChangePoller
 ) -> None:
     """Request a membership change and wait until it takes effect.
 
@@ -156,30 +128,34 @@ def change_membership(
         from crowd.config.value_types import split_address  # noqa: PLC0415  slow to import
 
         split_address(change.address)
-    node, endpoint = _select_node_for_member_change(endpoints, change)
-    _send_member_change_request(endpoint, change, read_admin_token(endpoint))
-    waiter.print_progress(f"asked {node['name']} to {change.description}")
+    node = _select_node_for_member_change(endpoints, change)
+    endpoint = endpoint_of(node, endpoints)
+    name, address, token = change.name, change.address, endpoint.read_token()
+    if address is None:
+        endpoint.request("DELETE", f"/api/members/{quote(name, '')}", token=token)
+        poller.print_progress(f"asked {node['name']} to remove {name}")
+        action = "remove"
+        result = f"member {name} removed; stop the node, and do not reuse its data directory"
+    else:
+        endpoint.request("POST", "/api/members", {"name": name, "address": address}, token=token)
+        poller.print_progress(f"asked {node['name']} to add {name} at {address}")
+        action, result = "add", f"{name} is now a voting member"
     reported = ""
-    for _ in waiter.poll():
-        state = _describe_pending_member_change(
-            fetch_node_status(endpoint.admin, endpoint.cacert), change
-        )
-        if state is None:
-            text = f"{change.name} is now a voting member"
-            if change.address is None:
-                text = f"member {change.name} removed; stop the node, and do not reuse its data directory"
-            waiter.print_result(text, change.action, name=change.name, address=change.address)
+    for _ in poller.poll():
+        node = fetch_node_status(endpoint.admin, endpoint.cacert)
+        if (state := _describe_pending_member_change(node, change)) is None:
+            poller.print_result(result, action, name=name, address=address)
             return
         if state != reported and "learner" in state:
             reported = state
-            waiter.print_progress(state)
-    raise AdminClientError(f"timed out after {waiter.timeout_s:g} s: {state}")
+            poller.print_progress(state)
+    raise AdminClientError(f"timed out after {poller.timeout_s:g} s: {state}")
 
 
 def _select_node_for_member_change(
     endpoints: Sequence[AdminEndpoint], change: MemberChange
-) -> tuple[JsonObject, AdminEndpoint]:
-    """Return the status and endpoint of the node to send a membership change to.
+) -> JsonObject:
+    """Return the status of the node to send a membership change to.
 
     Prefers the leader, but avoids the member being removed, which would never learn of its removal.
     """
@@ -187,17 +163,7 @@ def _select_node_for_member_change(
     nodes = [node for node in status["nodes"] if "error" not in node]
     in_cluster = [node for node in nodes if node.get("standing") not in {"unborn", "outsider"}]
     others = [node for node in in_cluster if node["name"] != change.name]
-    best = most_up_to_date_node(status | {"nodes": others or status["nodes"]})
-    (endpoint,) = (endpoint for endpoint in endpoints if endpoint.admin == best["admin"])
-    return best, endpoint
-
-
-def _send_member_change_request(endpoint: AdminEndpoint, change: MemberChange, token: str) -> None:
-    if change.address is None:
-        request_json(endpoint, "DELETE", f"/api/members/{quote(change.name, '')}", token=token)
-    else:
-        body = {"name": change.name, "address": change.address}
-        request_json(endpoint, "POST", "/api/members", body, token=token)
+    return most_up_to_date_node(status | {"nodes": others or status["nodes"]})
 
 
 def _describe_pending_member_change(node: JsonObject, change: MemberChange) -> str | None:

@@ -5,21 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
-from crowd.cli.arguments import add_json_option, add_yes_option, set_command_description
 from crowd.cli.formatting import format_time
 from crowd.cli.offline import (
     add_members_option,
-    bootstrap_new_cluster,
+    bootstrap_cluster_with_new_id,
     lock_data_directory,
     new_cluster_members,
     open_stopped_node_data,
     print_startup_instructions,
-    report_pending_messages,
+    report_undelivered_counts,
     summarize_restored_state,
 )
-from crowd.cli.terminal import print_error, print_line, prompt_confirmation
+from crowd.cli.output import print_json, text_printer
+from crowd.cli.terminal import print_error, prompt_confirmation
 from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
@@ -30,10 +28,11 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable
 
+    from crowd.cli.arguments import CommandParser
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Create a new cluster from one surviving node, after a permanent loss of quorum.",
         "crowd recover --show /etc/crowd/node.toml",
         "crowd recover /etc/crowd/node.toml",
@@ -50,8 +49,8 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         help="only show the node's last log entry, to compare the surviving nodes",
     )
     add_members_option(command, "the node's log")
-    add_yes_option(command)
-    add_json_option(command)
+    command.add_yes_option()
+    command.add_json_option()
     command.set_defaults(run=run_recover)
 
 
@@ -60,13 +59,13 @@ def run_recover(options: argparse.Namespace) -> int:
         question = "Create a new cluster from this node's data? Type yes: "
         return options.yes or prompt_confirmation(question)
 
-    report = print_error if options.json else print_line
+    report = text_printer(options)
     confirm = None if options.show else is_confirmed
     summary = recover_cluster_from_surviving_node(
-        options.file, report, confirm, use_file=options.members == "file"
+        options.file, report, confirm, members_from_config=options.members == "file"
     )
     if options.json:
-        print_line(msgspec.json.encode(summary).decode())
+        print_json(summary)
     if options.show or summary["tag"] is not None:
         return 0
     print_error("nothing was changed")
@@ -74,17 +73,17 @@ def run_recover(options: argparse.Namespace) -> int:
 
 
 def recover_cluster_from_surviving_node(
-    file: str,
+    config_file: str,
     report: Callable[[str], None],
     confirm: Callable[[], bool] | None,
     *,
-    use_file: bool = False,
+    members_from_config: bool,
 ) -> dict[str, Any]:
     """Describe a surviving node's log and, if `confirm` returns True, create a new cluster from it.
 
     In the returned summary ``tag`` is None if nothing was changed. Raises CrowdError.
     """
-    configuration = load_file(file)
+    configuration = load_file(config_file)
     name, directory = configuration.node.name, Path(configuration.node.directory)
     if not (directory / METADATA_FILE).is_file():
         raise CrowdError(
@@ -93,7 +92,7 @@ def recover_cluster_from_surviving_node(
     lock_data_directory(directory).close()
     with open_stopped_node_data(configuration, directory) as node:
         journal, state = node.journal, node.replay_log()
-        members = new_cluster_members(configuration, state, use_file=use_file)
+        members = new_cluster_members(configuration, state, members_from_config=members_from_config)
         summary = summarize_restored_state(state) | {
             "node": name,
             "last_index": journal.last_index,
@@ -108,7 +107,7 @@ def recover_cluster_from_surviving_node(
             f"{state.ledger.tag}, the newest from {format_time(state.ledger.log_time_us)}. "
             f"Entries up to {state.commit_index} are known to be committed."
         )
-        report_pending_messages(state, report)
+        report_undelivered_counts(state, report)
         _report_recovery_risks(state, report)
         if confirm is None:
             return summary
@@ -118,7 +117,7 @@ def recover_cluster_from_surviving_node(
         )
         if not confirm():
             return summary
-        tag = bootstrap_new_cluster(node, state, members)
+        tag = bootstrap_cluster_with_new_id(node, state, members)
     print_startup_instructions(configuration, members, tag, report)
     return summary | {"tag": tag}
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 import re
 import sys
 import time
+from contextlib import closing
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
@@ -24,15 +25,9 @@ from typing import TYPE_CHECKING, Final, Self
 import msgspec
 
 from crowd.admin.token import FILE_NAME as TOKEN
-from crowd.cli.arguments import add_json_option, add_yes_option, set_command_description
 from crowd.cli.offline import NODE_FILE, chown_files_if_root
-from crowd.cli.terminal import (
-    ProgressLine,
-    print_error,
-    print_line,
-    prompt_confirmation,
-    require_confirmation,
-)
+from crowd.cli.output import print_json, text_printer
+from crowd.cli.terminal import ProgressLine, print_error, prompt_confirmation, require_confirmation
 from crowd.config.loader import load_file
 from crowd.model.errors import CorruptDataError, CrowdError, DataDirectoryError, MalformedError
 from crowd.model.units import format_count
@@ -50,7 +45,9 @@ from crowd.storage.repair.salvage_plan import DataLossReport, IntactCheckpoint, 
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
+
+    from crowd.cli.arguments import CommandParser
 
 QUARANTINE_FOLDER: Final = re.compile(r"damaged-\d{8}T\d{6}Z")
 
@@ -87,9 +84,8 @@ class CorruptionReport(msgspec.Struct):
     lost: DataLossReport | None = None
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Repair a stopped node whose data is corrupt. The data is quarantined, and the node copies it again from its "
         "peers. A single-node cluster keeps its data and drops only the corrupt messages, after confirmation.",
         "crowd repair --config /etc/crowd/node.toml",
@@ -97,7 +93,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     node = command.add_mutually_exclusive_group(required=True)
     node.add_argument("directory", metavar="DIR", nargs="?", help="the node's data directory")
     node.add_argument("--config", metavar="FILE", help="the node's configuration file")
-    add_yes_option(command)
+    command.add_yes_option()
     add = command.add_argument
     add(
         "--force",
@@ -110,60 +106,48 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         type=int,
         help="on a single-node cluster, accept the loss of exactly N messages and unreadable log entries without a prompt",
     )
-    add_json_option(command, "a JSON object; all other output goes to standard error")
+    command.add_json_option("a JSON object; all other output goes to standard error")
     command.set_defaults(run=run_repair)
 
 
 def run_repair(options: argparse.Namespace) -> int:
-    target = (
-        load_node_directory(options.config)
-        if options.config is not None
-        else NodeDirectory(options.directory)
-    )
+    target = NodeDirectory(options.directory)
+    if options.config is not None:
+        target = load_node_directory(options.config)
     with ProgressLine() as progress, DataDirectoryRepairer(target, progress.update) as repair:
         try:
             return _quarantine_or_drop_corrupt_data(options, repair, progress)
         finally:
             if options.json:
-                print_line(msgspec.json.encode(repair.corruption).decode())
+                print_json(repair.corruption)
 
 
 def _quarantine_or_drop_corrupt_data(
     options: argparse.Namespace, repair: DataDirectoryRepairer, progress: ProgressLine
 ) -> int:
-    report = print_error if options.json else print_line
-    for line in repair.scan_for_corruption():
-        progress.clear()
-        report(line)
-    if repair.is_single_node_cluster:
-        return _confirm_and_drop_corrupt_data(options, repair, progress)
-    repair.check_can_quarantine(force=options.force)
-    for line in repair.format_quarantine_warning():
-        report(line)
-    if not options.yes:
-        require_confirmation("Quarantine the data? Type yes: ")
-    for line in repair.quarantine_data():
-        report(line)
-    return 0
+    """Scan the data, and repair it if the operator confirms; return the exit status."""
 
+    def report(lines: Iterable[str]) -> None:
+        for line in lines:
+            progress.clear()
+            text_printer(options)(line)
 
-def _confirm_and_drop_corrupt_data(
-    options: argparse.Namespace, repair: DataDirectoryRepairer, progress: ProgressLine
-) -> int:
-    """Delete a single-node cluster's corrupt data if the operator confirms; return exit status."""
-    report = print_error if options.json else print_line
+    report(repair.scan_for_corruption())
+    if not repair.is_single_node_cluster:
+        repair.check_can_quarantine(force=options.force)
+        report(repair.format_quarantine_warning())
+        if not options.yes:
+            require_confirmation("Quarantine the data? Type yes: ")
+        report(repair.quarantine_data())
+        return 0
     losses = repair.compute_data_lost_by_repair()
     progress.clear()
-    for line in _format_data_losses(losses):
-        report(line)
-    if not _confirm_data_loss(
-        options, repair.node_name, len(losses.undelivered_messages) + losses.unknown_entries
-    ):
+    report(_format_data_losses(losses))
+    lost = len(losses.undelivered_messages) + losses.unknown_entries
+    if not _confirm_data_loss(options, repair.node_name, lost):
         print_error("nothing was changed")
         return 1
-    for line in repair.drop_corrupt_data():
-        progress.clear()
-        report(line)
+    report(repair.drop_corrupt_data())
     return 0
 
 
@@ -221,9 +205,7 @@ class DataDirectoryRepairer:
     raises DataDirectoryError if the directory has no node data, or is in use.
     """
 
-    def __init__(
-        self, target: NodeDirectory, progress: Callable[[str], None] = lambda _: None
-    ) -> None:
+    def __init__(self, target: NodeDirectory, progress: Callable[[str], None]) -> None:
         self._target = target
         self._progress = progress
         self._directory = target.directory
@@ -271,7 +253,7 @@ class DataDirectoryRepairer:
 
     def check_can_quarantine(self, *, force: bool) -> None:
         """Raise CrowdError for the only voter's data, or for usable data without `force`."""
-        node, voters = self._read_name_and_voters()
+        node, voters = self._read_node_name_and_voters()
         if not voters - {node}:
             raise CrowdError(
                 f"{self._directory}: node {node or 'single'} is the only voter, so no other copy of "
@@ -292,11 +274,10 @@ class DataDirectoryRepairer:
         if metadata is None:
             return False
         try:
-            return decode_raft_config(metadata.cluster, metadata.bootstrap_record).names == {
-                metadata.node
-            }
+            members = decode_raft_config(metadata.cluster, metadata.bootstrap_record).names
         except MalformedError:
             return False
+        return members == {metadata.node}
 
     @property
     def node_name(self) -> str:
@@ -329,12 +310,9 @@ class DataDirectoryRepairer:
         def keep(name: str, data: bytes) -> None:
             if not data:
                 return  # the file was missing
-            file = self._filesystem.open(f"{path}/{name}", create=True)
-            try:
+            with closing(self._filesystem.open(f"{path}/{name}", create=True)) as file:
                 file.write(data.rstrip(b"\0"), 0)
                 file.sync()
-            finally:
-                file.close()
             self._sync_directories(path)
 
         self._salvage.rewrite_without_lost_entries(keep)
@@ -344,7 +322,7 @@ class DataDirectoryRepairer:
 
     def format_quarantine_warning(self) -> Iterator[str]:
         """Yield the warning to show before quarantining. Call after `check_can_quarantine`."""
-        node, voters = self._read_name_and_voters()
+        node, voters = self._read_node_name_and_voters()
         others = sorted(voters - {node})
         tolerated = (len(voters) - 1) // 2
         yield f"The other voters are {', '.join(others)}. The node will start empty, as a learner,"
@@ -405,10 +383,8 @@ class DataDirectoryRepairer:
             raise CorruptDataError(
                 "the file with the Raft term and vote is missing", place=path
             ) from None
-        try:
+        with closing(file):
             valid = [slot for slot in read_both_metadata_copies(file) if slot is not None]
-        finally:
-            file.close()
         if not valid:
             raise CorruptDataError(
                 "both copies of the Raft term and vote are corrupt", place=f"{path}, offset 0"
@@ -416,7 +392,10 @@ class DataDirectoryRepairer:
         return max(valid, key=lambda slot: slot[0])[1]
 
     def _verify_log_and_checkpoints(self, metadata: JournalMetadata) -> None:
-        """Record corruption: fatal if startup needs the data, repairable in older log entries."""
+        """Verify the checksums of the log and checkpoints, and add problems to `corruption`.
+
+        A problem is fatal if startup needs the data, and repairable if it is in older log entries.
+        """
         newest = self._newest_intact_checkpoint(metadata.cluster)
         covered = newest.index if newest is not None else 0
         self._progress("reading the log")
@@ -472,16 +451,13 @@ class DataDirectoryRepairer:
 
     def _verify_checkpoint(self, path: str, cluster: str) -> Checkpoint:
         verifier = CheckpointVerifier(path, cluster, keep=self.is_single_node_cluster)
-        file = self._filesystem.open(path)
-        try:
+        with closing(self._filesystem.open(path)) as file:
             offset = 0
             while data := file.read(CHUNK_BYTES, offset):
                 if offset % PROGRESS_BYTES == 0:
                     self._progress(f"reading {path}: {offset >> 20} of {file.size() >> 20} MiB")
                 verifier.feed(data)
                 offset += len(data)
-        finally:
-            file.close()
         checkpoint = verifier.finish()
         if self.is_single_node_cluster:
             self._checkpoints[checkpoint.index] = IntactCheckpoint(
@@ -489,7 +465,7 @@ class DataDirectoryRepairer:
             )
         return checkpoint
 
-    def _read_name_and_voters(self) -> tuple[str, frozenset[str]]:
+    def _read_node_name_and_voters(self) -> tuple[str, frozenset[str]]:
         """Return this node's name and the voters, from its metadata or its configuration.
 
         After an interrupted repair without a configuration, they come from the metadata in the
@@ -500,11 +476,8 @@ class DataDirectoryRepairer:
             membership = self._target.node, self._target.voters
         if membership is None:
             folders = [name for name in self._list_files() if QUARANTINE_FOLDER.fullmatch(name)]
-            membership = (
-                self._read_voters_from_metadata(f"{self._directory}/{folders[-1]}")
-                if folders
-                else None
-            )
+            if folders:
+                membership = self._read_voters_from_metadata(f"{self._directory}/{folders[-1]}")
         if membership is None:
             raise CrowdError(
                 f"{self._directory}: cannot determine the cluster's members from the data; pass --config "
@@ -515,8 +488,7 @@ class DataDirectoryRepairer:
     def _read_voters_from_metadata(self, directory: str) -> tuple[str, frozenset[str]] | None:
         try:
             metadata = self._read_metadata(directory)
-            return metadata.node, decode_raft_config(
-                metadata.cluster, metadata.bootstrap_record
-            ).voters
+            raft_config = decode_raft_config(metadata.cluster, metadata.bootstrap_record)
         except (CorruptDataError, MalformedError):
             return None  # corrupt metadata cannot be trusted for membership either
+        return metadata.node, raft_config.voters

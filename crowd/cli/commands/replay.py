@@ -18,25 +18,15 @@ from crowd.cli.admin_client import (
     AdminResponseError,
     JsonObject,
     endpoints_from_options,
-    read_admin_token,
-    read_token_if_available,
-    request_json,
 )
-from crowd.cli.arguments import (
-    add_connection_options,
-    add_output_options,
-    add_time_range_options,
-    add_yes_option,
-    enable_shell_name_completion,
-    parse_rate,
-    set_command_description,
-)
-from crowd.cli.change_waiter import ClusterChangePoller
+from crowd.cli.arguments import CommandParser, parse_rate
+from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import format_log_start_time, format_time
 from crowd.cli.freshness import require_node_up_to_date, warn_if_stale
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import (
+    CLEAR_LINE,
     can_redraw,
     format_table,
     print_error,
@@ -64,9 +54,8 @@ _OLDER_NODE: Final = (
 )
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Redeliver the messages of a time range to one consumer.",
         "crowd replay crm --since 10:00 --until 12:00 --route /leads --rate 50/s",
         "crowd replay crm --since 10:00 --text anna@example.com",
@@ -74,14 +63,10 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         "crowd replay cancel crm.replay-3f9a",
     )
     add = command.add_argument
-    target = add(
-        "target",
-        metavar="CONSUMER",
-        help="the consumer to replay to, or an action: list, pause, resume or cancel",
-    )
-    enable_shell_name_completion(target, "consumers")
+    target_help = "the consumer to replay to, or an action: list, pause, resume or cancel"
+    command.add_name_argument("target", "consumers", "CONSUMER", help=target_help)
     add("replay", metavar="REPLAY", nargs="?", help="name of the replay to pause, resume or cancel")
-    add_time_range_options(command, "accepted")
+    command.add_time_range_options("accepted")
     add("--route", action="append", metavar="PATH", help="filter by route; may be repeated")
     add("--text", help="only messages whose body contains this text, as in `crowd find`")
     add(
@@ -89,10 +74,10 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         type=parse_rate,
         help="rate limit, such as 50/s (default: the consumer's rate limit, or 100/s)",
     )
-    add_yes_option(command)
+    command.add_yes_option()
     add("--detach", action="store_true", help="do not wait for the replay to finish")
-    add_output_options(command, "the list as a JSON object")
-    add_connection_options(command)
+    command.add_output_options("the list as a JSON object")
+    command.add_connection_options()
     command.set_defaults(run=run_replay)
 
 
@@ -126,20 +111,19 @@ def run_replay(options: argparse.Namespace) -> int:
 
 
 def start_replay(
-    endpoints: Sequence[AdminEndpoint], request: JsonObject, *, confirm: bool, watch: bool = True
+    endpoints: Sequence[AdminEndpoint], request: JsonObject, *, confirm: bool, watch: bool
 ) -> int:
     """Preview a replay, prompt if `confirm`, start it, and show its progress if `watch`."""
     endpoint = select_leader_or_freshest_node(endpoints)
-    token = read_admin_token(endpoint)
+    token = endpoint.read_token()
     require_node_up_to_date(endpoint)  # the node decides from its own state where the replay ends
-    preview = request_json(endpoint, "POST", "/api/replays/count", request, token=token)
-    for line in format_replay_preview(preview):
-        print_line(line)
+    preview = endpoint.request("POST", "/api/replays/count", request, token=token)
+    print_line("\n".join(format_replay_preview(preview)))
     if not preview["messages"] or preview.get("meant") == 0:
         return 1
     if confirm:
         require_confirmation("Replay them? Type yes: ", "nothing was replayed")
-    name = request_json(endpoint, "POST", "/api/replays", request, token=token)["name"]
+    name = endpoint.request("POST", "/api/replays", request, token=token)["name"]
     try:
         _wait_until_committed(endpoint, name)
         print_line(f"{name} started")
@@ -159,17 +143,13 @@ def start_replay(
 
 def _wait_until_committed(endpoint: AdminEndpoint, name: str) -> None:
     """Wait until the node that received the request lists the replay. Raises CrowdError."""
-    for _ in _create_change_poller().poll():
+    for _ in ClusterChangePoller(UNREACHABLE_S).poll():
         listing = fetch_replays(endpoint)
         if _find_replay([*listing["replays"], *listing["ended"]], name) is not None:
             return
     raise AdminClientError(
         f"{name} has not started; check `crowd status` and `crowd replay list` before you retry"
     )
-
-
-def _create_change_poller() -> ClusterChangePoller:
-    return ClusterChangePoller(UNREACHABLE_S, clock=time.monotonic, sleep=time.sleep)
 
 
 def format_replay_preview(preview: JsonObject) -> list[str]:
@@ -206,7 +186,7 @@ def format_duration(duration_s: float) -> str:
 
 def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str) -> int:
     """Show a replay's progress across leader changes; return 0 if all of it was delivered."""
-    live, printed_s, seen_s = can_redraw(sys.stderr), 0.0, time.monotonic()
+    can_overwrite, printed_s, seen_s = can_redraw(sys.stderr), 0.0, time.monotonic()
     endpoint: AdminEndpoint | None = None
     while True:
         replay, problem = None, "the replay was not found; check that the cluster has a leader"
@@ -221,21 +201,17 @@ def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str) -> int:
             replay = _find_replay(response["replays"], name)
             ended = _find_replay(response["ended"], name)
             if ended is not None:
-                _write_progress(live, end="\n")
-                return _report_replay_ended(name, ended["left"])
+                return _report_replay_result(name, pending=ended["left"])
         now_s = time.monotonic()
         if replay is not None:
             seen_s = now_s
             if replay["state"] == "done" and replay["dead"]:
-                _write_progress(live, end="\n")
-                command = f"`crowd dead list --consumer {name}`"
-                print_line(
-                    f"{name} finished with {format_count(replay['dead'], 'dead letter')}; see {command}"
-                )
-                return 1
-            if live or now_s - printed_s >= PROGRESS_INTERVAL_S:
+                return _report_replay_result(name, dead_letters=replay["dead"])
+            if can_overwrite:
+                print(CLEAR_LINE + format_progress(replay), end="", file=sys.stderr, flush=True)
+            elif now_s - printed_s >= PROGRESS_INTERVAL_S:
                 printed_s = now_s
-                _write_progress(live, format_progress(replay), end="" if live else "\n")
+                print_error(format_progress(replay))
         elif now_s - seen_s > UNREACHABLE_S:
             raise AdminClientError(f"{name}: {problem}")
         time.sleep(POLL_INTERVAL_S)
@@ -245,19 +221,18 @@ def _find_replay(replays: Sequence[JsonObject], name: str) -> JsonObject | None:
     return next((replay for replay in replays if replay["name"] == name), None)
 
 
-def _write_progress(live: bool, line: str = "", *, end: str) -> None:  # noqa: FBT001 - selects the output mode
-    """Write a progress line. If `live`, it replaces the previous line on the terminal."""
-    if live or line:
-        start = "\r\x1b[K" if live and line else ""
-        print(start + line, end=end, file=sys.stderr, flush=True)
-
-
-def _report_replay_ended(name: str, remaining: int) -> int:
-    if not remaining:
+def _report_replay_result(name: str, *, pending: int = 0, dead_letters: int = 0) -> int:
+    """Print how a replay ended; return the exit status."""
+    if can_redraw(sys.stderr):
+        print_error("")  # end the progress line
+    if pending:
+        print_error(f"{name} was stopped with {format_count(pending, 'message')} pending")
+    elif dead_letters:
+        count = format_count(dead_letters, "dead letter")
+        print_line(f"{name} finished with {count}; see `crowd dead list --consumer {name}`")
+    else:
         print_line(f"{name} finished")
-        return 0
-    print_error(f"{name} was stopped with {format_count(remaining, 'message')} pending")
-    return 1
+    return 1 if pending or dead_letters else 0
 
 
 def format_progress(replay: JsonObject) -> str:
@@ -286,11 +261,8 @@ def format_replay_table(listing: JsonObject) -> list[str]:
     headings = ("name", "state", "messages", "dead", "rate", "routes", "text")
     lines = format_table(headings, rows) if rows else ["no replays are running"]
     for each in listing["ended"]:
-        left = (
-            f"stopped with {format_count(each['left'], 'message')} pending"
-            if each["left"]
-            else "finished"
-        )
+        pending = format_count(each["left"], "message")
+        left = f"stopped with {pending} pending" if each["left"] else "finished"
         lines.append(f"ended {format_time(each['ended_us'])}: {each['name']}, {left}")
     return lines
 
@@ -302,10 +274,15 @@ def pause_resume_or_cancel_replay(
     endpoint = select_leader_or_freshest_node(endpoints)
     require_node_up_to_date(endpoint)
     path = f"/api/replays/{quote(name, '')}/{action}"
-    response = request_json(endpoint, "POST", path, token=read_admin_token(endpoint))
-    _create_change_poller().wait_until(
-        endpoint, lambda: _is_replay_action_applied(fetch_replays(endpoint), name, action)
-    )
+    response = endpoint.request("POST", path, token=endpoint.read_token())
+
+    def is_applied() -> bool:
+        replay = _find_replay(fetch_replays(endpoint)["replays"], name)
+        if action == "cancel" or replay is None:
+            return replay is None
+        return bool(replay["state"] == "paused") == (action == "pause")
+
+    ClusterChangePoller(UNREACHABLE_S).wait_until(endpoint, is_applied)
     if action == "cancel":
         print_line(
             f"{name} cancelled with {format_count(response['left'], 'message')} pending. To continue the replay, run:"
@@ -314,13 +291,6 @@ def pause_resume_or_cancel_replay(
     else:
         print_line(f"{name} {'paused' if action == 'pause' else 'resumed'}")
     return 0
-
-
-def _is_replay_action_applied(listing: JsonObject, name: str, action: str) -> bool:
-    replay = _find_replay(listing["replays"], name)
-    if action == "cancel" or replay is None:
-        return replay is None
-    return bool(replay["state"] == "paused") == (action == "pause")
 
 
 def format_args_to_continue_replay(request: JsonObject) -> str:
@@ -335,4 +305,4 @@ def format_args_to_continue_replay(request: JsonObject) -> str:
 
 
 def fetch_replays(endpoint: AdminEndpoint) -> JsonObject:
-    return request_json(endpoint, "GET", "/api/replays", token=read_token_if_available(endpoint))
+    return endpoint.request("GET", "/api/replays", token=endpoint.read_token_if_available())

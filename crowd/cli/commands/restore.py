@@ -3,29 +3,26 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import msgspec
-
-from crowd.cli.arguments import add_json_option, set_command_description
 from crowd.cli.backup_file import BackupFile, read_frames
 from crowd.cli.backup_folder import BackupFolder
 from crowd.cli.formatting import format_time
 from crowd.cli.offline import (
     NODE_FILE,
     add_members_option,
-    bootstrap_new_cluster,
+    bootstrap_cluster_with_new_id,
     chown_files_if_root,
     lock_data_directory,
     new_cluster_members,
     open_stopped_node_data,
     print_startup_instructions,
-    report_pending_messages,
+    report_undelivered_counts,
     summarize_restored_state,
 )
-from crowd.cli.terminal import print_error, print_line
+from crowd.cli.output import print_json, text_printer
 from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError, UsageError
 from crowd.storage.checkpoints.files import RECEIVED_SUFFIX
@@ -37,6 +34,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Iterator, Sequence
 
+    from crowd.cli.arguments import CommandParser
     from crowd.storage.journal.interfaces import FileSystem
     from crowd.storage.repair.offline_node import OfflineNode
 
@@ -48,9 +46,13 @@ BATCH_BYTES: Final = 8 << 20
 """Maximum amount of backup data that is buffered in memory per write."""
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+class _BackupBatch(NamedTuple):
+    entries: list[tuple[bytes, int, int]]  # command, index, term
+    dead_letters: list[tuple[int, bytes]]  # number, message
+
+
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Create the first node of a new cluster from a backup.",
         "crowd restore /srv/crowd-backup /etc/crowd/node.toml",
     )
@@ -64,7 +66,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         help="restore up to the first missing or corrupt backup file",
     )
     add_members_option(command, "the backup")
-    add_json_option(command)
+    command.add_json_option()
     command.set_defaults(run=run_restore)
 
 
@@ -72,38 +74,39 @@ def run_restore(options: argparse.Namespace) -> int:
     summary = restore_from_backup(
         options.folder,
         options.file,
-        print_error if options.json else print_line,
-        tag=options.tag,
-        partial=options.partial,
-        use_file=options.members == "file",
+        text_printer(options),
+        cluster_id=options.tag,
+        allow_partial=options.partial,
+        members_from_config=options.members == "file",
     )
     if options.json:
-        print_line(msgspec.json.encode(summary).decode())
+        print_json(summary)
     return 0
 
 
 def restore_from_backup(
-    folder: str,
-    file: str,
+    backup_folder: str,
+    config_file: str,
     report: Callable[[str], None],
     *,
-    tag: str | None = None,
-    partial: bool = False,
-    use_file: bool = False,
+    cluster_id: str | None = None,
+    allow_partial: bool = False,
+    members_from_config: bool = False,
 ) -> dict[str, Any]:
-    """Create the data directory of the node that `file` configures; return a summary. Raises CrowdError.
+    """Create a node's data directory from a backup; return a summary. Raises CrowdError.
 
-    `tag` and `partial` are as in `select_backup_chain`, `use_file` as in `select_new_cluster_members`.
+    `cluster_id` and `allow_partial` are as in `select_backup_chain`, and `members_from_config` is
+    as in `select_new_cluster_members`.
     """
-    configuration = load_file(file)
+    configuration = load_file(config_file)
     directory = Path(configuration.node.directory)
     _require_no_node_data(directory)
-    catalog = BackupFolder(Path(folder))
-    chain = select_backup_chain(catalog, tag, partial=partial)
+    catalog = BackupFolder(Path(backup_folder))
+    chain = select_backup_chain(catalog, cluster_id, allow_partial=allow_partial)
     header = chain[-1].header
     if header.cluster != configuration.cluster_name:
         raise CrowdError(
-            f"{file}: found cluster.name {configuration.cluster_name!r}; expected {header.cluster!r}, as in the backup"
+            f"{config_file}: found cluster.name {configuration.cluster_name!r}; expected {header.cluster!r}, as in the backup"
         )
     for path in sorted(catalog.corrupt):
         report(f"WARNING: {path} is corrupt and is not used")
@@ -117,10 +120,12 @@ def restore_from_backup(
         with open_stopped_node_data(configuration, part) as node:
             entries = write_backup_chain_to_node(chain, node, report)
             state = node.replay_log()
-            members = new_cluster_members(configuration, state, use_file=use_file)
-            new_tag = bootstrap_new_cluster(node, state, members)
+            members = new_cluster_members(
+                configuration, state, members_from_config=members_from_config
+            )
+            new_tag = bootstrap_cluster_with_new_id(node, state, members)
     report(f"Restored cluster {header.tag} as of {format_time(header.recovery_point_us)}.")
-    report_pending_messages(state, report)
+    report_undelivered_counts(state, report)
     print_startup_instructions(configuration, members, new_tag, report)
     return summarize_restored_state(state) | {
         "entries": entries,
@@ -131,16 +136,25 @@ def restore_from_backup(
 
 
 def select_backup_chain(
-    folder: BackupFolder, tag: str | None, *, partial: bool = False
+    folder: BackupFolder, cluster_id: str | None, *, allow_partial: bool = False
 ) -> list[BackupFile]:
-    """Return the verified files to restore: those of cluster `tag`, or of the folder's newest cluster.
+    """Return the verified files to restore: those of `cluster_id`, or of the latest cluster.
 
-    Raises CrowdError if that is ambiguous, or, unless `partial`, if files are missing or corrupt.
+    Raises CrowdError if that is ambiguous, or, unless `allow_partial`, if files are missing or
+    corrupt.
     """
     tags = sorted({file.header.tag for file in folder.files})
-    candidates = folder.newest_clusters if tag is None else [each for each in tags if each == tag]
+    candidates = (
+        folder.latest_cluster_ids
+        if cluster_id is None
+        else [each for each in tags if each == cluster_id]
+    )
     if tags and len(candidates) != 1:
-        problem = "holds backups of unrelated clusters" if tag is None else f"has no cluster {tag}"
+        problem = (
+            "holds backups of unrelated clusters"
+            if cluster_id is None
+            else f"has no cluster {cluster_id}"
+        )
         choices = "".join(
             f"\n  --tag {folder.describe_cluster(each)}" for each in candidates or tags
         )
@@ -150,7 +164,7 @@ def select_backup_chain(
     if not chain:
         raise CrowdError(f"{folder.path} holds no intact full backup (full-*.crowd){corrupt}")
     last = chain[-1]
-    if not partial and (
+    if not allow_partial and (
         last.last_index < folder.last_log_index(last.header.tag) or folder.unreadable
     ):
         raise CrowdError(
@@ -164,10 +178,8 @@ def write_checkpoint(full_backup: BackupFile, filesystem: FileSystem, directory:
     """Write a full backup's checkpoint, if any, as a file that the node installs at startup."""
     if full_backup.first_index <= 2:  # it has the whole log
         return
-    file = filesystem.open(
-        f"{directory}/{full_backup.first_index - 1:016d}{RECEIVED_SUFFIX}", create=True
-    )
-    try:
+    path = f"{directory}/{full_backup.first_index - 1:016d}{RECEIVED_SUFFIX}"
+    with closing(filesystem.open(path, create=True)) as file:
         contents, offset = read_frames(full_backup.path), 0
         next(contents)  # the header
         for kind, *fields in contents:
@@ -176,8 +188,6 @@ def write_checkpoint(full_backup: BackupFile, filesystem: FileSystem, directory:
             file.write(fields[1], offset)
             offset += len(fields[1])
         file.sync()  # the log that is written next is useless without it
-    finally:
-        file.close()
     filesystem.sync_directory(directory)
 
 
@@ -196,25 +206,21 @@ def write_backup_chain_to_node(
     return count
 
 
-def _read_backup_in_batches(
-    file: BackupFile,
-) -> Iterator[tuple[list[tuple[bytes, int, int]], list[tuple[int, bytes]]]]:
+def _read_backup_in_batches(file: BackupFile) -> Iterator[_BackupBatch]:
     """Yield a file's log entries and dead letters, `BATCH_BYTES` at a time. Raises CorruptDataError."""
-    entries: list[tuple[bytes, int, int]] = []
-    letters: list[tuple[int, bytes]] = []
-    size_bytes = 0
+    batch, size_bytes = _BackupBatch([], []), 0
     for kind, *fields in read_frames(file.path):
         if kind == "entry":
             index, term, command = fields
-            entries.append((command, index, term))
+            batch.entries.append((command, index, term))
             size_bytes += len(command)
         elif kind == "letter":
-            letters.append((fields[0], fields[1]))
+            batch.dead_letters.append((fields[0], fields[1]))
             size_bytes += len(fields[1])
         if size_bytes >= BATCH_BYTES:
-            yield entries, letters
-            entries, letters, size_bytes = [], [], 0
-    yield entries, letters
+            yield batch
+            batch, size_bytes = _BackupBatch([], []), 0
+    yield batch
 
 
 def _require_no_node_data(directory: Path) -> None:

@@ -5,27 +5,26 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.cli.admin_client import JsonObject, endpoints_from_options
-from crowd.cli.arguments import add_connection_options, add_output_options, set_command_description
 from crowd.cli.cluster_status import fetch_cluster_status, most_up_to_date_node
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import SeverityColor, colorize
-from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
 
+    from crowd.cli.arguments import CommandParser
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Show the cluster's leader, each node's readiness, consumer backlogs and active alerts.",
         "crowd status --watch",
         "crowd status --admin https://ops.example.com --json",
     )
-    add_output_options(command)
-    add_connection_options(command, several=True)
+    command.add_output_options()
+    command.add_connection_options(multiple_urls=True)
     command.add_argument(
         "--at",
         type=int,
@@ -39,21 +38,20 @@ def run_status(options: argparse.Namespace) -> int:
     endpoints = endpoints_from_options(options)
 
     def fetch() -> CommandOutput:
-        status = fetch_cluster_status(endpoints, at=options.at)
-        return CommandOutput(
-            status, format_status(status), 0 if status["leader"] is not None else 1
-        )
+        status = fetch_cluster_status(endpoints, digest_index=options.at)
+        return CommandOutput(status, format_status(status), int(status["leader"] is None))
 
     return print_output(options, fetch)
 
 
 def format_status(status: JsonObject) -> list[str]:
+    reporter = None  # the node whose view of members and consumers is shown
     if all("error" in node for node in status["nodes"]):
         lines = [colorize("leader unknown: no node is reachable", SeverityColor.BAD)]
     else:
         leader = status["leader"] or colorize("none", SeverityColor.BAD)
         lines = [f"leader {leader}, term {status['term']}"]
-    reporter = _most_up_to_date_node_name(status)
+        reporter = most_up_to_date_node(status)["name"]
     for node in status["nodes"]:
         if "error" in node:
             lines.append(f"{node['admin']}: {colorize(node['error'], SeverityColor.BAD)}")
@@ -86,20 +84,9 @@ def format_status(status: JsonObject) -> list[str]:
 
 
 def format_readiness(node: JsonObject) -> str:
-    return (
-        colorize("ready", SeverityColor.GOOD)
-        if node.get("ready")
-        else colorize("not ready", SeverityColor.BAD)
-    )
-
-
-def _most_up_to_date_node_name(status: JsonObject) -> str | None:
-    """Return the name of the node whose view of members and consumers is shown."""
-    try:
-        name: str = most_up_to_date_node(status)["name"]
-    except CrowdError:
-        return None
-    return name
+    if node.get("ready"):
+        return colorize("ready", SeverityColor.GOOD)
+    return colorize("not ready", SeverityColor.BAD)
 
 
 def _format_backlog_cause(consumer: JsonObject) -> list[str]:
@@ -111,7 +98,6 @@ def _format_backlog_cause(consumer: JsonObject) -> list[str]:
 
 
 def _format_node_known_only_via_peers(node: JsonObject) -> str:
-    """Format a node that is known only from a peer's report."""
     reported = node["said"]
     if not node["connected"]:
         return f"{node['name']}: {colorize('unreachable', SeverityColor.BAD)}"
@@ -142,12 +128,10 @@ def _format_versions(nodes: Sequence[JsonObject]) -> list[str]:
     versions = ", ".join(f"{node['name']} {node.get('version', 'older')}" for node in reachable)
     newest = max(formats, key=lambda state: state["log"])
     downgrade = "possible" if newest["can_go_back"] else "no longer possible"
+    wait_reasons = sorted({state["waiting"] for state in formats} - {""})
     return [
         f"versions: {versions}; log format {newest['log']}, a downgrade is {downgrade}",
-        *(
-            f"  format upgrade pending: {wait_reason}"
-            for wait_reason in sorted({state["waiting"] for state in formats} - {""})
-        ),
+        *(f"  format upgrade pending: {reason}" for reason in wait_reasons),
     ]
 
 

@@ -5,14 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from crowd.cli.admin_client import (
-    AdminEndpoint,
-    JsonObject,
-    endpoints_from_options,
-    read_token_if_available,
-    request_json,
-)
-from crowd.cli.arguments import add_connection_options, add_output_options, set_command_description
+from crowd.cli.admin_client import AdminEndpoint, JsonObject, endpoints_from_options
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import format_time
 from crowd.cli.output import fetch_and_print
@@ -22,16 +15,17 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
 
+    from crowd.cli.arguments import CommandParser
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Explain why a message has not been delivered, and how to fix it.",
         "crowd why 5f3a9c01-000000000000002a",
     )
     command.add_argument("id", metavar="ID", help="the Crowd-Message-Id returned to the producer")
-    add_output_options(command)
-    add_connection_options(command)
+    command.add_output_options()
+    command.add_connection_options()
     command.set_defaults(run=run_why)
 
 
@@ -42,15 +36,11 @@ def run_why(options: argparse.Namespace) -> int:
     )
 
 
-def fetch_explanation(endpoints: Sequence[AdminEndpoint], name: str) -> JsonObject:
+def fetch_explanation(endpoints: Sequence[AdminEndpoint], message_id: str) -> JsonObject:
     """Fetch the delivery diagnosis of a message, preferably from the leader."""
     endpoint = select_leader_or_freshest_node(endpoints)
-    return request_json(
-        endpoint,
-        "GET",
-        f"/api/why/{quote(name.strip(), '')}",
-        token=read_token_if_available(endpoint),
-    )
+    path = f"/api/why/{quote(message_id.strip(), '')}"
+    return endpoint.request("GET", path, token=endpoint.read_token_if_available())
 
 
 def format_explanation(explanation: JsonObject) -> list[str]:
@@ -62,11 +52,8 @@ def format_explanation(explanation: JsonObject) -> list[str]:
     if not explanation["consumers"]:
         lines += _format_cause_and_remedy(explanation)
     for consumer in explanation["consumers"]:
-        lines += [
-            "",
-            f"{consumer['name']}: {consumer['state']}",
-            *_format_cause_and_remedy(consumer),
-        ]
+        lines += ["", f"{consumer['name']}: {consumer['state']}"]
+        lines += _format_cause_and_remedy(consumer)
         if consumer["next_us"] is not None:
             lines.append(f"  next attempt: {format_time(consumer['next_us'])}")
         if consumer["attempts"]:

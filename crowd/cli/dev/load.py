@@ -22,12 +22,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from crowd.cli.arguments import (
-    add_json_option,
-    parse_duration_s,
-    parse_rate,
-    set_command_description,
-)
+from crowd.cli.arguments import CommandParser, parse_duration_s, parse_rate
 from crowd.cli.dev.buffered_log import BufferedLog
 from crowd.cli.dev.epoll_loop import EpollLoop
 from crowd.cli.dev.load_connection import LoadConnection
@@ -71,9 +66,8 @@ class LoadTestSettings(msgspec.Struct, frozen=True):
     numbered: bool = False
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Generate HTTP load, and measure throughput and latency.",
         "crowd load --url http://127.0.0.1:2104/leads --rate 200 --seconds 10",
     )
@@ -107,7 +101,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     add("--numbered", action="store_true", help="send a sequence number in X-Load-Number")
     add("--timeout", type=parse_duration_s, default=30.0, help="response timeout (default: 30s)")
     add("--log", metavar="FILE", help="append one JSON object per request to this file")
-    add_json_option(command)
+    command.add_json_option()
     command.set_defaults(run=run_load)
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
-from crowd.cli.arguments import parse_duration_s, parse_port, set_command_description
+from crowd.cli.arguments import CommandParser, parse_duration_s, parse_port
 from crowd.cli.dev.buffered_log import BufferedLog
 from crowd.cli.dev.epoll_loop import READ, WRITE, EpollLoop
 from crowd.cli.terminal import print_line
@@ -53,9 +53,8 @@ class RecordedRequest(msgspec.Struct, frozen=True, gc=False):
     status: int
 
 
-def add_arguments(command: argparse.ArgumentParser) -> None:
-    set_command_description(
-        command,
+def add_arguments(command: CommandParser) -> None:
+    command.describe(
         "Run a test consumer that responds to every request and records it.",
         "crowd sink --port 8080 --fail 0.1 --log sink.jsonl",
     )

@@ -232,9 +232,9 @@ def test_broken_chain_is_restored_only_on_request_and_replaced_by_the_next_backu
     break_file(paths[1])
     with pytest.raises(CrowdError, match=r"after entry 19 are missing or unreadable.*--partial"):
         restored(tmp_path)
-    assert restored(tmp_path, partial=True) == ["full 2-19"]
+    assert restored(tmp_path, allow_partial=True) == ["full 2-19"]
     assert take_backup([node], tmp_path).file.is_full
-    assert restored(tmp_path, partial=True) == ["full 2-39"]
+    assert restored(tmp_path, allow_partial=True) == ["full 2-39"]
 
 
 def test_corrupt_full_backup_is_written_again_under_another_name(tmp_path):

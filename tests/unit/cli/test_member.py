@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import io
 import json
 import threading
+from contextlib import redirect_stdout
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
 from crowd.cli import main
 from crowd.cli.admin_client import AdminClientError, AdminEndpoint, endpoints_from_config_directory
-from crowd.cli.change_waiter import ClusterChangePoller
+from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import fetch_statuses_concurrently
 from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.commands.member import MemberChange, change_membership, format_members, list_members
 from crowd.model.errors import ConfigurationError, CrowdError, DataDirectoryError
+from tests.unit.cli.fake_admin import use_fake_time
 
 TOKEN = "5e" * 32
 
@@ -108,31 +111,16 @@ def endpoints(nodes, token_file):
     return [AdminEndpoint(node.admin, token_file) for node in nodes]
 
 
-class Time:
-    """Fake clock that advances on `sleep`."""
-
-    def __init__(self):
-        self.now_s = 0.0
-
-    def seconds(self):
-        return self.now_s
-
-    def sleep(self, wait_s):
-        self.now_s += wait_s
-
-
 def change(endpoints, request, wait_s=60.0):
-    output = []
-    time = Time()
-    try:
-        change_membership(
-            endpoints,
-            request,
-            ClusterChangePoller(wait_s, write=output.append, clock=time.seconds, sleep=time.sleep),
-        )
-    except AdminClientError as error:
-        output.append(error)
-    return output
+    """Request a change on a fake clock; return the printed lines, followed by the error if any."""
+    errors = []
+    with pytest.MonkeyPatch.context() as monkeypatch, redirect_stdout(io.StringIO()) as output:
+        use_fake_time(monkeypatch)
+        try:
+            change_membership(endpoints, request, ClusterChangePoller(wait_s))
+        except AdminClientError as error:
+            errors.append(error)
+    return [*output.getvalue().splitlines(), *errors]
 
 
 def test_member_list_uses_the_leaders_view(nodes):

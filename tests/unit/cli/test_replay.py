@@ -8,7 +8,6 @@ import pytest
 
 from crowd.cli import main
 from crowd.cli.admin_client import AdminClientError, AdminEndpoint
-from crowd.cli.commands import replay
 from tests.unit.cli import fake_admin
 
 ID = "5f0c21aa-00000000000004d2"
@@ -60,7 +59,13 @@ def node(monkeypatch, tmp_path):
             }
 
     node = Node()
-    monkeypatch.setattr(replay, "request_json", node.send)
+    request = AdminEndpoint.request
+
+    def route(endpoint, method, path, *body, **token):
+        send = node.send if path.startswith("/api/replays") else request
+        return send(endpoint, method, path, *body, **token)
+
+    monkeypatch.setattr(AdminEndpoint, "request", route)
     node.admin = admin
     yield node
     admin.close()

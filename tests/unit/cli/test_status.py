@@ -31,7 +31,9 @@ def node(name, role="follower", term=3, **more):
 
 def status_of(*nodes, at=None):
     by_address = {one["admin"]: one for one in nodes}
-    return fetch_statuses_concurrently(list(by_address), at=at, fetch=by_address.__getitem__)
+    return fetch_statuses_concurrently(
+        list(by_address), digest_index=at, fetch=by_address.__getitem__
+    )
 
 
 def test_the_leader_is_the_one_of_the_highest_term():

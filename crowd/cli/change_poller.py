@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -11,7 +11,6 @@ from crowd.cli.admin_client import POLL_INTERVAL_S, AdminClientError, AdminEndpo
 from crowd.cli.terminal import print_error, print_line
 
 if TYPE_CHECKING:
-    import argparse
     from collections.abc import Callable, Iterator
 
 
@@ -20,20 +19,13 @@ class ClusterChangePoller(msgspec.Struct, frozen=True):
 
     timeout_s: float
     as_json: bool = False
-    write: Callable[[str], None] = print_line
-    clock: Callable[[], float] = time.monotonic
-    sleep: Callable[[float], None] = time.sleep
-
-    @classmethod
-    def from_options(cls, options: argparse.Namespace) -> Self:
-        return cls(options.wait, options.json)
 
     def poll(self) -> Iterator[None]:
         """Yield once per polling interval until the timeout, and at least once."""
-        deadline_s = self.clock() + self.timeout_s
+        deadline_s = time.monotonic() + self.timeout_s
         yield
-        while self.clock() < deadline_s:
-            self.sleep(POLL_INTERVAL_S)
+        while time.monotonic() < deadline_s:
+            time.sleep(POLL_INTERVAL_S)
             yield
 
     def wait_until(
@@ -51,10 +43,10 @@ class ClusterChangePoller(msgspec.Struct, frozen=True):
 
     def print_progress(self, text: str) -> None:
         """Print a progress message: to standard output, or with `--json` to standard error."""
-        (print_error if self.as_json else self.write)(text)
+        (print_error if self.as_json else print_line)(text)
 
-    def print_result(self, text: str, change: str, **fields: object) -> None:
-        """Print a command's result: `text`, or with `--json` an object of `change` and `fields`."""
+    def print_result(self, text: str, action: str, **json_fields: object) -> None:
+        """Print `text`, or with `--json` an object of `json_fields` with `action` as ``change``."""
         if self.as_json:
-            text = msgspec.json.encode({"change": change, **fields}).decode()
-        self.write(text)
+            text = msgspec.json.encode({"change": action, **json_fields}).decode()
+        print_line(text)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 from twisted.internet.interfaces import (
     IHalfCloseableProtocol,
@@ -27,9 +27,7 @@ from twisted.internet.interfaces import (
     ISSLTransport,
     ITCPTransport,
 )
-from twisted.internet.protocol import Protocol as TwistedProtocol
 from twisted.internet.protocol import connectionDone
-from twisted.logger import Logger
 from zope.interface import implementer
 
 from crowd.http.server import problems
@@ -48,6 +46,7 @@ from crowd.http.server.request_parser import (
 )
 from crowd.http.server.streamed_body import StreamedRequestBody
 from crowd.http.server.trusted_proxies import normalize_peer_address
+from crowd.sockets.direct_write import DirectWriteProtocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -56,6 +55,7 @@ if TYPE_CHECKING:
 
     from crowd.http.server.headers import Header
     from crowd.http.server.memory_budget import BodyMemoryBudget
+    from crowd.http.server.request import ResponseStreamControl
     from crowd.http.server.request_parser import ParserStage
     from crowd.http.server.response import Reply
 
@@ -89,7 +89,7 @@ class RequestRouter(Protocol):
 
 
 class SharedChannelState(RequestRouter, Protocol):
-    """Server state shared by all connections. Times are reactor seconds, updated every 0.5 s."""
+    """What all server connections share. Times are reactor seconds, updated every 0.5 s."""
 
     limits: HTTPServerLimits
     budget: BodyMemoryBudget
@@ -122,8 +122,15 @@ class ReadPauseReason(enum.Enum):
     """The upstream is not ready for more of a streamed body."""
 
 
+class BodyProgress(NamedTuple):
+    """How much of a request body has arrived. Its read deadline tells it from the next body."""
+
+    deadline_s: float
+    received_bytes: int
+
+
 @implementer(IHalfCloseableProtocol, IHandshakeListener)
-class HTTPChannel(TwistedProtocol):
+class HTTPChannel(DirectWriteProtocol):
     """State machine of one producer's HTTP/1.1 connection.
 
     The listener calls `on_deadline_expired` at `deadline_s`.
@@ -132,12 +139,9 @@ class HTTPChannel(TwistedProtocol):
     pause flags and deadline. Input is parsed in segments of at most `PARSE_BYTES_MAX`.
     """
 
-    log = Logger()
-    transport: Any
-
     def __init__(self, server: SharedChannelState) -> None:
         self._server = server
-        self._limits = server.limits
+        self.limits = server.limits
         self._budget = server.budget
         self._parser = RequestParser(server.limits, self, self._start_streamed_request)
         self._queue: deque[Request] = deque()
@@ -145,7 +149,7 @@ class HTTPChannel(TwistedProtocol):
         self._is_closed = False
         self._is_half_closed = False
         self._is_closing = False
-        self._write: Any = None  # the transport's writeSomeData, until a write is partial
+        self._write_some = None
         self._pause: set[ReadPauseReason] = set()
         self._unparsed: list[bytes] = []  # input buffered while reading is paused
         self._declared_bytes = 0  # maximum size of the current body
@@ -153,9 +157,7 @@ class HTTPChannel(TwistedProtocol):
         self._timer = ReadTimer(server.limits)
         self._awaits_continue: tuple[bytes, bytes, bytes] | None = None
         self._is_handshaking = False
-        self.streamed_body: StreamedRequestBody | None = (
-            None  # the streamed body that is being read
-        )
+        self.streamed_body: StreamedRequestBody | None = None  # while one is being read
         self.is_write_blocked = False  # the write buffer is full
         self._discard_until_s = 0.0  # after an early response
         self.client = b""
@@ -165,6 +167,10 @@ class HTTPChannel(TwistedProtocol):
     @property
     def date_header(self) -> bytes:
         return self._server.date
+
+    @property
+    def now_s(self) -> float:
+        return self._server.now_s
 
     # --- Transport callbacks ----------------------------------------------------------------------
 
@@ -176,13 +182,13 @@ class HTTPChannel(TwistedProtocol):
             self._is_handshaking = True
         elif ITCPTransport.providedBy(transport):
             transport.setTcpNoDelay(True)
-            self._write = getattr(transport, "writeSomeData", None)
+            self._write_some = getattr(transport, "writeSomeData", None)
         if getattr(transport, "over_tls", False):  # the load balancer terminated TLS
             self.scheme = b"https"
         transport.registerProducer(self, True)
         self.deadline_s = self._server.idle_deadline_s
         if self._is_handshaking:  # the handshake has the same deadline as a request head
-            self.deadline_s = self._server.now_s + self._limits.head_s
+            self.deadline_s = self._server.now_s + self.limits.head_s
         self._server.on_connection_opened(self)
 
     def handshakeCompleted(self) -> None:
@@ -216,8 +222,7 @@ class HTTPChannel(TwistedProtocol):
         for request in self._queue:
             if request.on_half_close is not None:
                 request.on_half_close()
-        stream = self._queue[0].stream if self._queue else None
-        if stream is not None:
+        if (stream := self._current_stream) is not None:
             stream.on_client_half_close()
             self._set_deadline(self.deadline_s if stream.deadline_s == _INF else stream.deadline_s)
 
@@ -247,8 +252,7 @@ class HTTPChannel(TwistedProtocol):
         self.is_write_blocked = True
         if self.streamed_body is None:
             self._pause_reading(ReadPauseReason.UNREAD)
-        stream = self._queue[0].stream if self._queue else None
-        if stream is not None:
+        if (stream := self._current_stream) is not None:
             stream.pause()
             self._set_deadline(stream.deadline_s)
 
@@ -256,8 +260,7 @@ class HTTPChannel(TwistedProtocol):
         self.is_write_blocked = False
         self._pause.discard(ReadPauseReason.UNREAD)
         self._server.schedule_flush(self)
-        stream = self._queue[0].stream if self._queue else None
-        if stream is not None:
+        if (stream := self._current_stream) is not None:
             self.deadline_s = self._server.response_deadline_s
             stream.resume()
             self._set_deadline(self.deadline_s)
@@ -269,14 +272,14 @@ class HTTPChannel(TwistedProtocol):
 
     def on_request_head(
         self,
-        body_bytes: int,
+        body_bytes_max: int,
         method: bytes,
         target: bytes,
         fields: ClassifiedHeaders,
         *,
         expects_continue: bool,
     ) -> Reply | None:
-        """Run admission checks on a request head; return a rejection, or None to read the body."""
+        """Run the checks that need no request body; return an error, or None to read the body."""
         check_before_body = self._server.check_before_body
         if check_before_body is not None:
             reply = check_before_body(
@@ -284,7 +287,7 @@ class HTTPChannel(TwistedProtocol):
             )
             if reply is not None:
                 return reply
-        self._declared_bytes = body_bytes
+        self._declared_bytes = body_bytes_max
         if expects_continue:
             self._awaits_continue = (method, target, fields.host)
         return None
@@ -293,7 +296,7 @@ class HTTPChannel(TwistedProtocol):
         self, method: bytes, target: bytes, headers: list[Header], fields: ClassifiedHeaders,
         body: bytes, keep_alive: bool,  # noqa: FBT001 - positional for speed
     ) -> None:  # fmt: skip
-        budget_bytes = len(body) + self._limits.request_bytes
+        budget_bytes = len(body) + self.limits.request_bytes
         self._budget.charge(budget_bytes)
         server = self._server
         server.requests += 1
@@ -309,7 +312,7 @@ class HTTPChannel(TwistedProtocol):
         self._timer.stage = self._awaits_continue = None
         queue = self._queue
         queue.append(request)
-        if len(queue) >= self._limits.pipeline_max:
+        if len(queue) >= self.limits.pipeline_max:
             self._parser.is_full = True
         server.handle(request)
 
@@ -320,7 +323,7 @@ class HTTPChannel(TwistedProtocol):
             return
         self._budget.remove_waiter(self)
         partial = self._parser.partial_request
-        request = Request(self, partial[0], b"", [], ClassifiedHeaders([]), b"", 0, False)
+        request = Request(self, partial.method, b"", [], ClassifiedHeaders([]), b"", 0, False)
         self._release_partial_body_memory(request)
         self._awaits_continue = None
         self._unparsed.clear()
@@ -330,18 +333,21 @@ class HTTPChannel(TwistedProtocol):
         adapt_error = self._server.adapt_error
         request.reply(*((reply, ()) if adapt_error is None else adapt_error(*partial, reply)))
 
-    # --- Streamed request bodies (`streamed_body.StreamedRequestBody`) ------------------------------------------------
+    # --- Streamed request bodies ----------------------------------------------------------------------
 
     def _start_streamed_request(
         self, method: bytes, target: bytes, headers: list[Header], fields: ClassifiedHeaders,
         *, keep_alive: bool, expects_continue: bool,
     ) -> StreamedRequestBody | None:  # fmt: skip
-        """Dispatch a request before its body has arrived, if its route streams request bodies."""
+        """Dispatch a request before its body arrives, and return the object to feed the body to.
+
+        Returns None, and does nothing, unless the request's route streams request bodies.
+        """
         server = self._server
         if server.streams_body is None or not server.streams_body(method, target):
             return None
         server.requests += 1
-        # No keep-alive if the response begins before the body has ended; see `on_streamed_body_complete`.
+        # Keep-alive is decided when the body ends: there is none if the response has begun by then.
         request = Request(self, method, target, headers, fields, b"", 0, False)
         request.is_http_10 = self._parser.is_http_10
         keep_alive = keep_alive and not request.is_http_10
@@ -357,11 +363,9 @@ class HTTPChannel(TwistedProtocol):
         """Pass all input after `request` on as raw WebSocket bytes. Call it from its handler."""
         request.keep_alive = False
         self._parser.is_full = False
-        streamed_body = self.streamed_body = StreamedRequestBody(
-            self, None, keep_alive=False, expects_continue=False
-        )
-        self._parser.start_websocket_tunnel(streamed_body)
-        return streamed_body
+        self.streamed_body = StreamedRequestBody(self, None, keep_alive=False)
+        self._parser.start_websocket_tunnel(self.streamed_body)
+        return self.streamed_body
 
     def pause_streamed_body(self) -> None:
         self._pause_reading(ReadPauseReason.STREAMED_BODY)
@@ -372,7 +376,7 @@ class HTTPChannel(TwistedProtocol):
             self._server.schedule_flush(self)
 
     def send_continue(self) -> None:
-        self._write_to_socket(_CONTINUE)
+        self.write(_CONTINUE)
         self._server.schedule_flush(self)  # this starts the body's deadline
 
     def on_streamed_body_complete(self, *, keep_alive: bool) -> None:
@@ -384,35 +388,28 @@ class HTTPChannel(TwistedProtocol):
         request.keep_alive = keep_alive and awaits_head and not self._server.draining
         if not request.keep_alive:
             self._parser.stop_parsing()
-        elif len(self._queue) >= self._limits.pipeline_max:
+        elif len(self._queue) >= self.limits.pipeline_max:
             self._parser.is_full = True
         if self.is_write_blocked:
             self._pause_reading(ReadPauseReason.UNREAD)
-
-    def _flush_upload(self, streamed_body: StreamedRequestBody) -> None:
-        """Forward the parsed part of a streamed request body, and renew its read deadline."""
-        self._timer.stage = BODY
-        self._timer.renew(self._server.now_s)
-        self._set_deadline(_INF)
-        streamed_body.flush()
 
     def _reject_streamed_body(self, reply: Reply) -> None:
         stream = self._queue[-1].stream
         self._discard_streamed_body()
         if stream is not None:
-            stream.reject(reply)
+            stream.send_error_or_abort(reply)
 
     def _discard_streamed_body(self) -> None:
         """Read and drop the rest of a streamed body, so that the client can read the response."""
         self.resume_streamed_body()
         self.streamed_body = self._timer.stage = None
         self._parser.discard_remaining_input()
-        self._discard_until_s = self._server.now_s + self._limits.discard_s
+        self._discard_until_s = self._server.now_s + self.limits.discard_s
 
     def _extend_body_discard_deadline(self) -> None:
         """Keep the connection open while the client is still sending a discarded body."""
         if self._discard_until_s and not self._queue:
-            idle_deadline_s = self._server.now_s + self._limits.discard_idle_s
+            idle_deadline_s = self._server.now_s + self.limits.discard_idle_s
             self.deadline_s = min(idle_deadline_s, self._discard_until_s)
 
     # --- Reading ----------------------------------------------------------------------------------
@@ -470,9 +467,12 @@ class HTTPChannel(TwistedProtocol):
             self._close_after_flush()
 
     def _track_incomplete_request(self, stage: ParserStage) -> None:
-        """Start an incomplete request's head or body deadline, and charge the memory budget."""
+        """Set a partly read request's deadline, and forward its body or count it as memory used."""
         if self.streamed_body is not None:
-            self._flush_upload(self.streamed_body)
+            self._timer.stage = BODY
+            self._timer.restart_body_timeout(self._server.now_s)
+            self._set_deadline(_INF)
+            self.streamed_body.flush()
             return
         if stage is not self._timer.stage:
             self._timer.start(stage, self._server.now_s)
@@ -500,7 +500,7 @@ class HTTPChannel(TwistedProtocol):
         self._awaits_continue = None
         reply = self._server.early_rejection(method, target, host)
         if reply is None:
-            self._write_to_socket(_CONTINUE)
+            self.write(_CONTINUE)
         else:
             self._parser.reject(reply)
 
@@ -508,16 +508,19 @@ class HTTPChannel(TwistedProtocol):
 
     def on_budget_granted(self) -> None:
         """Resume reading: memory has been reserved for the whole body."""
-        self._budget_bytes = self._declared_bytes + self._limits.request_bytes
+        self._budget_bytes = self._declared_bytes + self.limits.request_bytes
         self._resume_after_memory_wait()
 
     def _charge_memory_budget(self) -> None:
-        """Charge received body bytes; if over half the budget is used, reserve a large body."""
+        """Count the request body received so far against the server's memory budget.
+
+        Once half the budget is used, a large body must reserve memory for its remainder, or wait.
+        """
         budget, received = self._budget, self._parser.body_bytes
-        total_bytes = self._declared_bytes + self._limits.request_bytes
+        total_bytes = self._declared_bytes + self.limits.request_bytes
         if self._budget_bytes == total_bytes or self in budget.waiting:
             return
-        budget_bytes = received + self._limits.request_bytes
+        budget_bytes = received + self.limits.request_bytes
         budget.charge(budget_bytes - self._budget_bytes)
         self._budget_bytes = budget_bytes
         is_large = received >= PARSE_BYTES_MAX or (
@@ -530,6 +533,7 @@ class HTTPChannel(TwistedProtocol):
                 self._wait_for_budget()
 
     def _release_partial_body_memory(self, request: Request) -> None:
+        """Free the memory budget held while a body was read; `request` takes over any overdraft."""
         budget_bytes, self._budget_bytes = self._budget_bytes, 0
         self._budget.transfer_overdraft(self, request)
         self._budget.release(budget_bytes, self)
@@ -548,11 +552,11 @@ class HTTPChannel(TwistedProtocol):
         self._server.schedule_flush(self)
 
     @property
-    def large_body_progress(self) -> tuple[float, int] | None:
-        """The read deadline and bytes received of the large request body being read, or None."""
-        if self._pause or self._budget_bytes <= PARSE_BYTES_MAX + self._limits.request_bytes:
+    def large_body_progress(self) -> BodyProgress | None:
+        """Progress of the request body being read; None unless it holds a large memory charge."""
+        if self._pause or self._budget_bytes <= PARSE_BYTES_MAX + self.limits.request_bytes:
             return None
-        return self._timer.deadline_s, self._parser.body_bytes
+        return BodyProgress(self._timer.deadline_s, self._parser.body_bytes)
 
     def reject_stalled_body(self) -> None:
         """Respond 503 to a request whose stalled body holds memory that other requests wait for."""
@@ -570,7 +574,7 @@ class HTTPChannel(TwistedProtocol):
         self._flush_ready_responses()
         if (
             ReadPauseReason.PIPELINE in self._pause
-            and len(self._queue) * 2 <= self._limits.pipeline_max
+            and len(self._queue) * 2 <= self.limits.pipeline_max
         ):
             self._pause.discard(ReadPauseReason.PIPELINE)
             self._parser.is_full = False
@@ -591,7 +595,7 @@ class HTTPChannel(TwistedProtocol):
         queue = self._queue
         if len(queue) == 1 and not self._is_parsing:
             queue.clear()
-            self._write_to_socket(response_bytes)
+            self.write(response_bytes)
             self._on_response_sent(request)
         elif not self._is_closed:
             request.response_bytes = response_bytes
@@ -607,25 +611,11 @@ class HTTPChannel(TwistedProtocol):
             out.append(request.response_bytes or b"")
             done.append(request)
         if out:
-            self._write_to_socket(b"".join(out))
+            self.write(b"".join(out))
             for request in done:
                 self._on_response_sent(request)
         if queue and queue[0].stream is not None and not self._is_closing:
             queue[0].stream.on_first_in_pipeline()
-
-    def _write_to_socket(self, data: bytes) -> None:
-        """Write directly to the socket if possible, which saves 9 us (two epoll_ctl calls).
-
-        After a partial write, all data goes through the transport's buffer.
-        """
-        if self._write is not None:
-            sent = self._write(data)
-            if sent == len(data):
-                return
-            self._write = None
-            if isinstance(sent, int):
-                data = data[sent:]
-        self.transport.write(data)
 
     def _on_response_sent(self, request: Request) -> None:
         if not request.keep_alive:
@@ -643,6 +633,11 @@ class HTTPChannel(TwistedProtocol):
                 self._track_incomplete_request(self._parser.stage)
 
     # --- Streamed responses (`stream.ResponseStream`) ---------------------------------------------
+
+    @property
+    def _current_stream(self) -> ResponseStreamControl | None:
+        """The response to the oldest pending request, if that response is streamed."""
+        return self._queue[0].stream if self._queue else None
 
     def stop_accepting_requests(self) -> None:
         if self.streamed_body is None:
@@ -664,9 +659,9 @@ class HTTPChannel(TwistedProtocol):
         request.budget_bytes = 0
 
     def write_stream_data(self, data: bytes) -> None:
-        """Send bytes of the current streamed response, and renew the response deadline."""
+        """Send part of a streamed response, and restart the timeout for a silent response."""
         self._set_deadline(self._server.response_deadline_s)
-        self._write_to_socket(data)
+        self.write(data)
 
     def on_stream_complete(self, request: Request) -> None:
         if self._queue and self._queue[0] is request:
@@ -675,17 +670,11 @@ class HTTPChannel(TwistedProtocol):
             if self._queue or self._pause or self._is_half_closed or self._parser.stage is not IDLE:
                 self._server.schedule_flush(self)
 
-    def half_close_deadline_s(self) -> float:
-        return self._server.now_s + self._limits.half_closed_s
-
-    def slow_reader_deadline_s(self) -> float:
-        return self._server.now_s + self._limits.unread_s
-
     # --- Closing ----------------------------------------------------------------------------------
 
     def _close_with_linger(self) -> None:
         """Close, lingering so that a rejected client that is still sending can read the error."""
-        self.deadline_s = self._server.now_s + self._limits.linger_s
+        self.deadline_s = self._server.now_s + self.limits.linger_s
         if self.streamed_body is not None and self._parser.stage is not TUNNEL:
             self._discard_streamed_body()
         self.streamed_body = None
@@ -721,24 +710,24 @@ class HTTPChannel(TwistedProtocol):
     def on_deadline_expired(self) -> None:
         """Handle a timeout: close the connection, reject the request, or allow more time."""
         now_s, stage = self._server.now_s, self._parser.stage
-        stream = self._queue[0].stream if self._queue else None
+        stream = self._current_stream
         if stage is IDLE and not self._queue:
-            self.deadline_s = now_s + self._limits.linger_s
+            self.deadline_s = now_s + self.limits.linger_s
             self._parser.stop_parsing()
             self._close_after_flush()
         elif self._discard_until_s and not (self._queue or self._is_closing):
             self._discard_until_s = 0.0
-            self.deadline_s = now_s + self._limits.linger_s
+            self.deadline_s = now_s + self.limits.linger_s
             self._close_after_flush()
         elif stream is not None and stream.deadline_s <= now_s:
             self.abort()
         elif self.streamed_body is not None and not self.streamed_body.awaits_request_body:
-            self._timer.renew(now_s)
+            self._timer.restart_body_timeout(now_s)
             self._set_deadline(self._server.response_deadline_s)
         elif self._timer.stage is not None and self._timer.deadline_s <= now_s:
             if ReadPauseReason.BUDGET in self._pause:
                 self._parser.reject(problems.memory_budget_full_reply())
-            elif self.streamed_body is None and self._timer.renew_if_body_is_fast_enough(
+            elif self.streamed_body is None and self._timer.try_extend_body_deadline(
                 self._parser.body_bytes, now_s
             ):
                 self._set_deadline(_INF)

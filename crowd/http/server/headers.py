@@ -101,6 +101,8 @@ _FRAMING: Final = re.compile(rb"(?:content[^a-z0-9-]length|transfer[^a-z0-9-]enc
 
 _OWN_VIA: Final = re.compile(rb"(?i) crowd *(?=,|\Z)")
 
+_ZERO_QUALITY: Final = re.compile(rb"q\s*=\s*0(?:\.0{0,3})?")
+
 _HOST_DELIMITERS: Final = re.compile(rb"[\x00-\x20/\\?#@,]")
 """Characters that would start another component of a URL built from Host, or make it a list. Other
 characters are unusual at worst.
@@ -109,9 +111,7 @@ characters are unusual at worst.
 # Content-Length and Host are kept even if Connection names them: consumers get their own values.
 _PROTECTED_OPTIONS: Final = frozenset((b"close", b"keep-alive", b"host", b"content-length"))
 
-
 _HOST_ERROR: Final = "Invalid Host header; expected a host name or IP address and an optional port"
-
 
 NAMES_CACHED_MAX: Final = 2048
 """Clients share a few hundred header names. The limits cover those that invent their own."""
@@ -201,9 +201,10 @@ def classify_headers(headers: Iterable[Header]) -> ClassifiedHeaders:
                 fields.event |= value.lower().startswith(EVENT_MEDIA_TYPE)
             elif kind is _ENCODINGS and not fields.encodings:
                 fields.encodings = value
-            elif (kind is _CONNECTION and value == b"keep-alive") or not _record_interpreted_header(
-                fields, kind, value
-            ):
+            elif kind is _CONNECTION and value == b"keep-alive":
+                continue
+            else:
+                _classify_uncommon_header(fields, kind, header)
                 continue
         forwarded.append(header)
     if fields.connection is not None:
@@ -215,17 +216,23 @@ def without_proxy_only_headers(headers: Iterable[Header]) -> list[Header]:
     return [header for header in headers if classify_header_name(header[0]) is not _PROXY_ONLY]
 
 
-def _record_interpreted_header(fields: ClassifiedHeaders, kind: HeaderKind, value: bytes) -> bool:
-    """Record a header that crowd interprets in `fields`; return whether it is forwarded."""
+def _classify_uncommon_header(fields: ClassifiedHeaders, kind: HeaderKind, header: Header) -> None:
+    """Record what `header` means in `fields`, and add it to those forwarded if it is end-to-end."""
+    value = header[1]
     if kind is _DROPPED or kind is _THROUGH:
         fields.has_through |= kind is _THROUGH
-        return False
+        return
     if kind is HeaderKind.IDEMPOTENCY:
         fields.idempotency = (*fields.idempotency, value)
     elif kind is _PROXY_ONLY:
         fields.has_proxy_only = True
     elif kind is _HOST:
-        return _record_repeated_or_invalid_host(fields, value)
+        if fields.hosts and value == fields.host:
+            return  # an identical duplicate
+        fields.hosts += 1
+        fields.host, fields.unusual = value, True
+        if not is_unambiguous_host(value):
+            fields.error = _HOST_ERROR
     elif kind is _ENCODINGS:
         fields.encodings = _join_header_values(fields.encodings, value)
     elif kind is HeaderKind.EVENT:
@@ -237,24 +244,13 @@ def _record_interpreted_header(fields: ClassifiedHeaders, kind: HeaderKind, valu
     elif kind is HeaderKind.CONDITION:
         fields.conditional = True
     else:
-        fields.unusual = True
-        _record_framing_header(fields, kind, value)
-        return False
-    return True
+        _record_hop_by_hop_header(fields, kind, value)
+        return
+    fields.forwarded.append(header)
 
 
-def _record_repeated_or_invalid_host(fields: ClassifiedHeaders, value: bytes) -> bool:
-    """Record a Host header, unless it is an identical duplicate; return whether it is new."""
-    if fields.hosts and value == fields.host:
-        return False
-    fields.hosts += 1
-    fields.host, fields.unusual = value, True
-    if not is_unambiguous_host(value):
-        fields.error = _HOST_ERROR
-    return True
-
-
-def _record_framing_header(fields: ClassifiedHeaders, kind: HeaderKind, value: bytes) -> None:
+def _record_hop_by_hop_header(fields: ClassifiedHeaders, kind: HeaderKind, value: bytes) -> None:
+    fields.unusual = True
     if kind is HeaderKind.CONNECTION:
         fields.connection = _join_header_values(fields.connection, value)
     elif kind is HeaderKind.TRANSFER:
@@ -296,16 +292,11 @@ def accepts_gzip(encodings: bytes) -> bool:
     verdicts: dict[bytes, bool] = {}
     for part in encodings.lower().split(b","):
         coding, *parameters = (token.strip() for token in part.split(b";"))
-        verdicts[coding] = not any(_is_zero_weight(parameter) for parameter in parameters)
+        verdicts[coding] = not any(map(_ZERO_QUALITY.fullmatch, parameters))
     for coding in (b"gzip", b"x-gzip", b"*"):
         if coding in verdicts:
             return verdicts[coding]
     return False
-
-
-def _is_zero_weight(parameter: bytes) -> bool:
-    name, _, value = parameter.partition(b"=")
-    return name.strip() == b"q" and value.strip() in (b"0", b"0.", b"0.0", b"0.00", b"0.000")
 
 
 def preflight_method(headers: Sequence[Header]) -> bytes | None:

@@ -1,4 +1,4 @@
-"""Per-connection and total resource limits of the HTTP server (invariant I7)."""
+"""Per-connection and total resource limits, which bound the HTTP server's memory use."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from twisted.application.service import Service
 from twisted.internet.defer import Deferred, FirstError, gatherResults
 from twisted.internet.interfaces import IProtocolNegotiationFactory
 from twisted.internet.protocol import Factory
-from twisted.internet.task import LoopingCall
+from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 from twisted.web.http import datetimeToString
 from zope.interface import implementer
@@ -33,9 +33,8 @@ if TYPE_CHECKING:
     from twisted.internet.interfaces import IAddress
     from twisted.python.failure import Failure
 
-    from crowd.http.server.channel import ErrorResponseAdapter, RequestRouter
+    from crowd.http.server.channel import RequestRouter
     from crowd.http.server.limits import HTTPServerLimits
-    from crowd.http.server.response import Reply
     from crowd.model.clock import Clock
 
 ACCEPT_QUEUED_S: Final = 0.05
@@ -47,7 +46,6 @@ IDLE_WHEN_FULL_S: Final = 5.0
 TIMEOUT_CHECK_S: Final = 0.5
 """Interval of deadline checks. Deadlines span seconds; checking 20,000 connections takes 2 ms."""
 
-
 REACTOR_LAG_MAX_S: Final = 0.5
 """Reactor lag above which accepting pauses. It corresponds to about 10,000 queued requests."""
 
@@ -57,7 +55,7 @@ class ConnectionLimit:
 
     At the connection limit, or while the reactor lags, new clients wait in the kernel's accept
     queue. Accepting and then closing would lose their requests; accepting too many would time out
-    everyone. Each `record_*` method returns whether `is_accepting` changed.
+    everyone. `on_change` is called whenever `is_accepting` changes.
     """
 
     def __init__(self, connections_max: int) -> None:
@@ -70,36 +68,39 @@ class ConnectionLimit:
         self.pauses = 0
         """Number of times accepting was paused, for metrics."""
         self.is_accepting = True
+        self.on_change: Callable[[], None] = lambda: None
 
     @property
     def is_full(self) -> bool:
         """Whether the connection limit is reached or file descriptors are low."""
         return self._is_full or self.lacks_descriptors
 
-    def record_connection_count(self, connections: int) -> bool:
+    def record_connection_count(self, connections: int) -> None:
         if connections >= self._stop_at:
             self._is_full = True
         elif connections <= self._resume_at:
             self._is_full = False
-        return self._update_is_accepting()
+        self._update_is_accepting()
 
-    def record_reactor_lag(self, lag_s: float) -> bool:
+    def record_reactor_lag(self, lag_s: float) -> None:
         self._is_lagging = lag_s > REACTOR_LAG_MAX_S
-        return self._update_is_accepting()
+        self._update_is_accepting()
 
-    def record_descriptor_shortage(self, *, lacks_descriptors: bool) -> bool:
+    def record_descriptor_shortage(self, *, lacks_descriptors: bool) -> None:
         self.lacks_descriptors = lacks_descriptors
-        return self._update_is_accepting()
+        self._update_is_accepting()
 
-    def _update_is_accepting(self) -> bool:
-        before, self.is_accepting = self.is_accepting, not (self.is_full or self._is_lagging)
-        self.pauses += before and not self.is_accepting
-        return before is not self.is_accepting
+    def _update_is_accepting(self) -> None:
+        is_accepting = not (self.is_full or self._is_lagging)
+        if is_accepting != self.is_accepting:
+            self.is_accepting = is_accepting
+            self.pauses += not is_accepting
+            self.on_change()
 
 
 @implementer(IProtocolNegotiationFactory)
 class HTTPChannelFactory(Factory):
-    """Factory of producer connections. Implements `crowd.http.server.channel.SharedChannelState`."""
+    """Factory of the server's connections, and the state they share (`SharedChannelState`)."""
 
     noisy = False
     log = Logger()
@@ -115,21 +116,15 @@ class HTTPChannelFactory(Factory):
         self.descriptors = DescriptorMonitor()
         self._logged_shortage = False
         self.budget = BodyMemoryBudget(limits.in_flight_bytes_max)
-        self.handle = router.handle
-        self.check_before_body = router.check_before_body
-        self.adapt_error: ErrorResponseAdapter | None = router.adapt_error
-        self.streams_body = router.streams_body
+        self.set_router(router)
         self.draining = False
         self.connections_refused = 0
         self.requests = 0  # incremented by `HTTPChannel`
         self.connection_limit = ConnectionLimit(limits.connections_max)
-        self.on_connection_limit: Callable[[], None] = lambda: None
-        """Called when `connection_limit` pauses or resumes accepting."""
         self._stall_detector: StalledBodyDetector[tuple[HTTPChannel, float]] = StalledBodyDetector()
         self._last_check_s = clock.seconds()
         self._clock = clock
         self._wall_s = wall_s
-        self._router = router
         self._open: set[HTTPChannel] = set()
         self._scheduled: dict[HTTPChannel, None] = {}  # an ordered set
         self._drained: Deferred[None] | None = None
@@ -139,7 +134,7 @@ class HTTPChannelFactory(Factory):
 
     def set_router(self, router: RequestRouter) -> None:
         """Send new requests to `router`. Requests in flight are not affected."""
-        self._router = router
+        self.early_rejection = router.early_rejection
         self.handle = router.handle
         self.check_before_body = router.check_before_body
         self.adapt_error = router.adapt_error
@@ -188,10 +183,9 @@ class HTTPChannelFactory(Factory):
         """Enforce connection deadlines, measure reactor lag, and drop stalled or idle clients."""
         self._update_cached_time()
         now_s = self.now_s
-        if self.connection_limit.record_reactor_lag(now_s - self._last_check_s - TIMEOUT_CHECK_S):
-            self.on_connection_limit()
+        self.connection_limit.record_reactor_lag(now_s - self._last_check_s - TIMEOUT_CHECK_S)
         if self.connection_limit.lacks_descriptors and self.descriptors.may_resume_accepting():
-            self._set_descriptor_shortage(lacks_descriptors=False)
+            self.connection_limit.record_descriptor_shortage(lacks_descriptors=False)
         self._last_check_s = now_s
         for channel in [each for each in self._open if each.deadline_s <= now_s]:
             channel.on_deadline_expired()
@@ -206,7 +200,7 @@ class HTTPChannelFactory(Factory):
         received = {}
         for channel in self._open if self.budget.waiting else ():
             if (progress := channel.large_body_progress) is not None:
-                received[channel, progress[0]] = progress[1]
+                received[channel, progress.deadline_s] = progress.received_bytes
         for channel, _ in self._stall_detector.find_stalled_bodies(received):
             channel.reject_stalled_body()
 
@@ -214,10 +208,7 @@ class HTTPChannelFactory(Factory):
     def connection_count(self) -> int:
         return len(self._open)
 
-    # --- Services for channels (`SharedChannelState`) ----------------------------------------------------
-
-    def early_rejection(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
-        return self._router.early_rejection(method, target, host)
+    # --- Called by connections ------------------------------------------------------------------------
 
     def schedule_flush(self, channel: HTTPChannel) -> None:
         if not self._scheduled:
@@ -226,33 +217,25 @@ class HTTPChannelFactory(Factory):
 
     def on_connection_opened(self, channel: HTTPChannel) -> None:
         self._open.add(channel)
-        if self.connection_limit.record_connection_count(len(self._open)):
-            self.on_connection_limit()
-        if (
-            not self.connection_limit.lacks_descriptors
-            and self.descriptors.should_pause_accepting()
-        ):
-            self._set_descriptor_shortage(lacks_descriptors=True)
-
-    def on_connection_closed(self, channel: HTTPChannel) -> None:
-        self._open.discard(channel)
-        if not self.connection_limit.is_accepting and self.connection_limit.record_connection_count(
-            len(self._open)
-        ):
-            self.on_connection_limit()
-        self._scheduled.pop(channel, None)
-        self._notify_if_connections_closed()
-
-    def _set_descriptor_shortage(self, *, lacks_descriptors: bool) -> None:
-        if self.connection_limit.record_descriptor_shortage(lacks_descriptors=lacks_descriptors):
-            self.on_connection_limit()
-        if lacks_descriptors and not self._logged_shortage:
+        limit = self.connection_limit
+        limit.record_connection_count(len(self._open))
+        if limit.lacks_descriptors or not self.descriptors.should_pause_accepting():
+            return
+        limit.record_descriptor_shortage(lacks_descriptors=True)
+        if not self._logged_shortage:
             self._logged_shortage = True
             self.log.warn(  # noqa: G010  Twisted's logger
                 "low on file descriptors ({connections} connections, limit {limit}): new "
                 "connections wait until idle ones close; raise ulimit -n (logged only once)",
                 connections=len(self._open), limit=open_file_soft_limit(),
             )  # fmt: skip
+
+    def on_connection_closed(self, channel: HTTPChannel) -> None:
+        self._open.discard(channel)
+        if not self.connection_limit.is_accepting:
+            self.connection_limit.record_connection_count(len(self._open))
+        self._scheduled.pop(channel, None)
+        self._notify_if_connections_closed()
 
     def _flush_scheduled_channels(self) -> None:
         due, self._scheduled = self._scheduled, {}
@@ -301,7 +284,7 @@ class ProducerListener(Service):
 
     def startService(self) -> None:
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
-        self.producers.on_connection_limit = self._pause_or_resume_listening
+        self.producers.connection_limit.on_change = self._pause_or_resume_listening
         self.producers.start()
         opening = [endpoint.listen(self.producers) for endpoint in self._endpoints]
         for each in opening:
@@ -312,32 +295,22 @@ class ProducerListener(Service):
     def stopService(self) -> Deferred[None]:
         """Stop accepting, finish requests in flight for at most `drain_s`, then abort the rest."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
-        return Deferred.fromCoroutine(self._stop_gracefully())
+        return Deferred.fromCoroutine(self._close_ports_and_drain(accept_queued=True))
 
     def shut_down_within(self, within_s: float) -> Deferred[None]:
         """Close the ports now, send the ready responses, and disconnect within `within_s`."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         self._drain_s = within_s
-        return Deferred.fromCoroutine(self._close_ports_and_drain())
+        return Deferred.fromCoroutine(self._close_ports_and_drain(accept_queued=False))
 
-    async def _close_ports_and_drain(self) -> None:
+    async def _close_ports_and_drain(self, *, accept_queued: bool) -> None:
         ports, self._ports = self._ports, []
+        if accept_queued:
+            for port in ports:
+                set_zero_listen_backlog(port)
+            await deferLater(cast("Any", self._clock), ACCEPT_QUEUED_S)
         for port in ports:
             await port.stopListening()
-        await self._drain()
-
-    async def _stop_gracefully(self) -> None:
-        ports, self._ports = self._ports, []
-        for port in ports:
-            set_zero_listen_backlog(port)
-        queued: Deferred[None] = Deferred()
-        self._clock.callLater(ACCEPT_QUEUED_S, queued.callback, None)
-        await queued
-        for port in ports:
-            await port.stopListening()
-        await self._drain()
-
-    async def _drain(self) -> None:
         abort_timer = self._clock.callLater(self._drain_s, self.producers.abort)
         await self.producers.drain()
         if abort_timer.active():

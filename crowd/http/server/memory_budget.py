@@ -34,7 +34,8 @@ class BodyMemoryBudget:
     """Byte accounting for request bodies, with a FIFO queue of pending reservations.
 
     `used` exceeds `bytes_max` by at most one body, plus twice `PARSE_BYTES_MAX` per connection.
-    Invariant: while there are waiters, `overdraft_holder` is set, and its release admits the first.
+    Invariant: reservations wait only while one body exceeds the limit (`overdraft_holder`), and
+    releasing that body admits the first of them.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -50,45 +51,45 @@ class BodyMemoryBudget:
         """Whether over half of the budget is used, so large bodies must reserve memory first."""
         return self.used * 2 > self.bytes_max
 
-    def charge(self, amount: int) -> None:
-        """Count `amount` bytes as used, regardless of the limit."""
-        self.used += amount
+    def charge(self, size_bytes: int) -> None:
+        """Count `size_bytes` as used, regardless of the limit."""
+        self.used += size_bytes
 
-    def release(self, amount: int, holder: object) -> None:
-        """Free the `amount` bytes that `holder` still has, and grant reservations that now fit."""
-        self.used -= amount
+    def release(self, size_bytes: int, connection_or_request: object) -> None:
+        """Free all the bytes that one body holds, and grant the reservations that now fit."""
+        self.used -= size_bytes
         assert self.used >= 0, "more bytes were released than were reserved from the memory budget"
         if self.overdraft_holder is not None:
-            if self.overdraft_holder is holder:
+            if self.overdraft_holder is connection_or_request:
                 self.overdraft_holder = None
             self._grant_queued_reservations()
 
-    def reserve_bytes_or_enqueue(self, waiter: MemoryReservationWaiter, amount: int) -> bool:
-        if not self.waiting and self._try_reserve_bytes(waiter, amount):
+    def reserve_bytes_or_enqueue(self, waiter: MemoryReservationWaiter, size_bytes: int) -> bool:
+        if not self.waiting and self._try_reserve_bytes(waiter, size_bytes):
             return True
-        self.waiting[waiter] = amount
+        self.waiting[waiter] = size_bytes
         return False
 
-    def transfer_overdraft(self, holder: object, successor: object) -> None:
-        """If `holder` is the one body allowed to exceed the budget, make `successor` that body."""
-        if self.overdraft_holder is holder:
-            self.overdraft_holder = successor
+    def transfer_overdraft(self, connection: object, request: object) -> None:
+        """If `connection` read the one body that may exceed the budget, let `request` hold it."""
+        if self.overdraft_holder is connection:
+            self.overdraft_holder = request
 
     def remove_waiter(self, waiter: MemoryReservationWaiter) -> None:
         self.waiting.pop(waiter, None)
 
-    def _try_reserve_bytes(self, waiter: MemoryReservationWaiter, amount: int) -> bool:
-        if self.used + amount > self.bytes_max:
+    def _try_reserve_bytes(self, waiter: MemoryReservationWaiter, size_bytes: int) -> bool:
+        if self.used + size_bytes > self.bytes_max:
             if self.overdraft_holder is not None:
                 return False
             self.overdraft_holder = waiter
-        self.used += amount
+        self.used += size_bytes
         return True
 
     def _grant_queued_reservations(self) -> None:
         while self.waiting:
-            waiter, amount = next(iter(self.waiting.items()))
-            if not self._try_reserve_bytes(waiter, amount):
+            waiter, size_bytes = next(iter(self.waiting.items()))
+            if not self._try_reserve_bytes(waiter, size_bytes):
                 return
             del self.waiting[waiter]
             waiter.on_budget_granted()
@@ -104,10 +105,10 @@ class StalledBodyDetector(Generic[Body]):
     def __init__(self) -> None:
         self._seen: dict[Body, tuple[int, int]] = {}
 
-    def find_stalled_bodies(self, received: Mapping[Body, int]) -> list[Body]:
+    def find_stalled_bodies(self, received_bytes: Mapping[Body, int]) -> list[Body]:
         """Return the stalled bodies, given the bytes received of each body that is being read."""
         seen: dict[Body, tuple[int, int]] = {}
-        for body, current_bytes in received.items():
+        for body, current_bytes in received_bytes.items():
             checks, baseline_bytes = self._seen.get(body, (0, current_bytes))
             has_progressed = current_bytes - baseline_bytes >= PARSE_BYTES_MAX
             seen[body] = (0, current_bytes) if has_progressed else (checks + 1, baseline_bytes)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class ReadTimer:
-    """Timeout for reading a request's head or body (`stage`). If None, ignore `deadline_s`."""
+    """Timeout for reading a request's head or body. It is stopped while `stage` is None."""
 
     def __init__(self, limits: HTTPServerLimits) -> None:
         self.stage: ParserStage | None = None
@@ -35,14 +35,14 @@ class ReadTimer:
         self._time_left_s = self.deadline_s - now_s
         self.deadline_s = until_s
 
-    def renew(self, now_s: float) -> None:
+    def restart_body_timeout(self, now_s: float) -> None:
         self.deadline_s = now_s + self._limits.body_s
 
-    def renew_if_body_is_fast_enough(self, received_bytes: int, now_s: float) -> bool:
-        """Extend the deadline if the body kept the minimum rate since the last extension."""
+    def try_extend_body_deadline(self, received_bytes: int, now_s: float) -> bool:
+        """Extend the deadline; return False instead if the body arrives below the minimum rate."""
         needed_bytes = self._limits.body_bytes_per_s * self._limits.body_s
         if self.stage is not BODY or received_bytes - self._received_at_renewal < needed_bytes:
             return False
         self._received_at_renewal = received_bytes
-        self.renew(now_s)
+        self.restart_body_timeout(now_s)
         return True

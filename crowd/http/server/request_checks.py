@@ -5,23 +5,30 @@ Each check returns if the request is acceptable, and otherwise raises `RequestRe
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final, Never
 
 from crowd.http.server import problems
-from crowd.http.server.framing import (
-    METHOD_BYTES_MAX,
-    REQUEST_LINE_PREFIX,
-    has_forbidden_trailer,
-    is_http_09_request,
-    request_line_error,
-)
 from crowd.http.server.limits import PARSE_BYTES_MAX
-from crowd.http.server.target import is_absolute_or_asterisk_form
 
 if TYPE_CHECKING:
     from crowd.http.server.headers import ClassifiedHeaders, Header
     from crowd.http.server.limits import HTTPServerLimits
     from crowd.http.server.response import Reply
+
+_METHOD_BYTES_MAX: Final = 64
+"""Registered methods have at most 17 letters. A longer token is not treated as a request line."""
+
+_REQUEST_LINE_PREFIX: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}(?:[ \t]|\Z)")
+_HTTP_09_LINE: Final = re.compile(rb"[A-Z]+ +/[!-\xff]*\r\n")
+_ABSOLUTE_OR_ASTERISK_FORM: Final = re.compile(rb"\*\Z|[A-Za-z][A-Za-z0-9+.-]*://[^/?#]|https?:///")
+_AMBIGUOUS_SYNTAX: Final = re.compile(rb"\0|\r\n[ \t]|\r\n[^\r:]*[ \t]:|\r(?!\n)|(?<!\r)\n")
+
+_FORBIDDEN_TRAILERS: Final = frozenset((
+    b"connection", b"content-length", b"expect", b"host", b"te", b"trailer",
+    b"transfer-encoding", b"upgrade",
+))  # fmt: skip
+"""Framing and routing headers, which are forbidden in trailers (RFC 9110 section 6.5.1)."""
 
 _FRAMING_FACTOR: Final = 8
 """Maximum wire bytes per body byte. A one-byte chunk takes six, so tiny chunks are accepted but
@@ -40,23 +47,41 @@ def reject(problem: problems.Problem, detail: str = "") -> Never:
     raise RequestRejectedError(problems.problem_reply(problem, detail))
 
 
-def over_limit_reply(problem: problems.Problem, limit: int, unit: str = "bytes") -> Reply:
+def limit_exceeded_reply(problem: problems.Problem, limit: int, unit: str = "bytes") -> Reply:
+    """Return the error response for a request that is too large, stating the `limit`."""
     return problems.problem_reply(problem, f"The limit is {limit:,} {unit}")
 
 
 def reject_over_limit(problem: problems.Problem, limit: int, unit: str = "bytes") -> Never:
-    raise RequestRejectedError(over_limit_reply(problem, limit, unit))
+    raise RequestRejectedError(limit_exceeded_reply(problem, limit, unit))
 
 
 def check_partial_request_line(raw: bytes, limits: HTTPServerLimits) -> None:
     """Reject the request unless more input could still make `raw` a valid request line."""
-    line_bytes = len(raw.partition(b"\n")[0])
-    if REQUEST_LINE_PREFIX.match(raw) and line_bytes > limits.target_bytes_max + METHOD_BYTES_MAX:
+    line, ended, _ = raw.partition(b"\n")
+    has_method = _REQUEST_LINE_PREFIX.match(raw) is not None
+    if has_method and len(line) > limits.target_bytes_max + _METHOD_BYTES_MAX:
         reject_over_limit(problems.TARGET_TOO_LONG, limits.target_bytes_max)
-    if is_http_09_request(raw):
+    if _HTTP_09_LINE.match(raw):
         reject(problems.VERSION, "The request line has no HTTP version")
-    if error_text := request_line_error(raw):
-        reject(problems.BAD_REQUEST, error_text)
+    if raw[:1] == b"\x16":
+        reject(problems.BAD_REQUEST, "Received a TLS handshake on a plain HTTP port; use http://")
+    if has_method and ended and line[-1:] != b"\r":
+        reject(problems.BAD_REQUEST, "The request line ends with a bare LF; expected CRLF")
+    if ended or not has_method:
+        reject(
+            problems.BAD_REQUEST,
+            "Invalid request line; expected METHOD TARGET HTTP/1.1, with a percent-encoded target",
+        )
+
+
+def check_unambiguous_header_syntax(raw: bytes) -> None:
+    """Reject the header syntax that parsers disagree on, which llhttp accepts in lenient mode."""
+    if _AMBIGUOUS_SYNTAX.search(raw):
+        reject(
+            problems.BAD_REQUEST,
+            "A header has a NUL, a bare CR or LF, a space before its colon, or a folded line",
+        )
 
 
 def check_head_size(target: bytes, headers: list[Header], limits: HTTPServerLimits) -> None:
@@ -68,7 +93,7 @@ def check_head_size(target: bytes, headers: list[Header], limits: HTTPServerLimi
 
 
 def check_target_without_slash(method: bytes, target: bytes) -> None:
-    if method != b"CONNECT" and not is_absolute_or_asterisk_form(target):
+    if method != b"CONNECT" and not _ABSOLUTE_OR_ASTERISK_FORM.match(target):
         reject(problems.BAD_REQUEST, "The request target must start with a slash")
 
 
@@ -85,7 +110,7 @@ def check_host_and_framing_headers(fields: ClassifiedHeaders, *, is_http_10: boo
 
 
 def check_trailers(trailers: list[Header], limits: HTTPServerLimits) -> None:
-    if has_forbidden_trailer(trailers):
+    if any(name.lower() in _FORBIDDEN_TRAILERS for name, _ in trailers):
         reject(
             problems.BAD_REQUEST,
             "Headers such as Content-Length and Transfer-Encoding are not allowed as trailers",

@@ -6,12 +6,13 @@
     IDLE -> TUNNEL                 a WebSocket handshake was read; the rest is not HTTP
 
 llhttp rejects most request smuggling vectors (RFC 9112, sections 5 to 7 and 11.2), and
-``request_checks`` the rest. The input is framed twice, by ``framing`` and by llhttp; if they
-disagree on where a head ends, the request is rejected. llhttp gets a placeholder request line,
-because it accepts only a fixed set of methods and no UTF-8 in the target.
+``request_checks`` the rest. The input is framed twice. Before llhttp sees it, it is split at each
+empty line, which ends a head and a chunked body (sections 2.1 and 7.1). If llhttp disagrees on where
+a head ends, the request is rejected. llhttp gets a placeholder request line, because it accepts only
+a fixed set of methods and no UTF-8 in the target.
 
-A body is buffered, unless it is large or chunked and `stream_body` returns an `StreamedRequestBody` for it. Then
-it has no size limit. Invariant: at most `PARSE_BYTES_MAX` is examined beyond any limit.
+A body is buffered, unless it is large or chunked and `stream_body` returns a `StreamedRequestBody`.
+Then it has no size limit. Invariant: at most `PARSE_BYTES_MAX` is examined beyond any limit.
 
 This is the hot path. Every request goes through llhttp, and nothing is reused between requests.
 """
@@ -19,7 +20,8 @@ This is the hot path. Every request goes through llhttp, and nothing is reused b
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, Any, Final, Never, Protocol
+import re
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Never, Protocol
 
 import httptools
 from twisted.logger import Logger
@@ -27,14 +29,6 @@ from twisted.python.failure import Failure
 
 from crowd.http.server import problems
 from crowd.http.server import request_checks as checks
-from crowd.http.server.framing import (
-    HEAD_TERMINATOR,
-    REQUEST_LINE,
-    ambiguous_header_error,
-    explain_llhttp_error,
-    has_control_characters,
-    head_end_offset,
-)
 from crowd.http.server.headers import classify_headers
 from crowd.http.server.limits import PARSE_BYTES_MAX
 from crowd.http.server.problems import problem_reply
@@ -49,10 +43,33 @@ if TYPE_CHECKING:
     from crowd.http.server.response import Reply
     from crowd.http.server.streamed_body import StreamedRequestBody
 
+_HEAD_TERMINATOR: Final = b"\r\n\r\n"
+
+_REQUEST_LINE: Final = re.compile(
+    rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})[ \t]+([!-\xff]+)[ \t]+HTTP/([0-9])\.([0-9]{1,2}) *\r\n"
+)
+"""Method, target and version (RFC 9112 section 3). Like nginx and HAProxy, it tolerates repeated
+whitespace, and UTF-8 or Latin-1 octets in the target.
+"""
+
+_CONTROLS: Final = bytes({*range(1, 32), 127} - set(b"\t\r\n"))
+"""Control characters, which only lenient llhttp accepts in a header."""
+
 _SYNTHETIC_LINES: Final = (b"POST / HTTP/1.1\r\n", b"POST / HTTP/1.0\r\n")
 """Placeholder request lines for llhttp. Only the version affects the framing of a request."""
 
 _AMBIGUOUS_END: Final = "The end of the headers is ambiguous; expected an empty line (CRLF CRLF)"
+_BOTH_LENGTHS: Final = "Content-Length and Transfer-Encoding cannot be combined; send only one"
+_LLHTTP_ERROR_TEXTS: Final = {
+    "Invalid header token": "Invalid header line or name; expected NAME: VALUE",
+    "Missing expected CR after header value": "A header line ends with a bare LF; expected CRLF",
+    "Missing expected LF after header value": "A header line contains a bare CR; expected CRLF",
+    "Unexpected whitespace after header value": "Folded headers are not supported; send each header on one line",
+    "Missing expected CR after chunk size": "A chunk size ends with a bare LF; expected CRLF",
+    "Duplicate Content-Length": "Duplicate Content-Length header; send only one",
+    "Content-Length can't be present with Transfer-Encoding": _BOTH_LENGTHS,
+    "Transfer-Encoding can't be present with Content-Length": _BOTH_LENGTHS,
+}
 
 
 class ParserStage(enum.Enum):
@@ -73,12 +90,18 @@ REJECTED: Final = ParserStage.REJECTED
 TUNNEL: Final = ParserStage.TUNNEL
 
 
+class PartialRequest(NamedTuple):
+    method: bytes
+    target: bytes
+    headers: list[Header]
+
+
 class ParserCallbacks(Protocol):
     """Parser callbacks, invoked only from `RequestParser.feed` and `RequestParser.reject`."""
 
     def on_request_head(
         self,
-        body_bytes: int,
+        body_bytes_max: int,
         method: bytes,
         target: bytes,
         fields: ClassifiedHeaders,
@@ -87,8 +110,8 @@ class ParserCallbacks(Protocol):
     ) -> Reply | None:
         """Handle a request head; return a response to reject it without reading the body.
 
-        `body_bytes` is the body's size, or its maximum size if it is chunked. `expects_continue` is
-        true if the client waits for 100 (Continue) before it sends the body.
+        `body_bytes_max` is the Content-Length, or the size limit for a chunked body.
+        `expects_continue` is true if the client waits for 100 (Continue) before it sends the body.
         """
 
     def on_request(
@@ -135,9 +158,7 @@ class RequestParser:
         self._limits = limits
         self._callbacks = callbacks
         self._stream_body = stream_body
-        self._streamed_body: StreamedRequestBody | None = (
-            None  # destination of the current body, if it is streamed
-        )
+        self._streamed_body: StreamedRequestBody | None = None  # the current body, if streamed
         self._buffered_bytes_max = min(PARSE_BYTES_MAX, limits.body_bytes_max)
         self._parser = _new_llhttp_parser(self)
         # The limit counts at most one byte more per header than was received: the optional space.
@@ -189,15 +210,16 @@ class RequestParser:
     def _feed_head(self, data: bytes, start: int) -> int:
         """Parse `data` from `start` up to the end of the head; return the number of bytes."""
         if self._raw:
-            chunk = data[start : head_end_offset(self._raw[-3:], data, start)]
+            chunk = data[start : _offset_after_empty_line(self._raw[-3:], data, start)]
             self._raw += chunk
         else:
-            end = data.find(HEAD_TERMINATOR, start)
+            end = data.find(_HEAD_TERMINATOR, start)
             chunk = self._raw = data[start : end + 4] if end >= 0 else data[start:]
         given = chunk if self._line_read else self._parse_request_line()
         if given:
-            if self._lenient or has_control_characters(given):
-                self._enable_lenient_mode(len(chunk))
+            # `translate` finds control characters ten times as fast as a regex.
+            if self._lenient or len(given.translate(None, _CONTROLS)) != len(given):
+                self._allow_control_characters(unchecked_bytes=len(chunk))
             try:
                 self._parser.feed_data(given)
             except httptools.HttpParserUpgrade:
@@ -213,7 +235,7 @@ class RequestParser:
             chunk = data[start : start + (fields.length or 0) - self.body_bytes]
             assert chunk, "an unfinished request body must have at least one byte left to read"
         else:
-            chunk = data[start : head_end_offset(self._tail, data, start)]
+            chunk = data[start : _offset_after_empty_line(self._tail, data, start)]
             self._tail = (self._tail + chunk)[-3:]
         try:
             self._parser.feed_data(chunk)
@@ -223,21 +245,20 @@ class RequestParser:
             self._limit_partial_request_size(len(chunk))
         return len(chunk)
 
-    def _enable_lenient_mode(self, new_bytes: int) -> None:
-        """Let llhttp accept control characters in headers, but still reject ambiguous syntax."""
+    def _allow_control_characters(self, unchecked_bytes: int) -> None:
+        """Make llhttp lenient; reject ambiguous syntax in the head's last `unchecked_bytes`."""
         if not self._lenient:
             self._lenient = True
             self._parser.set_dangerous_leniencies(lenient_headers=True)
         # Earlier bytes are already checked. A trailing CR may get its LF in the next read.
-        new = self._raw[-new_bytes - 3 :]
-        if error_text := ambiguous_header_error(new.removeprefix(b"\n").removesuffix(b"\r")):
-            checks.reject(problems.BAD_REQUEST, error_text)
+        new = self._raw[-unchecked_bytes - 3 :]
+        checks.check_unambiguous_header_syntax(new.removeprefix(b"\n").removesuffix(b"\r"))
 
     def _parse_request_line(self) -> bytes:
         """Parse the request line if it is complete; return the bytes to feed to llhttp, if any."""
         # RFC 9112 section 2.2: skip leading empty lines
         raw = self._raw = self._raw.lstrip(b"\r\n")
-        line = REQUEST_LINE.match(raw)
+        line = _REQUEST_LINE.match(raw)
         if line is None:
             if raw:
                 self.stage, self._target = HEAD, b""
@@ -260,16 +281,16 @@ class RequestParser:
             self._callbacks.on_request_rejected(reply)
 
     @property
-    def partial_request(self) -> tuple[bytes, bytes, list[Header]]:
+    def partial_request(self) -> PartialRequest:
         """The method, target and headers known so far of the last request, for its error response.
 
         While the head is incomplete, the method is HEAD if the input starts with it (the response
         then has no body), and otherwise POST, which is what browsers send.
         """
         if not self._raw:
-            return self._method, self._target, self._head
+            return PartialRequest(self._method, self._target, self._head)
         bodiless = self._raw.startswith(b"HEAD ")
-        return b"HEAD" if bodiless else b"POST", self._target, self._headers
+        return PartialRequest(b"HEAD" if bodiless else b"POST", self._target, self._headers)
 
     def stop_parsing(self) -> None:
         if self.stage is not REJECTED:
@@ -323,13 +344,12 @@ class RequestParser:
             self._stop_llhttp(error.reply)
 
     def _check_and_dispatch_head(self, raw: bytes) -> None:
-        if raw[-4:] != HEAD_TERMINATOR:
+        if raw[-4:] != _HEAD_TERMINATOR:
             checks.reject(problems.BAD_REQUEST, _AMBIGUOUS_END)
         if self._lenient:
             self._lenient = False
             self._parser.set_dangerous_leniencies(lenient_headers=False)
-            if error_text := ambiguous_header_error(raw):
-                checks.reject(problems.BAD_REQUEST, error_text)
+            checks.check_unambiguous_header_syntax(raw)
         if len(raw) > self._unmeasured_bytes_max or len(self._head) > self._limits.headers_max:
             checks.check_head_size(self._target, self._head, self._limits)
         self._partial_bytes = 0
@@ -338,10 +358,18 @@ class RequestParser:
             self._target, self._head = absolute_to_origin_form(self._target, self._head)
         fields = self._fields = classify_headers(self._head)
         self._keep_alive = self._parser.should_keep_alive() and self._method != b"CONNECT"
-        expects_continue = fields.unusual and self._apply_hop_by_hop_headers(fields)
+        expects_continue = False
+        if fields.unusual:
+            checks.check_host_and_framing_headers(fields, is_http_10=self.is_http_10)
+            if fields.length or fields.transfer is not None:
+                self._prepare_for_body(fields)
+                # Other expectations are unsupported and may be ignored (RFC 9110 section 10.1.1).
+                expectations = (fields.expect or b"").lower()
+                expects_continue = not self.is_http_10 and b"100-continue" in expectations
         length = fields.length or 0
         if length > self._buffered_bytes_max or expects_continue or fields.transfer is not None:
-            if self._try_streaming_body(expects_continue=expects_continue):
+            self._start_streaming_if_route_allows(expects_continue=expects_continue)
+            if self._streamed_body is not None:
                 return
             bytes_max = self._limits.body_bytes_max
             if fields.transfer is not None:
@@ -375,7 +403,7 @@ class RequestParser:
         self.body_bytes += len(data)
         if self.body_bytes > self._limits.body_bytes_max:
             limit = self._limits.body_bytes_max
-            self._stop_llhttp(checks.over_limit_reply(problems.BODY_TOO_LARGE, limit))
+            self._stop_llhttp(checks.limit_exceeded_reply(problems.BODY_TOO_LARGE, limit))
 
     def on_message_complete(self) -> None:
         if self._upgrading:
@@ -401,27 +429,19 @@ class RequestParser:
 
     # --- Off the hot path ----------------------------------------------------------------------
 
-    def _try_streaming_body(self, *, expects_continue: bool) -> bool:
-        """Dispatch the request without its body; return whether its route streams the body."""
+    def _start_streaming_if_route_allows(self, *, expects_continue: bool) -> None:
         if self._stream_body is not None:
             self._streamed_body = self._stream_body(
                 self._method, self._target, self._head, self._fields,
                 keep_alive=self._keep_alive, expects_continue=expects_continue,
             )  # fmt: skip
-        return self._streamed_body is not None
 
-    def _apply_hop_by_hop_headers(self, fields: ClassifiedHeaders) -> bool:
-        """Check the headers and prepare for the body; return whether 100 (Continue) is expected."""
-        checks.check_host_and_framing_headers(fields, is_http_10=self.is_http_10)
+    def _prepare_for_body(self, fields: ClassifiedHeaders) -> None:
         if fields.transfer is not None:
             self._tail, self._chunk_overhead = b"", ChunkOverheadLimit(self._limits)
-        elif not fields.length:
-            return False
         # RFC 9110 section 7.8: an upgrade may be ignored. Clients that prefer HTTP/2 (curl, Java)
         # offer the upgrade on their first request, which can have a body.
         self._upgrading = fields.upgrade and self._parser.should_upgrade()
-        # Other expectations are unsupported and may be ignored (RFC 9110 section 10.1.1).
-        return not self.is_http_10 and b"100-continue" in (fields.expect or b"").lower()
 
     def _limit_partial_request_size(self, fed_bytes: int) -> None:
         self._partial_bytes += fed_bytes
@@ -430,7 +450,7 @@ class RequestParser:
         if self._raw:
             if is_too_large:
                 checks.reject_over_limit(problems.HEAD_TOO_LARGE, limits.head_bytes_max)
-            if self._raw.endswith(HEAD_TERMINATOR):
+            if self._raw.endswith(_HEAD_TERMINATOR):
                 checks.reject(problems.BAD_REQUEST, _AMBIGUOUS_END)
         elif self.stage is not BODY:
             if is_too_large:
@@ -450,7 +470,8 @@ class RequestParser:
         if self._rejection is not None:
             self.reject(self._rejection)
         elif not isinstance(error, httptools.HttpParserCallbackError):
-            self.reject(problem_reply(problems.BAD_REQUEST, explain_llhttp_error(str(error))))
+            detail = _LLHTTP_ERROR_TEXTS.get(str(error), str(error))
+            self.reject(problem_reply(problems.BAD_REQUEST, detail))
         else:
             failure = Failure(error.__context__ or error)  # type: ignore[no-untyped-call]  # Twisted's
             self.log.failure("internal error while parsing a request", failure=failure)
@@ -473,6 +494,18 @@ class RequestParser:
         else:
             framing = b"Content-Length: %d" % (self._fields.length or 0)
         self._parser.feed_data(b"POST / HTTP/1.1\r\n%s\r\n\r\n" % framing)
+
+
+def _offset_after_empty_line(previous_tail: bytes, data: bytes, start: int) -> int:
+    """Return the offset after the first CRLF CRLF in `data[start:]`, or `len(data)` if none.
+
+    `previous_tail` holds up to three preceding bytes, because the sequence may span two reads.
+    """
+    across = (previous_tail + data[start : start + 3]).find(_HEAD_TERMINATOR)
+    if across >= 0:
+        return start + across + 4 - len(previous_tail)
+    end = data.find(_HEAD_TERMINATOR, start)
+    return len(data) if end < 0 else end + 4
 
 
 def _new_llhttp_parser(callbacks: Any) -> Any:

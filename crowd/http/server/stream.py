@@ -58,6 +58,8 @@ _AWAITING_HEAD, _READY, _STREAMING, _FLUSHING, _CLOSED = StreamPhase
 
 
 class ResponseStream:
+    """A response that is written to the client while its body is still being produced."""
+
     phase = _AWAITING_HEAD
     deadline_s = _INF  # deadline for a slow or half-closed client
     may_idle = False
@@ -135,7 +137,7 @@ class ResponseStream:
         else:
             self.abort()
 
-    def reject(self, reply: Reply) -> None:
+    def send_error_or_abort(self, reply: Reply) -> None:
         """Send the error `reply` if no response has begun; otherwise abort the connection."""
         if self.phase is _AWAITING_HEAD:
             self.phase = _CLOSED
@@ -167,11 +169,11 @@ class ResponseStream:
         return self.phase is _AWAITING_HEAD
 
     def on_first_in_pipeline(self) -> None:
-        """Send the head and start the body, now that all earlier responses have been sent.
+        """Send the response head, if available, and ask the source for the body.
 
-        This waits while earlier responses fill the write buffer. A TLS transport signals a full
-        buffer only once, and would then buffer the whole body. The channel calls again when the
-        buffer has drained.
+        The connection calls this once all earlier responses have been sent, and again when its
+        write buffer has drained. Nothing is sent while that buffer is full: a TLS transport signals
+        a full buffer only once, and would then buffer the whole body.
         """
         if self._start is not None and self.phase is _AWAITING_HEAD:
             start, self._start = self._start, None
@@ -181,7 +183,8 @@ class ResponseStream:
         if self.phase is not _READY:
             return
         if self._channel.is_write_blocked:
-            self.deadline_s = min(self.deadline_s, self._channel.slow_reader_deadline_s())
+            unread_until_s = self._channel.now_s + self._channel.limits.unread_s
+            self.deadline_s = min(self.deadline_s, unread_until_s)
             return
         self.deadline_s = _INF
         self._channel.release_request_body(self._request)
@@ -199,7 +202,7 @@ class ResponseStream:
 
     def pause(self) -> None:
         """Pause the response body and start the slow-client deadline: the write buffer is full."""
-        self.deadline_s = self._channel.slow_reader_deadline_s()
+        self.deadline_s = self._channel.now_s + self._channel.limits.unread_s
         if self.phase is _STREAMING:
             self._source.pauseProducing()
 
@@ -215,7 +218,7 @@ class ResponseStream:
         """Start a short timeout: the client closed its sending side, and is probably gone."""
         self._half_closed = True
         if self.phase is _AWAITING_HEAD or (self.may_idle and not self._channel.is_write_blocked):
-            self.deadline_s = self._channel.half_close_deadline_s()
+            self.deadline_s = self._channel.now_s + self._channel.limits.half_closed_s
 
     def on_connection_lost(self) -> None:
         if self.phase is not _CLOSED:

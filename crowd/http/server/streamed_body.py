@@ -10,7 +10,7 @@ from typing import Protocol
 
 
 class StreamedBodyConnection(Protocol):
-    """The client connection that a streamed request body is read from; `streamed_body` is that body."""
+    """The client connection from which `streamed_body` is being read."""
 
     streamed_body: StreamedRequestBody | None
 
@@ -30,7 +30,7 @@ class RequestBodySink(Protocol):
 
 
 class StreamedRequestBody:
-    """One streamed request body. `length` is its Content-Length, or None if that is unknown."""
+    """A request body that is forwarded as it arrives. `length` is its Content-Length, if any."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class StreamedRequestBody:
         length: int | None,
         *,
         keep_alive: bool,
-        expects_continue: bool,
+        expects_continue: bool = False,
     ) -> None:
         self.length = length
         self.expects_continue = expects_continue
@@ -82,7 +82,7 @@ class StreamedRequestBody:
     # --- Called by the sink -----------------------------------------------------------------------
 
     def start_forwarding(self, sink: RequestBodySink) -> None:
-        """Deliver the body to `sink`, starting with what is buffered."""
+        """Write the request body to `sink`: what is buffered now, and the rest as it arrives."""
         self._sink = sink
         self.resume()
         self._flush_and_finish_sink()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final
 
 from crowd.http.server.headers import is_unambiguous_host
@@ -11,12 +10,6 @@ if TYPE_CHECKING:
     from crowd.http.server.headers import Header
 
 NO_PATH_DETAIL: Final = "The target must be a path, or an http(s) URL without a user name"
-
-_INVALID_FORM: Final = re.compile(rb"(?!\*\Z|[A-Za-z][A-Za-z0-9+.-]*://[^/?#]|https?:///)")
-
-
-def is_absolute_or_asterisk_form(target: bytes) -> bool:
-    return _INVALID_FORM.match(target) is None
 
 
 def absolute_to_origin_form(target: bytes, headers: list[Header]) -> tuple[bytes, list[Header]]:

@@ -42,6 +42,11 @@ _CERTIFICATE: Final = "node.tls.certificate"
 _AUTHORITY: Final = "node.tls.client_authority"
 
 
+def _read_pem_file(path: str) -> bytes:
+    with Path(path).open("rb") as file:
+        return file.read(FILE_BYTES_MAX)
+
+
 class ProducerTLS:
     """Reloadable TLS context. Reactor thread only. Raises ConfigurationError for invalid files."""
 
@@ -51,17 +56,17 @@ class ProducerTLS:
         self,
         files: ProducerPortTLS,
         wall: Callable[[], datetime],
-        read_path: Callable[[str], bytes] | None = None,
+        read_path: Callable[[str], bytes] = _read_pem_file,
     ) -> None:
         """Load the files. `read_path` returns the content of a path, or raises OSError."""
         self._files = files
         self._wall = wall
-        self._read_path = read_path or read_file
+        self._read_path = read_path
         self.contents: dict[str, bytes] = {}
         """Contents of the files in use, by path. This includes the private key."""
         self.expires: datetime
         """Expiry time of the certificate presented to new connections."""
-        self._context, self.expires = self._load_context(None)
+        self._load_files(valid_at=None)
         if self.expires <= wall():
             self._log.error(
                 "{key} has expired; producers will reject it until it is renewed", key=_CERTIFICATE
@@ -70,28 +75,63 @@ class ProducerTLS:
     def reload(self) -> None:
         """Reload the files. On error, log the problems and keep the current context."""
         try:
-            context, expires = self._load_context(self._wall())
+            self._load_files(valid_at=self._wall())
         except ConfigurationError as error:
             for problem in error.problems:
                 self._log.error(
                     "TLS reload failed; keeping the current certificate: {problem}", problem=problem
                 )
             return
-        self._context, self.expires = context, expires
         self._log.info(
-            "TLS certificate reloaded; it expires {expires}", expires=expires.isoformat()
+            "TLS certificate reloaded; it expires {expires}", expires=self.expires.isoformat()
         )
 
-    def _load_context(self, now: datetime | None) -> tuple[SSL.Context, datetime]:
+    def _load_files(self, valid_at: datetime | None) -> None:
+        """Use the files for new connections, or raise ConfigurationError and change nothing."""
+        files = self._files
         contents: dict[str, bytes] = {}
+        problems: list[str] = []
 
-        def read_path(path: str) -> bytes:
-            contents[path] = self._read_path(path)
-            return contents[path]
+        def read(key: str, file: str, parse: Callable[[bytes], Any]) -> Any:
+            try:
+                contents[file] = self._read_path(file)
+                return parse(contents[file])
+            except OSError as error:
+                problems.append(f"{key}: {file}: cannot read the file: {error.strerror}")
+            except ValueError as error:
+                problems.append(f"{key}: {file}: {error}")
+            return None
 
-        read = _build_context(self._files, now, read_path)
-        self.contents = contents
-        return read
+        chain = read(_CERTIFICATE, files.certificate, read_certificates)
+        key = read(_KEY, files.private_key, read_private_key)
+        trusted = (
+            None
+            if files.client_authority is None
+            else read(_AUTHORITY, files.client_authority, read_certificates)
+        )
+        if chain and key is not None and not key_matches_certificate(key, chain[0]):
+            problems.append(f"{_KEY}: {files.private_key}: the key does not match the certificate")
+        if chain and valid_at is not None and (reason := validity_period_error(chain[0], valid_at)):
+            problems.append(f"{_CERTIFICATE}: {files.certificate}: {reason}")
+        if problems:
+            raise ConfigurationError(tuple(problems))
+        ciphers: Any = AcceptableCiphers  # not annotated
+        try:
+            options = make_certificate_options(
+                chain,
+                key,
+                trusted,
+                raiseMinimumTo=TLSVersion.TLSv1_2,
+                acceptableCiphers=ciphers.fromOpenSSLCipherString(CIPHERS),
+            )
+        except ValueError as error:
+            problem = f"{_CERTIFICATE}: {files.certificate}: {error}"
+            raise ConfigurationError((problem,)) from None
+        context: SSL.Context = options.getContext()
+        if trusted is not None and files.client_certificate != "require":
+            context.set_verify(SSL.VERIFY_PEER)  # a certificate is optional, but must be valid
+        self._context, self.contents = context, contents
+        self.expires = chain[0].not_valid_after_utc.astimezone(UTC)
 
     def wrap_factory(self, factory: Any, clock: Clock) -> Any:
         current: Any = ReloadableTLSContext(lambda: self._context)  # zope interfaces are untyped
@@ -107,60 +147,3 @@ class _ServerTLSProtocolFactory(TLSMemoryBIOFactory):
         wrapped = self.wrappedFactory.buildProtocol(addr)
         protocol: Any = self.protocol
         return None if wrapped is None else protocol(self, wrapped)
-
-
-def read_file(path: str) -> bytes:
-    """Return up to `FILE_BYTES_MAX` bytes of a file. Raises OSError if it is unreadable."""
-    with Path(path).open("rb") as file:
-        return file.read(FILE_BYTES_MAX)
-
-
-def _build_context(
-    files: ProducerPortTLS, now: datetime | None, read_path: Callable[[str], bytes]
-) -> tuple[SSL.Context, datetime]:
-    """Return a context and its expiry time; the certificate must be valid at `now`, if given."""
-    problems: list[str] = []
-
-    def read(key: str, file: str, parse: Callable[[bytes], Any]) -> Any:
-        try:
-            return parse(read_path(file))
-        except OSError as error:
-            problems.append(f"{key}: {file}: cannot read the file: {error.strerror}")
-        except ValueError as error:
-            problems.append(f"{key}: {file}: {error}")
-        return None
-
-    chain = read(_CERTIFICATE, files.certificate, read_certificates)
-    key = read(_KEY, files.private_key, read_private_key)
-    trusted = (
-        None
-        if files.client_authority is None
-        else read(_AUTHORITY, files.client_authority, read_certificates)
-    )
-    if chain and key is not None and not key_matches_certificate(key, chain[0]):
-        problems.append(f"{_KEY}: {files.private_key}: the key does not match the certificate")
-    if chain and now is not None and (reason := validity_period_error(chain[0], now)):
-        problems.append(f"{_CERTIFICATE}: {files.certificate}: {reason}")
-    if problems:
-        raise ConfigurationError(tuple(problems))
-    ciphers: Any = AcceptableCiphers  # not annotated
-    try:
-        options = make_certificate_options(
-            chain,
-            key,
-            trusted,
-            raiseMinimumTo=TLSVersion.TLSv1_2,
-            acceptableCiphers=ciphers.fromOpenSSLCipherString(CIPHERS),
-        )
-    except ValueError as error:
-        problem = f"{_CERTIFICATE}: {files.certificate}: {error}"
-        raise ConfigurationError((problem,)) from None
-    context: SSL.Context = options.getContext()
-    if trusted is not None and files.client_certificate != "require":
-        context.set_verify(SSL.VERIFY_PEER, _accept_openssl_verify_result)
-    return context, chain[0].not_valid_after_utc.astimezone(UTC)
-
-
-def _accept_openssl_verify_result(_: Any, __: Any, ___: int, ____: int, ok: int) -> bool:
-    """Keep OpenSSL's verdict on a client certificate, which is optional but must be valid."""
-    return bool(ok)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from crowd.config.policy import UNIX
 
@@ -37,6 +37,7 @@ of them disagree.
 """
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+_AddressAndIsTrusted: TypeAlias = tuple[bytes, bool]
 _PORT = r"(?::(?:[0-9]{1,5}|_[A-Za-z0-9._-]{1,64}))?\Z"  # RFC 7239, section 6.2: may be obfuscated
 _NODE = re.compile(rf"\[([0-9a-fA-F:.]+)\]{_PORT}|([0-9.]+){_PORT}")
 _IPV4 = re.compile(r"\.".join([r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"] * 4))
@@ -55,18 +56,18 @@ class TrustedProxies:
         ]
         self._trusts_unix = UNIX in networks
         # Behind a load balancer, all connections come from a few addresses.
-        self._identify_peer = lru_cache(maxsize=256)(self._identify_peer_uncached)
+        self._look_up_peer = lru_cache(maxsize=256)(self._look_up_peer_uncached)
         self._header = header.lower().encode("ascii")
         self._elements = _parse_forwarded if header == FORWARDED else _parse_x_forwarded_for
 
     def client_address(self, peer: bytes, headers: Sequence[Header]) -> bytes:
         """Return the client's address. A malformed list is trusted up to its last invalid entry."""
-        found, is_trusted = self._identify_peer(peer)
+        found, is_trusted = self._look_up_peer(peer)
         if not is_trusted:
             return peer
         text = b",".join([value for name, value in headers if name.lower() == self._header])
         for element in self._elements(text.decode("latin-1")):
-            hop = self._identify_hop(element)
+            hop = self._look_up_address(element)
             if hop is None:
                 break
             found, is_trusted = hop
@@ -85,14 +86,14 @@ class TrustedProxies:
         return agreed if agreed is not None and self.is_trusted_peer(peer) else scheme
 
     def is_trusted_peer(self, peer: bytes) -> bool:
-        return self._identify_peer(peer)[1]
+        return self._look_up_peer(peer)[1]
 
-    def _identify_peer_uncached(self, peer: bytes) -> tuple[bytes, bool]:
+    def _look_up_peer_uncached(self, peer: bytes) -> _AddressAndIsTrusted:
         """Return the peer's canonical IP (empty on a UNIX socket) and whether it is trusted."""
-        hop = self._identify_hop(peer.decode("ascii", "replace").partition("%")[0])
+        hop = self._look_up_address(peer.decode("ascii", "replace").partition("%")[0])
         return hop or (b"", self._trusts_unix and not peer)
 
-    def _identify_hop(self, text: str) -> tuple[bytes, bool] | None:
+    def _look_up_address(self, text: str) -> _AddressAndIsTrusted | None:
         """Return an address in canonical form and whether it is trusted; None if it is invalid."""
         if ipv4 := _IPV4.fullmatch(text):
             packed = bytes(map(int, ipv4.groups()))

@@ -177,7 +177,7 @@ def test_accepting_pauses_while_reactor_lags(make_server, post):
     """Existing connections are still served."""
     server = make_server()
     changes: list[bool] = []
-    server.producers.on_connection_limit = lambda: changes.append(
+    server.producers.connection_limit.on_change = lambda: changes.append(
         server.producers.connection_limit.is_accepting
     )
     producer = server.connect()
@@ -247,19 +247,22 @@ def test_connection_limit_matches_model(most, seen):
     """Accepting pauses from the limit until the count drops enough, and while the reactor lags."""
     connection_limit = ConnectionLimit(most)
     assert connection_limit.is_accepting
+    changes = []
+    connection_limit.on_change = lambda: changes.append(connection_limit.is_accepting)
     pauses = 0
     full = late = False
     for each in seen:
         before = connection_limit.is_accepting
+        changes.clear()
         if isinstance(each, int):
-            changed = connection_limit.record_connection_count(each)
+            connection_limit.record_connection_count(each)
             full = each >= most or (full and connection_limit.is_full)
             assert connection_limit.is_full == full
         else:
-            changed = connection_limit.record_reactor_lag(each)
+            connection_limit.record_reactor_lag(each)
             late = each > REACTOR_LAG_MAX_S
         assert connection_limit.is_accepting == (not (full or late))
-        assert changed == (before != connection_limit.is_accepting)
+        assert changes == ([] if before == connection_limit.is_accepting else [not before])
         pauses += before and not connection_limit.is_accepting
     assert connection_limit.pauses == pauses
     connection_limit.record_reactor_lag(0.0)

@@ -182,4 +182,4 @@ def test_connection_close_is_propagated_to_wrapped_protocol(server):
     for each in (before, behind):
         each.protocol.connectionLost(Failure(ConnectionDone()))
         assert each.factory.pending == 0
-    assert server.producers.connections == 0
+    assert server.producers.connection_count == 0

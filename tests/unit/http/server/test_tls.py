@@ -36,7 +36,7 @@ def now() -> datetime:
 class Seen:
     """Fake router that records each request's scheme and client certificate names."""
 
-    check_before_body = adapt_error = streams_body = None
+    check_before_body = adapt_error = streams_body = early_rejection = None
 
     def __init__(self) -> None:
         self.certificates: list[Any] = []

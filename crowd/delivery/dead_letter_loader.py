@@ -55,7 +55,9 @@ class DeadLetterLoader:
         self.has_unread_keys = settings.order.is_ordered and settings.dead_letters_block
         """Whether some existing dead letters have yet to be read, to block their ordering keys."""
         self._keys_read: set[int] = set()  # dead letter numbers
-        self._proposed_index = leadership.proposed_index()  # covers a replaced pipeline's proposals
+        self._proposed_index = (
+            leadership.last_proposed_log_index()
+        )  # covers a replaced pipeline's proposals
         self._scan_s = -math.inf
         self.scan_due_s: float | None = None
         """When to repeat a scan of the ledger that was throttled or incomplete."""

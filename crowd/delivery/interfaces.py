@@ -18,7 +18,7 @@ if TYPE_CHECKING:
         Message,
     )
     from crowd.replica.delivery_lease import DeliveryLease
-    from crowd.replica.format_version import LogFormatGate
+    from crowd.replica.format_version import LogFormatNegotiator
     from crowd.replica.message_reader import LogMessageReader
     from crowd.storage.dead_letters.payloads import DeadLetterPayloads
 
@@ -27,7 +27,7 @@ class Leadership(Protocol):
     """Raft operations that delivery needs on the leader: proposals, log reads and the lease."""
 
     @property
-    def formats(self) -> LogFormatGate:
+    def formats(self) -> LogFormatNegotiator:
         """The versions of the Raft log format that the cluster's members support."""
 
     @property
@@ -48,7 +48,7 @@ class Leadership(Protocol):
     def on_corrupt_entry(self, error: CorruptEntryError) -> None:
         """Request the repair of a corrupt entry, after which it can be read."""
 
-    def proposed_index(self) -> Index:
+    def last_proposed_log_index(self) -> Index:
         """Return the log index of the most recently proposed command."""
 
     def propose(self, command: Command) -> bool:

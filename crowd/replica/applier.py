@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.model.command import Command
-    from crowd.replica.components import Replica
-    from crowd.replica.housekeeping import Housekeeper
+    from crowd.replica.components import ReplicaComponents
+    from crowd.replica.housekeeping import PeriodicMaintenance
     from crowd.replica.message_reader import LogMessageReader
     from crowd.replica.peer_dispatcher import PeerDispatcher
 
@@ -44,9 +44,9 @@ MembershipChange = AddMember | PromoteLearner | DemoteVoter | RemoveMember
 class EntryApplier:
     """Raft's state machine: applies committed entries, and updates this node's storage to match."""
 
-    _replica: Replica
+    _replica: ReplicaComponents
     _reader: LogMessageReader
-    _housekeeper: Housekeeper
+    _housekeeper: PeriodicMaintenance
     _peers: PeerDispatcher
 
     def __post_init__(self) -> None:
@@ -121,14 +121,14 @@ class EntryApplier:
             for hook in self.define_hooks:
                 hook(unwrapped)
         elif isinstance(command, ForkCluster):
-            reconfiguration.sync_from_ledger()
+            reconfiguration.adopt_applied_membership()
             self._peers.reconnect_all()  # nodes of the old cluster are rejected when they reconnect
         elif isinstance(command, MembershipChange):
             # Stop retrying now, or a retry could undo a later request that reverses this one.
             self._housekeeper.drop_completed_proposals()
-            reconfiguration.sync_from_ledger()
+            reconfiguration.adopt_applied_membership()
         elif isinstance(command, BootstrapCluster) and before_bootstrap:
-            reconfiguration.sync_from_ledger()
+            reconfiguration.adopt_applied_membership()
             self._housekeeper.is_due = True
             self._replica.proposer.on_leader_changed()  # proposals made before bootstrap are void
         elif isinstance(command, AllowCompaction | RelocateMessages | UpgradeLogFormat):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.backlog import BacklogSize, cluster_backlog, cluster_backlog_upper_bound
 from crowd.model.errors import BacklogFullError
-from crowd.replica.retry_after import DrainRate, estimate_retry_after_s
+from crowd.replica.retry_after import BacklogDrainRate, estimate_retry_after_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,7 +43,7 @@ class _RetryAfterEstimator:
     """Tracks how fast one backlog drains, in bytes and in messages."""
 
     def __init__(self) -> None:
-        self._bytes, self._messages = DrainRate(), DrainRate()
+        self._bytes, self._messages = BacklogDrainRate(), BacklogDrainRate()
 
     def record_sample(self, now_s: float, drained: BacklogSize, *, is_empty: bool) -> None:
         self._bytes.record_sample(now_s, drained.size_bytes, is_empty=is_empty)

@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from crowd.raft.membership import Membership
     from crowd.replica.backpressure import Backpressure
     from crowd.replica.dependencies import EngineLimits, NodeIdentity
-    from crowd.replica.format_version import LogFormatGate
-    from crowd.replica.log_clock import LogClock
+    from crowd.replica.format_version import LogFormatNegotiator
+    from crowd.replica.log_clock import EntryTimestampClock
     from crowd.replica.proposer import Proposer
-    from crowd.replica.reconfiguration import Reconfiguration
+    from crowd.replica.reconfiguration import MembershipManager
     from crowd.replica.scheduler import TickScheduler
     from crowd.storage.checkpoints import CheckpointStore
     from crowd.storage.compaction import LogCompactor
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from crowd.storage.snapshots import SnapshotTransfers
 
 
-class Replica(Protocol):
+class ReplicaComponents(Protocol):
     """One cluster member's Raft instance, storage and state machine, and its ways to propose.
 
     `crowd.replica.engine.Engine` implements it.
@@ -41,8 +41,8 @@ class Replica(Protocol):
     limits: EngineLimits
     scheduler: TickScheduler
     ledger: Ledger
-    formats: LogFormatGate
-    log_clock: LogClock
+    formats: LogFormatNegotiator
+    log_clock: EntryTimestampClock
     proposer: Proposer
     is_leading: bool
     is_transferring: bool
@@ -53,7 +53,7 @@ class Replica(Protocol):
     letter_store: DeadLetterStore
     letters: DeadLetterPayloads
     membership: Membership
-    reconfiguration: Reconfiguration
+    reconfiguration: MembershipManager
     compaction: LogCompactor
     repairs: CorruptEntryFetcher
     eraser: LogEraser
@@ -65,7 +65,7 @@ class Replica(Protocol):
     def propose(self, command: Command) -> bool:
         """Append a command to the Raft log; return False if this node is not the leader."""
 
-    def proposed_index(self) -> Index: ...
+    def last_proposed_log_index(self) -> Index: ...
 
     def append_or_forward(self, command: Command, encoded: bytes) -> bool: ...
 

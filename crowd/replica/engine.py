@@ -1,8 +1,7 @@
 """The engine: one cluster member, which connects Raft, storage, the peer transport and the ledger.
 
 It starts and stops these components, ticks Raft, and validates and timestamps what enters the log.
-Its collaborators do the rest: `EntryApplier`, `PeerDispatcher`, `SnapshotInstaller`, `Housekeeper`,
-`LogMessageReader`, `DeliveryLease` and `Proposer`. All of them run on the reactor thread.
+The other modules of this package do the rest. All of them run on the reactor thread.
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ from crowd.raft.membership import Membership, MembershipState
 from crowd.replica.applier import EntryApplier, MembershipChange
 from crowd.replica.backpressure import Backpressure
 from crowd.replica.delivery_lease import DeliveryLease
-from crowd.replica.format_version import LogFormatGate
-from crowd.replica.housekeeping import Housekeeper
-from crowd.replica.log_clock import LogClock
+from crowd.replica.format_version import LogFormatNegotiator
+from crowd.replica.housekeeping import PeriodicMaintenance
+from crowd.replica.log_clock import EntryTimestampClock
 from crowd.replica.message_reader import LogMessageReader
 from crowd.replica.peer_dispatcher import PeerDispatcher
 from crowd.replica.proposer import Proposer
-from crowd.replica.reconfiguration import Reconfiguration
-from crowd.replica.relocation import Relocator
+from crowd.replica.reconfiguration import MembershipManager
+from crowd.replica.relocation import PendingMessageCopier
 from crowd.replica.scheduler import TICK_S, TickScheduler
 from crowd.replica.snapshot_installer import SnapshotInstaller
 from crowd.storage.compaction import LogCompactor
@@ -115,13 +114,15 @@ class Engine(Service):
         """Called when the term, role or leader changes. They run in the middle of a tick, so they
         should only schedule work."""
         self.ledger = Ledger()
-        self.log_clock = LogClock()
-        self.formats = LogFormatGate(member.node, self.ledger)
+        self.log_clock = EntryTimestampClock()
+        self.formats = LogFormatNegotiator(member.node, self.ledger)
         self.lease = DeliveryLease(self)
         self.reader = LogMessageReader(self)
         self.installer = SnapshotInstaller(self)
         self.peers = PeerDispatcher(self, self.installer)
-        self.housekeeper = Housekeeper(self, self.installer, Relocator(self, self.reader), rng)
+        self.housekeeper = PeriodicMaintenance(
+            self, self.installer, PendingMessageCopier(self, self.reader), rng
+        )
         self.applier = EntryApplier(self, self.reader, self.housekeeper, self.peers)
         self.scheduler = TickScheduler(
             clock, self._tick, self.housekeeper.poll, dependencies.on_fatal
@@ -157,14 +158,14 @@ class Engine(Service):
 
     def _create_storage_components(self, storage: NodeStorage) -> None:
         clock, ledger, limits, peers = self.clock, self.ledger, self.limits, self.peers
-        member, run_or_stop_node = self.member, self.scheduler.run_or_stop_node
+        member, run_fail_stop = self.member, self.scheduler.run_fail_stop
         journal, store = self.journal, self.store = storage.journal, storage.store
-        journal.on_durable = partial(run_or_stop_node, self._on_journal_durable)
+        journal.on_durable = partial(run_fail_stop, self._on_journal_durable)
         journal.on_fatal = store.on_fatal = storage.letters.on_fatal = self.scheduler.on_fatal_error
         self.membership = Membership(
             member.cluster, member.node, journal.journal_id, member.peers, journal.bootstrap_record
         )
-        self.reconfiguration = Reconfiguration(
+        self.reconfiguration = MembershipManager(
             self.membership, journal, ledger, self._activate_durable_raft_config, self.housekeeper.propose_until
         )  # fmt: skip
         self.compaction = LogCompactor(
@@ -176,7 +177,7 @@ class Engine(Service):
         self.letter_store = storage.letters
         self.letters = DeadLetterPayloads(
             clock, storage.letters, ledger, peers.send, peers.connected_peers,
-            partial(run_or_stop_node, self._on_dead_letter_io_done),
+            partial(run_fail_stop, self._on_dead_letter_io_done),
         )  # fmt: skip
         self.repairs = CorruptEntryFetcher(
             clock, journal, peers.send, peers.connected_peers,
@@ -191,7 +192,7 @@ class Engine(Service):
         )
         self.snapshots = SnapshotTransfers(
             clock, store, peers.send, peers.has_send_capacity,
-            lambda snapshot: run_or_stop_node(partial(self.installer.install, snapshot)),
+            lambda snapshot: run_fail_stop(partial(self.installer.install, snapshot)),
             chunk_bytes=limits.chunk_bytes,
         )  # fmt: skip
         self.backpressure = Backpressure(clock, journal, ledger, limits, self._dependencies.space)
@@ -219,7 +220,7 @@ class Engine(Service):
             applied_index=applied_index,
             window=self.limits.window,
         )
-        self.reconfiguration.sync_from_ledger()
+        self.reconfiguration.adopt_applied_membership()
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
@@ -400,7 +401,7 @@ class Engine(Service):
         self._append_command(command, encoded)
         return True
 
-    def proposed_index(self) -> Index:
+    def last_proposed_log_index(self) -> Index:
         """Return the log index that the most recently proposed command has or will have."""
         return Index(self.journal.last_index + self.raft.buffered_proposal_count)
 

@@ -86,7 +86,7 @@ def _features_needing_newer_format(command: ApplyConfig) -> Iterator[FormatRequi
             yield since, f"option {name}{note} of consumer {consumer.name}"
 
 
-class LogFormatGate:
+class LogFormatNegotiator:
     """Version gate that withholds commands until every member supports their log format."""
 
     _log = Logger()

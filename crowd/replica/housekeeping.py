@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
     from crowd.ledger import Ledger
     from crowd.model.command import BootstrapCluster, Command
-    from crowd.replica.components import Replica
-    from crowd.replica.relocation import Relocator
+    from crowd.replica.components import ReplicaComponents
+    from crowd.replica.relocation import PendingMessageCopier
     from crowd.replica.snapshot_installer import SnapshotInstaller
 
 STALLED_CHECKS_MAX: Final = 2
@@ -48,14 +48,14 @@ class SlowDiskDetector:
 
 
 @dataclass(eq=False)
-class Housekeeper:
+class PeriodicMaintenance:
     """Runs the background tasks of a cluster member, twice a second and on demand."""
 
     _log = Logger()
 
-    _replica: Replica
+    _replica: ReplicaComponents
     _installer: SnapshotInstaller
-    relocator: Relocator
+    relocator: PendingMessageCopier
     _rng: random.Random
 
     def __post_init__(self) -> None:

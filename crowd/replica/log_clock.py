@@ -35,7 +35,7 @@ AGREEMENT_US: Final = 60_000_000
 """Clocks within this distance agree. Wrong clocks are unlikely to be wrong by the same amount."""
 
 
-class LogClock:
+class EntryTimestampClock:
     """Source of non-decreasing log timestamps.
 
     Wall times are in microseconds since 1970; `now_s` is the monotonic clock.

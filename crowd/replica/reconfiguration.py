@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(eq=False)
-class Reconfiguration:
+class MembershipManager:
     """Proposes membership changes, and saves each resulting Raft configuration before its use.
 
     One configuration is written at a time. `_on_durable` is called when the newest is durable.
@@ -64,7 +64,7 @@ class Reconfiguration:
         for then in after:
             then()
 
-    def sync_from_ledger(self) -> None:
+    def adopt_applied_membership(self) -> None:
         """Adopt and persist the membership in the replicated state, if it is newer than Raft's."""
         ledger, members = self._ledger, self._ledger.members
         index = ledger.last_membership_change_index

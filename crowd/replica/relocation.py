@@ -28,7 +28,7 @@ from crowd.model.message import Position
 
 if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
-    from crowd.replica.components import Replica
+    from crowd.replica.components import ReplicaComponents
     from crowd.replica.message_reader import LogMessageReader
     from crowd.storage.checkpoints import Checkpoint
 
@@ -50,7 +50,7 @@ QUERIES_PER_CONSUMER_MAX: Final = 4
 """Queries per consumer for one entry. Each scans up to 16,384 positions, in about a millisecond."""
 
 
-class Relocator:
+class PendingMessageCopier:
     """Leader task that copies old undelivered messages to the end of the log.
 
     Otherwise a few of them would prevent compaction of everything after them.
@@ -58,7 +58,7 @@ class Relocator:
 
     _log = Logger()
 
-    def __init__(self, replica: Replica, reader: LogMessageReader) -> None:
+    def __init__(self, replica: ReplicaComponents, reader: LogMessageReader) -> None:
         self._replica = replica
         self._ledger = replica.ledger
         self._reader = reader
@@ -123,7 +123,7 @@ class Relocator:
                 "copying up to {count} pending messages of {names} to the end of the log to free disk space",
                 count=message_count, names=self._lagging_consumer_names(through),
             )  # fmt: skip
-        self._in_flight_index = self._replica.proposed_index() + 1
+        self._in_flight_index = self._replica.last_proposed_log_index() + 1
         return command
 
     def _position_to_resume_copying_from(self, compact_to: Checkpoint) -> Position:
@@ -171,7 +171,7 @@ class Relocator:
             "raising the log format to {version}, to free the disk space held by pending messages of {names}",
             version=RELOCATE_SINCE, names=self._lagging_consumer_names(last_position),
         )  # fmt: skip
-        self._in_flight_index = self._replica.proposed_index() + 1
+        self._in_flight_index = self._replica.last_proposed_log_index() + 1
         return UpgradeLogFormat(RELOCATE_SINCE)
 
     def _build_copy_command(self, after: Position, last: Position) -> RelocateMessages:

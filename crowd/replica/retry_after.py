@@ -47,7 +47,7 @@ class _Sample(msgspec.Struct, frozen=True, gc=False):
     drained: int
 
 
-class DrainRate:
+class BacklogDrainRate:
     """Estimator of how fast a backlog drains, from a cumulative count of bytes or messages."""
 
     def __init__(self) -> None:
@@ -87,9 +87,9 @@ class DrainRate:
         first = next(each for each in samples if each.drained == samples[-1].drained)
         return samples[-1].at_s - first.at_s
 
-    def level(self, size: int, limit: int, one_message: int) -> BacklogDrainState:
+    def level(self, size: int, limit: int, one_message: int) -> BacklogFillLevel:
         """Combine this drain rate with the backlog's size and limit, in the same unit."""
-        return BacklogDrainState(
+        return BacklogFillLevel(
             size, limit, self.per_second, one_message, self.seconds_without_progress
         )
 
@@ -99,7 +99,7 @@ def _rate_between(first: _Sample, last: _Sample) -> float:
     return (last.drained - first.drained) / elapsed_s if elapsed_s >= SAMPLE_INTERVAL_S else 0.0
 
 
-class BacklogDrainState(msgspec.Struct, frozen=True, gc=False):
+class BacklogFillLevel(msgspec.Struct, frozen=True, gc=False):
     """A backlog's `size`, `limit` and drain `rate` per second, for estimating Retry-After.
 
     The unit is bytes or messages. `smallest` is the least amount that frees capacity, about one
@@ -127,7 +127,7 @@ class BacklogDrainState(msgspec.Struct, frozen=True, gc=False):
         return max(math.ceil(min(excess / self.rate, WAIT_MAX_S)), WAIT_MIN_S)
 
 
-def estimate_retry_after_s(backlogs: Sequence[BacklogDrainState]) -> int:
+def estimate_retry_after_s(backlogs: Sequence[BacklogFillLevel]) -> int:
     """Return the estimated seconds until none of `backlogs` is full, or 0 if none is full now."""
     return max((each.retry_after_s for each in backlogs if each.is_full), default=0)
 

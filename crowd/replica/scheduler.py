@@ -44,8 +44,8 @@ class TickScheduler:
         self._tick = tick
         self._on_fatal = on_fatal
         self._periodic: list[tuple[Any, float]] = [
-            (LoopingCall(self.run_or_stop_node, tick), TICK_S),
-            (LoopingCall(self.run_or_stop_node, housekeeping), POLL_INTERVAL_S),
+            (LoopingCall(self.run_fail_stop, tick), TICK_S),
+            (LoopingCall(self.run_fail_stop, housekeeping), POLL_INTERVAL_S),
         ]
         self._scheduled_tick: Timer | None = None
         self.seconds = clock.seconds
@@ -70,12 +70,12 @@ class TickScheduler:
 
     def _run_scheduled_tick(self) -> None:
         self._scheduled_tick = None
-        self.run_or_stop_node(self._tick)
+        self.run_fail_stop(self._tick)
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any) -> Timer:  # noqa: A002, N802
-        return self._clock.callLater(delay, self.run_or_stop_node, partial(callable, *args))
+        return self._clock.callLater(delay, self.run_fail_stop, partial(callable, *args))
 
-    def run_or_stop_node(self, call: Callable[[], None]) -> None:
+    def run_fail_stop(self, call: Callable[[], None]) -> None:
         """Run `call` unless the engine has stopped, and stop the node if it raises."""
         if self.is_stopped:
             return

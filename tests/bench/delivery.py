@@ -189,7 +189,7 @@ class Log:
     def log_time_us(self):
         return 1
 
-    def proposed_index(self):
+    def last_proposed_log_index(self):
         return self.ledger.applied_index  # only called before the first proposal
 
     def propose(self, command):

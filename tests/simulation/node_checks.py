@@ -35,7 +35,7 @@ class Bounded(Check):
             "proposals appended": (len(engine.applier.unapplied_batches), APPENDED_MAX),
             "commands proposed": (
                 len(engine.applier.unapplied_commands),
-                engine.proposed_index() - engine.raft.applied_index,
+                engine.last_proposed_log_index() - engine.raft.applied_index,
             ),
             "messages deferred by a vote": (len(engine.raft._deferred), 256),
             "messages waiting": (len(engine.proposer._queue), BATCH_MESSAGES_MAX),

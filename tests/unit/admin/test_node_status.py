@@ -37,7 +37,7 @@ from crowd.model.metrics import METRICS, parse_sample_key
 from crowd.node.response_waits import ResponseWaitCounters
 from crowd.raft.membership import MembershipState
 from crowd.replica.dependencies import DiskSpace
-from crowd.replica.format_version import LogFormatGate
+from crowd.replica.format_version import LogFormatNegotiator
 from crowd.storage.journal.maintenance import MaintenanceCounters
 
 NOW = datetime(2026, 7, 1, tzinfo=UTC)
@@ -60,7 +60,7 @@ class Engine:
             )
         self.connected = set(connected)
         self.calls = []
-        self.formats = LogFormatGate("a", self.ledger)
+        self.formats = LogFormatNegotiator("a", self.ledger)
         for name in self.connected - {"a"}:
             self.formats.record_peer_format(name, FORMAT)
         self.member = SimpleNamespace(cluster="leads", peers=dict.fromkeys(names, ""))

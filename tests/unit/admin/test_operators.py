@@ -47,7 +47,7 @@ from crowd.model.errors import (
     UnknownJobError,
 )
 from crowd.model.message import ConsumerId, Position, RouteId
-from crowd.replica.format_version import LogFormatGate
+from crowd.replica.format_version import LogFormatNegotiator
 
 LEADS = RouteDefinition("/leads", ("POST",), "refuse", None)
 
@@ -62,7 +62,7 @@ class Node:
     def __init__(self, *consumers, bootstrapped=True):
         self.ledger = Ledger()
         self.ledger.apply_noop(Index(1), Term(0))
-        self.formats = LogFormatGate("a", self.ledger)
+        self.formats = LogFormatNegotiator("a", self.ledger)
         self.entries = 0
         self.wanted = {}
         self.applied = []

@@ -23,7 +23,7 @@ from crowd.model.command import (
 )
 from crowd.model.errors import MalformedCommandError, MalformedError
 from crowd.replica.dependencies import DiskSpace
-from crowd.replica.relocation import Relocator
+from crowd.replica.relocation import PendingMessageCopier
 from tests.unit.ledger.history import History, consumer, route
 
 MAILER, SHOP = 1, 2
@@ -154,9 +154,9 @@ class Pair:
             ledger=self.compacted,
             backpressure=EMPTY_DISK,
             limits=SimpleNamespace(log_bytes_justifying_format_upgrade=0),
-            proposed_index=lambda: self.full.applied_index,
+            last_proposed_log_index=lambda: self.full.applied_index,
         )
-        self.relocator = Relocator(replica, self)
+        self.relocator = PendingMessageCopier(replica, self)
         self.sync()
 
     def read_timestamp_us_and_messages(self, index):

@@ -23,7 +23,7 @@ from crowd.model.command import (
 from crowd.model.definition import ROUTES_MAX, RouteDefinition
 from crowd.peers.wire import ForwardedProposal
 from crowd.raft.interfaces import REGULAR
-from crowd.replica.format_version import LogFormatGate, required_log_format
+from crowd.replica.format_version import LogFormatNegotiator, required_log_format
 from tests.unit.replica.cluster import REST_API
 
 LATER = FORMAT + 1
@@ -47,7 +47,7 @@ def ledger():
 
 @pytest.fixture
 def formats(ledger):
-    formats = LogFormatGate("a", ledger)
+    formats = LogFormatNegotiator("a", ledger)
     formats.record_peer_format("b", FORMAT)
     formats.record_peer_format("c", FORMAT)
     return formats

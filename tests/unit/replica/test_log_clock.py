@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.replica.log_clock import SLEW_DIVISOR, TRUSTED_JUMP_US, LogClock
+from crowd.replica.log_clock import SLEW_DIVISOR, TRUSTED_JUMP_US, EntryTimestampClock
 
 WALL = 1_700_000_000_000_000
 S = 1_000_000
@@ -13,14 +13,14 @@ YEAR = 365 * 24 * HOUR
 
 
 def test_the_first_stamp_is_the_wall_clock():
-    clock = LogClock()
+    clock = EntryTimestampClock()
     assert clock.sync_and_return_jump_us(WALL, 0.0, 1) == 0
     assert clock.next_timestamp_us(WALL, 0.0) == WALL
 
 
 def test_first_stamp_follows_majority_of_clocks():
     """It may be preceded by another leader's entries that are not known to be committed."""
-    clock = LogClock()
+    clock = EntryTimestampClock()
     clock.record_peer_clock("b", WALL, 0.0)
     clock.record_peer_clock("c", WALL + S, 0.0)
     assert clock.sync_and_return_jump_us(WALL + HOUR, 0.0, 3) == 0
@@ -29,7 +29,7 @@ def test_first_stamp_follows_majority_of_clocks():
 
 @pytest.mark.parametrize("wrong", [-YEAR, -HOUR, HOUR, YEAR])
 def test_wrong_leader_clock_slews_log_time_by_one_thousandth(wrong):
-    clock = LogClock()
+    clock = EntryTimestampClock()
     clock.next_timestamp_us(WALL, 10.0)
     for step in range(1, 1_001):
         clock.next_timestamp_us(WALL + wrong, 10.0 + step)
@@ -38,7 +38,7 @@ def test_wrong_leader_clock_slews_log_time_by_one_thousandth(wrong):
 
 
 def test_read_does_not_advance_log_time():
-    clock = LogClock()
+    clock = EntryTimestampClock()
     clock.next_timestamp_us(WALL, 10.0)
     assert [clock.current_time_us(WALL + YEAR, 11.0) for _ in range(5)] == [
         WALL + S + S // SLEW_DIVISOR
@@ -47,7 +47,7 @@ def test_read_does_not_advance_log_time():
 
 
 def test_new_leader_continues_from_last_entry_by_monotonic_clock():
-    clock = LogClock()
+    clock = EntryTimestampClock()
     clock.advance_to(WALL, 100.0)
     assert clock.next_timestamp_us(WALL + HOUR, 3_700.0) == WALL + HOUR
 
@@ -71,7 +71,7 @@ def test_new_leader_continues_from_last_entry_by_monotonic_clock():
 )
 def test_majority_of_clocks_determines_downtime(own, others, expected):
     """One wrong clock of three has no effect; two that agree can advance log time by any amount."""
-    clock = LogClock()
+    clock = EntryTimestampClock()
     clock.advance_to(WALL, 5.0)
     for number, ahead in enumerate(others):
         clock.record_peer_clock(str(number), WALL + ahead, 5.0)
@@ -80,7 +80,7 @@ def test_majority_of_clocks_determines_downtime(own, others, expected):
 
 
 def test_peer_clock_is_extrapolated_and_dropped_on_disconnection():
-    clock = LogClock()
+    clock = EntryTimestampClock()
     clock.advance_to(WALL, 0.0)
     clock.record_peer_clock("b", WALL + HOUR, 1.0)
     assert clock.sync_and_return_jump_us(WALL + YEAR, 11.0, 3) == HOUR - S - 11 * S // SLEW_DIVISOR
@@ -90,7 +90,7 @@ def test_peer_clock_is_extrapolated_and_dropped_on_disconnection():
 
 def test_single_node_trusts_clock_jump_of_up_to_one_week():
     """A larger jump may be a wrong clock; ignoring it only keeps data longer."""
-    clock = LogClock()
+    clock = EntryTimestampClock()
     clock.advance_to(WALL, 0.0)
     assert clock.sync_and_return_jump_us(WALL + TRUSTED_JUMP_US + 1, 0.0, 1) == -TRUSTED_JUMP_US - 1
     assert clock.next_timestamp_us(WALL + TRUSTED_JUMP_US + 1, 0.0) == WALL
@@ -102,7 +102,7 @@ def test_single_node_trusts_clock_jump_of_up_to_one_week():
     st.lists(st.tuples(st.integers(0, 2**62), st.floats(0, 100)), min_size=1, max_size=50),
 )
 def test_stamps_are_monotonic_and_track_elapsed_time(steps):
-    clock, now = LogClock(), 0.0
+    clock, now = EntryTimestampClock(), 0.0
     last = clock.next_timestamp_us(WALL, now)
     for wall, passed in steps:
         now += passed

@@ -15,8 +15,8 @@ from crowd.replica.retry_after import (
     STALLED_WAIT_MAX_S,
     WAIT_MAX_S,
     WAIT_MIN_S,
-    BacklogDrainState,
-    DrainRate,
+    BacklogDrainRate,
+    BacklogFillLevel,
     estimate_retry_after_s,
     with_jitter,
 )
@@ -25,8 +25,8 @@ MIB = 1 << 20
 
 
 def drained(*figures, every_s=1.0, since_s=100.0):
-    """Return a `DrainRate` fed with these cumulative totals, one every `every_s` seconds."""
-    drain = DrainRate()
+    """Return a `BacklogDrainRate` fed with these cumulative totals, one every `every_s` seconds."""
+    drain = BacklogDrainRate()
     for turn, gone in enumerate(figures):
         drain.record_sample(since_s + turn * every_s, gone)
     return drain
@@ -74,7 +74,7 @@ def test_retry_after_equals_stall_duration_up_to_60s(figures, still_s, wait):
     assert drain.per_second == 0
     assert drain.seconds_without_progress == still_s
     assert (
-        BacklogDrainState(10, 10, drain.per_second, 1, drain.seconds_without_progress).retry_after_s
+        BacklogFillLevel(10, 10, drain.per_second, 1, drain.seconds_without_progress).retry_after_s
         == wait
     )
 
@@ -113,7 +113,7 @@ def test_frequent_samples_keep_rate_accurate_and_memory_limited():
     ],
 )
 def test_retry_after_is_excess_plus_margin_divided_by_rate(held, bound, rate, least, wait):
-    level = BacklogDrainState(held, bound, rate, least)
+    level = BacklogFillLevel(held, bound, rate, least)
     assert level.is_full
     assert level.retry_after_s == wait
 
@@ -121,16 +121,15 @@ def test_retry_after_is_excess_plus_margin_divided_by_rate(held, bound, rate, le
 def test_retry_after_is_longest_wait_among_full_backlogs():
     """A limit of 0 means unlimited."""
     assert (
-        estimate_retry_after_s([BacklogDrainState(9, 10, 1.0), BacklogDrainState(10**9, 0, 0.0)])
-        == 0
+        estimate_retry_after_s([BacklogFillLevel(9, 10, 1.0), BacklogFillLevel(10**9, 0, 0.0)]) == 0
     )
     assert estimate_retry_after_s([]) == 0
     assert (
         estimate_retry_after_s(
             [
-                BacklogDrainState(10, 10, 0.1),
-                BacklogDrainState(10, 10, 1.0),
-                BacklogDrainState(9, 10, 0.0),
+                BacklogFillLevel(10, 10, 0.1),
+                BacklogFillLevel(10, 10, 1.0),
+                BacklogFillLevel(9, 10, 0.0),
             ]
         )
         == 10
@@ -144,7 +143,7 @@ def test_retry_after_is_longest_wait_among_full_backlogs():
     st.integers(1, 1 << 24),
 )
 def test_retry_after_is_within_limits_and_covers_excess(held, bound, rate, least):
-    level = BacklogDrainState(held, bound, rate, least)
+    level = BacklogFillLevel(held, bound, rate, least)
     wait = level.retry_after_s
     assert WAIT_MIN_S <= wait <= WAIT_MAX_S
     if rate and wait < WAIT_MAX_S:

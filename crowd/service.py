@@ -143,7 +143,7 @@ def makeService(options: Options) -> Service:  # noqa: N802  Twisted's name
             configuration = load_file(options["config"])
         else:
             configuration = single_node_config(
-                options["upstream"], directory=options["directory"], store=options.store
+                options["upstream"], directory=options["directory"], stored_paths=options.store
             )
         cluster, name = configuration.cluster, configuration.node.name
         peer_certificates = (

@@ -15,7 +15,7 @@ from itertools import groupby
 from pathlib import Path
 
 from crowd.config import destinations, options, value_types  # noqa: F401 - destinations add keys
-from crowd.config.schema import Subtable
+from crowd.config.schema import SubtableSchema
 from crowd.config.table_reader import REQUIRED, format_toml
 
 PAGE = Path(__file__).parents[1] / "docs/reference/configuration.md"
@@ -33,10 +33,10 @@ TABLES = {
 def walk(prefix, table):
     """Yield the dotted name and declaration of each key that a file may set in `table`."""
     for name, entry in table.known.items():
-        if isinstance(entry, Subtable):
+        if isinstance(entry, SubtableSchema):
             if entry.description:
                 yield f"{prefix}.{name}", entry
-            yield from walk(f"{prefix}.{name}", entry.table)
+            yield from walk(f"{prefix}.{name}", entry)
         elif not name.startswith("replay."):  # internal
             yield f"{prefix}.{name}", entry
 
@@ -80,7 +80,7 @@ def describe_default_and_values(option):
 def describe(entry):
     """Return a key's documentation, with its default inserted after the first paragraph."""
     first, *rest = cleandoc(entry.description).split("\n\n")
-    facts = "" if isinstance(entry, Subtable) else describe_default_and_values(entry)
+    facts = "" if isinstance(entry, SubtableSchema) else describe_default_and_values(entry)
     return "\n\n".join([f"{first}\n{facts}".strip(), *rest])
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.config import body_template, destinations, key_format, options, value_types
+from crowd.config import destinations, key_format, options, value_types
 from crowd.config.policy import ANY_METHOD
-from crowd.config.table_reader import format_for_error
+from crowd.config.table_reader import format_for_error, repeated_strings
 from crowd.model.definition import (
     ConsumerDefinition,
     RetryPolicy,
@@ -18,7 +18,7 @@ from crowd.model.message_filter import conditions_imply
 from crowd.model.selector import Selector, route_regex
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Iterator
 
     from crowd.config.table_reader import TableReader
 
@@ -29,12 +29,17 @@ _UPSTREAM_KEYS: Final = (
 )  # fmt: skip
 
 
-def read_route(table: TableReader) -> tuple[RouteDefinition, bool]:
-    """Read a ``[[route]]`` table, and return its definition and whether it stores requests.
+class ParsedRoute(NamedTuple):
+    definition: RouteDefinition
+    stores_requests: bool
 
-    The caller must read the admission policy and then check for unknown keys.
+
+def read_route(table: TableReader) -> ParsedRoute:
+    """Read the keys of a ``[[route]]`` table that define which requests are stored or proxied.
+
+    The table also has the keys of the admission policy, so the caller checks for unknown keys.
     """
-    fields = options.ROUTE.read(table)
+    fields = options.ROUTE.read_struct_fields(table)
     stores = fields.pop("store")
     route = RouteDefinition(**fields)
     is_proxy = route.reads == "proxy"
@@ -56,15 +61,17 @@ def read_route(table: TableReader) -> tuple[RouteDefinition, bool]:
         table.add_problem("methods", 'at least one method, or reads = "proxy"')
     _check_tls_and_egress_settings(table, "upstream", route.upstream or "", route)
     _check_credentials(table, options.UPSTREAM_LOGIN, route)
-    return route, stores
+    return ParsedRoute(route, stores)
 
 
-def read_consumer(table: TableReader, paths: frozenset[str] | None) -> ConsumerDefinition:
-    """Read a ``[[consumer]]`` table. Its routes must be in `paths`, unless that is None."""
-    url = table.raw_string("url")
+def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> ConsumerDefinition:
+    """Read a ``[[consumer]]`` table. Its routes must be in `route_paths`, unless that is None."""
+    url = table.unvalidated_string("url")
     is_http = destinations.destination_of(url) is None
-    fields = options.CONSUMER.read(table, url_type=destinations.url_type(url), is_http=is_http)
-    consumer = key_format.with_stored_key_format(table, ConsumerDefinition(**fields))
+    fields = options.CONSUMER.read_struct_fields(
+        table, url_type=destinations.consumer_url_type(url), is_http=is_http
+    )
+    consumer = key_format.encode_key_format_option(table, ConsumerDefinition(**fields))
     if is_http and options.PASS_HEADERS.name not in dict(consumer.options):
         # crowd 0.2.0 accepts this value and `crowd check` prints it, so it must stay without effect.
         table.warn_no_effect(
@@ -83,11 +90,9 @@ def read_consumer(table: TableReader, paths: frozenset[str] | None) -> ConsumerD
         table.add_problem(
             "idempotent", "true, because only HTTP consumers support idempotent = false"
         )
-    if paths is not None and not paths.issuperset(consumer.routes):
-        table.add_problem("routes", "paths of existing routes: " + ", ".join(sorted(paths)))
-    _check_filter_and_order(table, consumer, consumer.routes or paths)
-    selectors = body_template.selectors_in_template(options.BODY_CONVERSION.value_in(consumer))
-    check_path_selectors(table, "body", selectors, consumer.routes or paths)
+    if route_paths is not None and not route_paths.issuperset(consumer.routes):
+        table.add_problem("routes", "paths of existing routes: " + ", ".join(sorted(route_paths)))
+    _check_filter_order_and_body(table, consumer, consumer.routes or route_paths)
     _check_retry_delays(table, consumer)
     _check_status_rules(table.subtable("answers"), consumer)
     token_url = options.OAUTH2.token_url.value_in(consumer) or ""
@@ -95,18 +100,38 @@ def read_consumer(table: TableReader, paths: frozenset[str] | None) -> ConsumerD
     _check_tls_and_egress_settings(table, "url", tls_url, consumer)
     _check_credentials(table, options.LOGIN, consumer)
     _check_oauth2(table, consumer)
-    destinations.check_destination_keys(table, consumer)
+    destinations.check_destination_settings(table, consumer)
     table.check_unknown_keys()
     return consumer
+
+
+def warn_if_batches_drop_get_queries(
+    table: TableReader, consumer: ConsumerDefinition, get_route_paths: Iterable[str]
+) -> None:
+    """Warn if a consumer gets batches of request bodies from a route that stores GET requests.
+
+    The data of a GET is in its query string, which such a batch omits.
+    """
+    if consumer.batch is None or destinations.destination_of(consumer.url):
+        return
+    has_template = table.has("body") and not table.unvalidated_string("body")
+    if has_template or consumer.form != "request" or consumer.batch.form == "cloudevents":
+        return
+    for path in get_route_paths:
+        if not consumer.routes or path in consumer.routes:
+            table.report.warnings.append(
+                f"{table.qualified_key('batch')}: the GET requests of {path} arrive as empty "
+                'bodies, without their query; set batch.form = "cloudevents", or body = { x = "query:x" }'
+            )
 
 
 def read_notify_table(root: TableReader) -> ConsumerDefinition | None:
     """Read ``[notify]`` as a consumer definition, so it shares the consumers' client and limits."""
     if not root.has("notify"):
-        root.record_computed_default("notify")
+        root.record_unset_key("notify")
         return None
     table = root.subtable("notify")
-    fields = options.NOTIFY.read(table)
+    fields = options.NOTIFY.read_struct_fields(table)
     url = fields.pop("url")
     origin = url_origin(url)
     notify = ConsumerDefinition(
@@ -154,7 +179,7 @@ def _check_credentials(
 
 def _check_oauth2(table: TableReader, consumer: ConsumerDefinition) -> None:
     auth = table.subtable("auth")
-    if not options.OAUTH2.is_configured(table, consumer):
+    if not options.OAUTH2.is_any_key_set(table, consumer):
         auth.warn_no_effect("oauth2", "auth.oauth2.token_url is not set")
         return
     for name in ("token_url", "client_id", "client_secret"):
@@ -169,29 +194,33 @@ def _check_oauth2(table: TableReader, consumer: ConsumerDefinition) -> None:
         auth.add_problem("oauth2", "no value, because it applies only to HTTP and Kafka consumers")
 
 
-def check_path_selectors(
-    table: TableReader, key: str, selectors: Iterable[Selector], routes: Collection[str] | None
+def _check_filter_order_and_body(
+    table: TableReader, consumer: ConsumerDefinition, route_paths: Collection[str] | None
 ) -> None:
-    """Report each selector ``path:NAME`` whose ``<NAME>`` is in none of the patterns `routes`."""
-    for name in sorted({each.name for each in selectors if each.source == "path"}):
-        if routes and not any(name in route_regex(route).groupindex for route in routes):
-            expected = f'a variable of one of the consumer\'s routes, as in "/shops/<{name}>"'
-            table.add_problem(key, expected, found=f'"path:{name}"')
+    """Report references to path variables that no route has, and a filter that matches nothing."""
 
+    def check_path_variables(key: str, selectors: Iterable[Selector]) -> None:
+        for name in sorted({each.name for each in selectors if each.source == "path"}):
+            if route_paths and all(
+                name not in route_regex(path).groupindex for path in route_paths
+            ):
+                expected = f'a variable of one of the consumer\'s routes, as in "/shops/<{name}>"'
+                table.add_problem(key, expected, found=f'"path:{name}"')
 
-def _check_filter_and_order(
-    table: TableReader, consumer: ConsumerDefinition, routes: Collection[str] | None
-) -> None:
     only, unless = options.ONLY.value_in(consumer) or (), options.UNLESS.value_in(consumer) or ()
     for key, tables in (("only", only), ("unless", unless)):
-        selectors = (condition.selector for each in tables for condition in each)
-        check_path_selectors(table, key, selectors, routes)
+        check_path_variables(key, (condition.selector for each in tables for condition in each))
     if consumer.order.startswith("path:"):
-        check_path_selectors(table, "order", [Selector.parse(consumer.order)], routes)
+        check_path_variables("order", [Selector.parse(consumer.order)])
     if only and all(any(conditions_imply(wanted, each) for each in unless) for wanted in only):
-        table.add_problem(
-            "unless", "conditions that do not exclude every message that matches only"
-        )
+        expected = "conditions that do not exclude every message that matches only"
+        table.add_problem("unless", expected)
+    check_path_variables("body", _selectors_in_template(options.BODY_CONVERSION.value_in(consumer)))
+
+
+def _selectors_in_template(template: str | value_types.BodyTemplate) -> Iterator[Selector]:
+    for value in () if isinstance(template, str) else template.values():
+        yield from (value,) if isinstance(value, Selector) else _selectors_in_template(value)
 
 
 def _check_retry_delays(table: TableReader, consumer: ConsumerDefinition) -> None:
@@ -206,9 +235,8 @@ def _check_retry_delays(table: TableReader, consumer: ConsumerDefinition) -> Non
 def _check_status_rules(table: TableReader, consumer: ConsumerDefinition) -> None:
     rules = consumer.answers
     statuses = [*rules.retry, *rules.hold, *rules.dead, *options.DONE.value_in(consumer)]
-    for status in sorted({status for status in statuses if statuses.count(status) > 1}):
-        table.add_problem(
-            status,
-            "each status in only one of answers.retry, answers.hold, answers.dead and answers.done",
-            found=f"{format_for_error(status)} twice",
-        )
+    expected = (
+        "each status in only one of answers.retry, answers.hold, answers.dead and answers.done"
+    )
+    for status in repeated_strings(statuses):
+        table.add_problem(status, expected, found=f"{format_for_error(status)} twice")

@@ -17,7 +17,9 @@ docs/internals/decisions/0017-checking-content.md compares it with the alternati
 from __future__ import annotations
 
 import json
-from typing import Any, Final, Never
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NamedTuple, Never
 
 import msgspec
 
@@ -37,34 +39,36 @@ _UNION_MESSAGES: Final = {
 }
 
 
+class SchemaViolation(NamedTuple):
+    """Where (RFC 6901) and why a document is invalid. The pointer is None if unknown or too long."""
+
+    json_pointer: str | None
+    message: str
+
+
+@dataclass
 class Schema:
-    """A compiled JSON Schema for validating request bodies."""
+    """A compiled JSON Schema. `_validator` decides validity, and `_explainer` finds the reason."""
 
-    def __init__(self, validator: Any, explainer: Any, error_type: type[Exception]) -> None:
-        """Use `validator` to decide validity, and the optional `explainer` to explain a failure."""
-        self._validator = validator
-        self._explainer = explainer
-        self._error_type = error_type
+    _validator: Any
+    _explainer: Any | None
+    _error_type: type[Exception]
 
-    def first_violation(self, value: Any) -> tuple[str | None, str] | None:
-        """Return the first violation's JSON pointer (RFC 6901) and message, or None if valid.
-
-        The pointer is None if it is unknown or longer than `POINTER_MAX` characters.
-        """
+    def first_violation(self, value: Any) -> SchemaViolation | None:
         if self._validator.is_valid(value):
             return None
         try:
             if self._explainer is not None:
                 self._explainer.validate(value)
         except self._error_type as error:
-            path: list[str | int] = error.instance_path  # type: ignore[attr-defined]  # the library's
-            detail = _error_message(error)
+            pointer = format_json_pointer(error.instance_path)  # type: ignore[attr-defined]  # the library's
+            detail = _describe_validation_error(error)
             detail = detail if len(detail) <= _MESSAGE_MAX else detail[:_MESSAGE_MAX] + "…"
-            location = format_json_pointer(path)
-            if len(location) > POINTER_MAX:
-                return None, f"{detail}; its JSON pointer is longer than {POINTER_MAX:,} characters"
-            return location, detail
-        return None, "the value does not match the schema"
+            if len(pointer) > POINTER_MAX:
+                detail += f"; its JSON pointer is longer than {POINTER_MAX:,} characters"
+                return SchemaViolation(None, detail)
+            return SchemaViolation(pointer, detail)
+        return SchemaViolation(None, "the value does not match the schema")
 
 
 def compile_schema(text: str) -> Schema:
@@ -81,31 +85,23 @@ def compile_schema(text: str) -> Schema:
         raise ValueError(f"invalid JSON ({error})") from None
     if type(document) not in {dict, bool}:
         raise ValueError("JSON that is neither an object nor a boolean")
-    try:
-        validator = _build_validator(document)
-    except (jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, ValueError) as error:
-        detail = str(error).partition("\n")[0]
-        raise ValueError(f"an invalid or unsupported schema ({detail[:_MESSAGE_MAX]})") from None
-    try:
-        explainer = _build_validator(
-            _simplify_anyof_oneof_errors(document, keep_annotations="unevaluated" in text)
-        )
-    except (jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, RecursionError):
-        explainer = (
-            None  # a $ref points into an alternative that `_simplify_anyof_oneof_errors` moved
-        )
-    return Schema(validator, explainer, jsonschema_rs.ValidationError)
-
-
-def _build_validator(document: Any) -> Any:
-    import jsonschema_rs  # noqa: PLC0415  optional dependency
-
-    return jsonschema_rs.validator_for(
-        document,
+    build_validator = partial(
+        jsonschema_rs.validator_for,
         retriever=_reject_remote_ref,
         pattern_options=jsonschema_rs.RegexOptions(),
         keywords={"uniqueItems": _UniqueItemsKeyword},
     )
+    try:
+        validator = build_validator(document)
+    except (jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, ValueError) as error:
+        detail = str(error).partition("\n")[0]
+        raise ValueError(f"an invalid or unsupported schema ({detail[:_MESSAGE_MAX]})") from None
+    try:
+        simplified = _simplify_union_errors(document, keep_annotations="unevaluated" in text)
+        explainer = build_validator(simplified)
+    except (jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, RecursionError):
+        explainer = None  # a $ref points into an alternative that `_simplify_union_errors` moved
+    return Schema(validator, explainer, jsonschema_rs.ValidationError)
 
 
 class _UniqueItemsKeyword:
@@ -138,15 +134,14 @@ def _are_unique(items: list[Any]) -> bool:
     return len(set(map(_encode, _decode(_encode(items))))) == len(items)
 
 
-def _simplify_anyof_oneof_errors(schema: Any, *, keep_annotations: bool) -> Any:
+def _simplify_union_errors(schema: Any, *, keep_annotations: bool) -> Any:
     """Return an equivalent schema whose ``anyOf`` and ``oneOf`` fail without collecting errors.
 
     Set `keep_annotations` if the schema uses ``unevaluatedProperties`` or ``unevaluatedItems``.
     """
+    simplify = partial(_simplify_union_errors, keep_annotations=keep_annotations)
     if type(schema) is list:
-        return [
-            _simplify_anyof_oneof_errors(each, keep_annotations=keep_annotations) for each in schema
-        ]
+        return [simplify(each) for each in schema]
     if type(schema) is not dict:
         return schema
     rewritten: dict[str, Any] = {}
@@ -159,30 +154,22 @@ def _simplify_anyof_oneof_errors(schema: Any, *, keep_annotations: bool) -> Any:
             if keep_annotations:
                 unions.append({"if": {key: value}})
         elif key in _NAME_MAP_KEYWORDS and type(value) is dict:
-            rewritten[key] = {
-                name: _simplify_anyof_oneof_errors(each, keep_annotations=keep_annotations)
-                for name, each in value.items()
-            }
+            rewritten[key] = {name: simplify(each) for name, each in value.items()}
         else:
-            rewritten[key] = (
-                value
-                if key in _DATA_KEYWORDS
-                else _simplify_anyof_oneof_errors(value, keep_annotations=keep_annotations)
-            )
+            rewritten[key] = value if key in _DATA_KEYWORDS else simplify(value)
     if unions:
         rewritten["allOf"] = [*rewritten.get("allOf", ()), *unions]
     return rewritten
 
 
-def _error_message(error: Any) -> str:
+def _describe_validation_error(error: Any) -> str:
     """Return the library's error message, or a fixed one for a failed ``anyOf`` or ``oneOf``."""
     if error.kind.name == "not" and type(error.kind.schema) is dict:
         inner = error.kind.schema.get("not")
         for key, detail in _UNION_MESSAGES.items():
             if type(inner) is dict and inner.keys() == {key}:
                 return detail
-    text: str = error.message
-    return text
+    return str(error.message)
 
 
 def format_json_pointer(path: list[str | int]) -> str:

@@ -1,8 +1,9 @@
 """Storage of the ``key_format`` option, whose default has changed.
 
-crowd 0.2.0 sends a JSON string as a key with its quotes. If old and new leaders took turns with
-different keys, one key's records would alternate between two partitions. So the definition stores
-the opposite of what the file says:
+A queue or table gets each message with a key, such as a Kafka partition key. If that comes from a
+JSON string, crowd 0.2.0 keeps the quotes (``"json"``) and later versions omit them. If old and new
+leaders took turns with different keys, one key's records would alternate between two partitions. So
+the replicated definition stores the opposite of what the file says:
 
 - The default, ``"text"``, is stored explicitly. That needs log format 3, so keys change once, when
   no older member is left.
@@ -15,8 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from crowd.config.destinations import destination_of
-from crowd.config.destinations.void import VOID
+from crowd.config.destinations import VOID, destination_of
 from crowd.config.options import KEY_FORMAT
 
 if TYPE_CHECKING:
@@ -26,8 +26,13 @@ if TYPE_CHECKING:
 _TEXT_KEYS: Final = KEY_FORMAT.name, '"text"'
 
 
-def with_stored_key_format(table: TableReader, consumer: ConsumerDefinition) -> ConsumerDefinition:
-    """Return `consumer` with ``key_format`` as the log stores it: "text" set, "json" omitted."""
+def encode_key_format_option(
+    table: TableReader, consumer: ConsumerDefinition
+) -> ConsumerDefinition:
+    """Return `consumer` in its replicated form, where an absent ``key_format`` means "json".
+
+    In a file, it means "text". This also warns if the option cannot apply to the consumer.
+    """
     stored = [option for option in consumer.options if option[0] != KEY_FORMAT.name]
     if destination_of(consumer.url) in (None, VOID) or not consumer.order.startswith("json:"):
         table.warn_no_effect(
@@ -38,11 +43,11 @@ def with_stored_key_format(table: TableReader, consumer: ConsumerDefinition) -> 
     return replace(consumer, options=tuple(sorted(stored)))
 
 
-def has_unquoted_record_keys(consumer: ConsumerDefinition) -> bool:
-    """Return whether a consumer's record keys, if taken from JSON strings, omit the quotes."""
+def strips_quotes_from_message_keys(consumer: ConsumerDefinition) -> bool:
+    """Return whether a queue's message key that comes from a JSON string is sent without quotes."""
     return _TEXT_KEYS in consumer.options
 
 
-def with_quoted_record_keys(consumer: ConsumerDefinition) -> ConsumerDefinition:
-    """Return `consumer` as crowd 0.2.0 defines it: record keys keep their JSON quotes."""
+def without_key_format_option(consumer: ConsumerDefinition) -> ConsumerDefinition:
+    """Return `consumer` as crowd 0.2.0 parses it, to which the ``key_format`` option is unknown."""
     return replace(consumer, options=tuple(each for each in consumer.options if each != _TEXT_KEYS))

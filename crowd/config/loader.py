@@ -15,30 +15,21 @@ import hashlib
 import re
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from crowd.config import definition_tables, options, value_types
-from crowd.config.definition_tables import read_notify_table, read_route
+from crowd.config import (
+    definition_tables,
+    key_format,
+    node_tables,
+    options,
+    policy_tables,
+    value_types,
+)
 from crowd.config.destinations import destination_of
 from crowd.config.encoding import decode_text_file
-from crowd.config.intake_tables import check_get_reply_and_handshake, warn_if_query_is_not_delivered
-from crowd.config.key_format import has_unquoted_record_keys, with_quoted_record_keys
-from crowd.config.node_tables import (
-    ClusterSettings,
-    Limits,
-    NodeSettings,
-    read_cluster,
-    read_limits,
-    read_node,
-)
-from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed at runtime to decode a Configuration
-from crowd.config.policy_tables import (
-    drop_settings_that_need_storage,
-    read_policy,
-    with_event_id_selectors,
-)
+from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed to decode a Configuration
 from crowd.config.table_reader import (
     ConfigReport,
     EffectiveSetting,
@@ -46,6 +37,7 @@ from crowd.config.table_reader import (
     format_for_error,
     format_toml,
     format_url_redacted,
+    repeated_strings,
 )
 from crowd.model.codec import pack
 from crowd.model.definition import (
@@ -66,25 +58,33 @@ CATCH_ALL_PATH: Final = "/<path:rest>"
 
 _CATCH_ALL: Final = re.compile(r"/<path:\w+>/?")
 
+_DEFAULTS_OF_LATER_POLICY_FIELDS: Final = {
+    "answer": "crowd",
+    "options": (),
+    "reply": None,
+    "handshake": None,
+}
+"""Omitted from the file hash, which then equals the hash that version 0.1.0 computes."""
+
 
 class Configuration(msgspec.Struct, frozen=True):
     """A parsed configuration file.
 
     ``routes``, ``consumers`` and ``idempotency`` (the idempotency key limits from ``[limits]``) are
-    cluster-wide and replicated through the log. ``policies`` has an entry for each route with
-    admission checks, responses of its own or policy options. ``notify`` is the webhook for alerts.
+    cluster-wide and replicated through the log. ``policies`` has an entry for each route that checks
+    its requests or customizes its response. ``notify`` is the webhook for alerts.
 
     ``pass_through`` are the routes with ``store = false``. They are not among ``routes``: no
     message refers to them, so they stay out of the log and need neither a quorum nor a log format.
 
-    ``file_hash`` covers only the routes of both kinds, consumers, ``idempotency`` and policies.
-    ``legacy_file_hash`` is the hash that crowd 0.2.0 computes for the same file, if the default of
-    ``key_format`` makes it differ.
+    Nodes compare ``file_hash`` to detect differing files. It covers only the routes of both kinds,
+    consumers, ``idempotency`` and policies. ``legacy_file_hash`` is the hash that crowd 0.2.0
+    computes for the same file, or empty if that is the same (see `crowd.config.key_format`).
     """
 
-    node: NodeSettings
-    cluster: ClusterSettings | None
-    limits: Limits
+    node: node_tables.NodeSettings
+    cluster: node_tables.ClusterSettings | None
+    limits: node_tables.Limits
     routes: tuple[RouteDefinition, ...]
     consumers: tuple[ConsumerDefinition, ...]
     idempotency: IdempotencyKeyLimits
@@ -100,18 +100,24 @@ class Configuration(msgspec.Struct, frozen=True):
         return self.cluster.name if self.cluster is not None else self.node.name
 
 
+class CheckedConfiguration(NamedTuple):
+    """A valid configuration with what ``crowd check`` reports about it."""
+
+    configuration: Configuration
+    effective_settings: tuple[EffectiveSetting, ...]
+    warnings: tuple[str, ...]
+
+
 def load_file(path: str | Path) -> Configuration:
     """Load the file at `path`, or raise ConfigurationError listing every problem."""
-    return from_text(_read_config_file(Path(path)), str(path), Path(path).parent)
+    return load_with_settings_report(path).configuration
 
 
-def load_with_settings_report(
-    path: str | Path,
-) -> tuple[Configuration, tuple[EffectiveSetting, ...], tuple[str, ...]]:
+def load_with_settings_report(path: str | Path) -> CheckedConfiguration:
     """Load a file, and also return its effective settings (including defaults) and warnings."""
     report = ConfigReport(str(path), Path(path).parent)
     configuration = _parse_configuration(_read_config_file(Path(path)), report)
-    return configuration, tuple(report.settings), tuple(report.warnings)
+    return CheckedConfiguration(configuration, tuple(report.settings), tuple(report.warnings))
 
 
 def from_text(text: str, source: str, directory: str | Path = ".") -> Configuration:
@@ -123,12 +129,12 @@ def from_text(text: str, source: str, directory: str | Path = ".") -> Configurat
 
 
 def single_node_config(
-    upstream: str, *, directory: str | Path = "crowd-data", store: Sequence[str] = ()
+    upstream: str, *, directory: str | Path = "crowd-data", stored_paths: Sequence[str] = ()
 ) -> Configuration:
     """Return a default single-node configuration in front of `upstream`.
 
-    Writes to the paths in `store` are stored and delivered to `upstream`, every other request is
-    passed through, and both keep their Host. Without `store`, writes to any path are stored and
+    Writes to `stored_paths` are stored and delivered to `upstream`, every other request is passed
+    through, and both keep their Host. Without `stored_paths`, writes to any path are stored and
     reads are proxied. Raises ConfigurationError for an invalid URL or path.
     """
     try:
@@ -137,23 +143,25 @@ def single_node_config(
         problem = f"--upstream: found {format_url_redacted(upstream)}; expected {value_types.URL.expected}"
         raise ConfigurationError((problem,)) from None
     url = format_toml(upstream)
-    stored = "".join(f"[[route]]\npath = {format_toml(path)}\n" for path in dict.fromkeys(store))
+    stored = "".join(
+        f"[[route]]\npath = {format_toml(path)}\n" for path in dict.fromkeys(stored_paths)
+    )
     text = f"""
         [node]
         directory = {format_toml(str(directory))}
         {stored}
         [[route]]
         path = "{CATCH_ALL_PATH}"
-        store = {format_toml(not store)}
+        store = {format_toml(not stored_paths)}
         reads = "proxy"
         upstream = {url}
-        keep_host = {format_toml(bool(store))}
+        keep_host = {format_toml(bool(stored_paths))}
         [[consumer]]
         name = "upstream"
         url = {url}
-        keep_host = {format_toml(bool(store))}
+        keep_host = {format_toml(bool(stored_paths))}
     """
-    return from_text(text, "--store" if store else "--upstream")
+    return from_text(text, "--store" if stored_paths else "--upstream")
 
 
 def read_consumer(
@@ -171,8 +179,7 @@ def read_consumer(
     (table,) = TableReader({"consumer": [content]}, "", report).table_array("consumer")
     paths = None if routes is None else frozenset(routes)
     consumer = definition_tables.read_consumer(table, paths)
-    if report.problems:
-        raise ConfigurationError(tuple(report.problems))
+    report.raise_if_invalid()
     for warning in report.warnings:
         on_warning(f"{source}: {warning}")
     return consumer
@@ -188,17 +195,14 @@ def load_consumer_tables(path: str | Path) -> list[dict[str, Any]]:
     tables = _parse_toml(_read_config_file(Path(path)), source).get("consumer")
     if not isinstance(tables, list) or not tables or not all(isinstance(t, dict) for t in tables):
         raise ConfigurationError((f"{source}: found no [[consumer]]; expected at least one",))
-    problems: list[str] = []
-    names = []
+    report, names = ConfigReport(source), []
     for table in tables:
         try:
             names.append(read_consumer(table, source, None).name)
         except ConfigurationError as error:
-            problems += error.problems
-    report = ConfigReport(source)
+            report.problems += error.problems
     _report_duplicate_definitions(report, "consumer", "name", names)
-    if problems + report.problems:
-        raise ConfigurationError((*problems, *report.problems))
+    report.raise_if_invalid()
     return tables
 
 
@@ -221,86 +225,75 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
 def _parse_configuration(text: str, report: ConfigReport) -> Configuration:
     root = TableReader(_parse_toml(text, report.source), "", report)
     in_cluster = root.has("cluster")
-    node = read_node(root.subtable("node"), in_cluster=in_cluster)
+    node = node_tables.read_node(root.subtable("node"), in_cluster=in_cluster)
     table = root.subtable("cluster")
-    cluster = read_cluster(table, node) if in_cluster else None
-    limits, idempotency = read_limits(root.subtable("limits"), node)
+    cluster = node_tables.read_cluster(table, node) if in_cluster else None
+    limits, idempotency = node_tables.read_limits(root.subtable("limits"), node)
     if not limits.retention_us:
         root.subtable("node").warn_no_effect("retain", 'limits.retention is "0 s"')
     routes, pass_through, policies = _read_routes(root, limits.body_bytes, idempotency)
-    unstored = frozenset(route.path for route in pass_through)
-    paths = unstored.union(route.path for route in routes)
-    tables = root.table_array("consumer")
-    consumers = tuple(definition_tables.read_consumer(table, paths) for table in tables)
-    pixel_paths = [route.path for route in routes if "GET" in route.methods]
-    for table, consumer in zip(tables, consumers, strict=True):
-        if not unstored.isdisjoint(consumer.routes):
-            table.add_problem(
-                "routes", "stored routes only, because a route with store = false has no messages"
-            )
-        warn_if_query_is_not_delivered(table, consumer, pixel_paths)
-        if 0 < limits.backlog_bytes < consumer.backlog_bytes:
-            table.warn_no_effect("backlog", "limits.backlog is smaller")
-        if 0 < limits.backlog_messages < consumer.backlog_messages:
-            table.warn_no_effect("backlog_messages", "limits.backlog_messages is smaller")
-    _report_duplicate_definitions(
-        report, "consumer", "name", [consumer.name for consumer in consumers]
-    )
-    _check_upstream_response_consumers(report, routes, policies, consumers)
-    _check_table_count_limit(report, "route", len(routes) + len(pass_through), ROUTES_MAX)
-    _check_table_count_limit(report, "consumer", len(consumers), CONSUMERS_MAX)
-    notify = read_notify_table(root)
+    consumers = _read_consumers(root, routes, pass_through, limits)
+    _check_consumers_that_answer_clients(report, routes, policies, consumers)
+    for name, count, maximum in (
+        ("route", len(routes) + len(pass_through), ROUTES_MAX),
+        ("consumer", len(consumers), CONSUMERS_MAX),
+    ):
+        if count > maximum:
+            report.add_problem(name, f"{count:,} tables", f"at most {maximum:,} per cluster")
+    notify = definition_tables.read_notify_table(root)
     root.check_unknown_keys()
-    if report.problems:
-        raise ConfigurationError(tuple(report.problems))
+    report.raise_if_invalid()
     if cluster is not None and node.peer is None:
         host, port = value_types.split_address(cluster.peers[node.name])
         tcp = "tcp6" if ":" in host else "tcp"
         node = msgspec.structs.replace(node, peer=f"{tcp}:{port}")
-    legacy_file_hash = b""
-    if any(map(has_unquoted_record_keys, consumers)):
-        older = tuple(map(with_quoted_record_keys, consumers))
-        legacy_file_hash = _hash_definitions(routes, older, idempotency, policies, pass_through)
-    return Configuration(
-        node=node,
-        cluster=cluster,
-        limits=limits,
-        routes=routes,
-        consumers=consumers,
-        idempotency=idempotency,
-        file_hash=_hash_definitions(routes, consumers, idempotency, policies, pass_through),
-        legacy_file_hash=legacy_file_hash,
-        policies=policies,
-        notify=notify,
-        pass_through=pass_through,
+    parsed = Configuration(
+        node, cluster, limits, routes, consumers, idempotency, b"", policies, notify, pass_through
+    )
+    legacy_consumers = tuple(map(key_format.without_key_format_option, consumers))
+    return msgspec.structs.replace(
+        parsed,
+        file_hash=_hash_definitions(parsed, consumers),
+        legacy_file_hash=b""
+        if legacy_consumers == consumers
+        else _hash_definitions(parsed, legacy_consumers),
     )
 
 
+class _RoutesAndPolicies(NamedTuple):
+    stored: tuple[RouteDefinition, ...]
+    pass_through: tuple[RouteDefinition, ...] = ()
+    policies: tuple[AdmissionPolicy, ...] = ()
+
+
 def _read_routes(
-    root: TableReader, body_bytes: int, key_limits: IdempotencyKeyLimits
-) -> tuple[tuple[RouteDefinition, ...], tuple[RouteDefinition, ...], tuple[AdmissionPolicy, ...]]:
-    """Return the stored routes, the pass-through routes, and the policies that are not empty."""
+    root: TableReader, body_bytes_max: int, key_limits: IdempotencyKeyLimits
+) -> _RoutesAndPolicies:
+    """Read all ``[[route]]`` tables. Admission policies that have no effect are omitted."""
     if not root.has("route"):
         rest = RouteDefinition(CATCH_ALL_PATH, tuple(options.METHODS_DEFAULT), "refuse", None)
-        root.record_computed_default(
-            "route", f"{CATCH_ALL_PATH}, because the file has no [[route]]"
+        root.record_unset_key(
+            "route", shown_as=f"{CATCH_ALL_PATH}, because the file has no [[route]]"
         )
-        return (rest,), (), ()
+        return _RoutesAndPolicies((rest,))
     stored, pass_through, policies = [], [], []
     for table in root.table_array("route"):
-        route, stores = read_route(table)
-        policy = read_policy(table, route.path, route.methods, body_bytes)
+        route, stores = definition_tables.read_route(table)
+        policy = policy_tables.read_admission_policy(table, route, body_bytes_max)
         if stores:
-            check_get_reply_and_handshake(table, route, policy)
-            stored.append(with_event_id_selectors(table, route, policy, key_limits))
+            policy_tables.check_stored_route(table, route, policy)
+            stored.append(
+                policy_tables.with_idempotency_selectors(table, route, policy, key_limits)
+            )
         else:
             pass_through.append(route)
-            policy = drop_settings_that_need_storage(table, policy)
+            policy = policy_tables.drop_settings_that_need_storage(table, policy)
         if policy.answer == "upstream" and _CATCH_ALL.fullmatch(route.path):
-            root.report.warnings.append(
-                f'{table.qualified_key("answer")} = "upstream" on a catch-all route stores every write, '
+            table.warn(
+                "answer",
+                '= "upstream" on a catch-all route stores every write, '
                 "including login requests and their passwords, and responds 200 while the API is down. "
-                "Set store = false and upstream on this route, and add a [[route]] for each path to store"
+                "Set store = false and upstream on this route, and add a [[route]] for each path to store",
             )
         responds = policy.wait_s or policy.reply or policy.handshake
         if not policy.admits_every_request or responds or policy.options:
@@ -309,25 +302,48 @@ def _read_routes(
     _report_duplicate_definitions(
         root.report, "route", "path", [route.path for route in stored + pass_through]
     )
-    return tuple(stored), tuple(pass_through), tuple(policies)
+    return _RoutesAndPolicies(tuple(stored), tuple(pass_through), tuple(policies))
+
+
+def _read_consumers(
+    root: TableReader, stored_routes: Sequence[RouteDefinition],
+    pass_through_routes: Sequence[RouteDefinition], limits: node_tables.Limits,
+) -> tuple[ConsumerDefinition, ...]:  # fmt: skip
+    """Read all ``[[consumer]]`` tables, and check them against the routes and limits."""
+    unstored = frozenset(route.path for route in pass_through_routes)
+    paths = unstored.union(route.path for route in stored_routes)
+    tables = root.table_array("consumer")
+    consumers = tuple(definition_tables.read_consumer(table, paths) for table in tables)
+    get_paths = [route.path for route in stored_routes if "GET" in route.methods]
+    for table, consumer in zip(tables, consumers, strict=True):
+        if not unstored.isdisjoint(consumer.routes):
+            expected = "stored routes only, because a route with store = false has no messages"
+            table.add_problem("routes", expected)
+        definition_tables.warn_if_batches_drop_get_queries(table, consumer, get_paths)
+        if 0 < limits.backlog_bytes < consumer.backlog_bytes:
+            table.warn_no_effect("backlog", "limits.backlog is smaller")
+        if 0 < limits.backlog_messages < consumer.backlog_messages:
+            table.warn_no_effect("backlog_messages", "limits.backlog_messages is smaller")
+    _report_duplicate_definitions(root.report, "consumer", "name", [one.name for one in consumers])
+    return consumers
 
 
 def _report_duplicate_definitions(
     report: ConfigReport, table: str, key: str, values: list[str]
 ) -> None:
-    for value in sorted({value for value in values if value and values.count(value) > 1}):
+    for value in repeated_strings(values):
         report.add_problem(f"{table}.{key}", f"{format_for_error(value)} twice", f"a unique {key}")
 
 
-def _check_upstream_response_consumers(
+def _check_consumers_that_answer_clients(
     report: ConfigReport,
     routes: tuple[RouteDefinition, ...],
     policies: tuple[AdmissionPolicy, ...],
     consumers: tuple[ConsumerDefinition, ...],
 ) -> None:
-    """Check that each route with ``answer = "upstream"`` has a suitable responding consumer.
+    """Check each route with ``answer = "upstream"``, whose clients get its first consumer's response.
 
-    The responder is the first consumer of the route. A file without consumers is accepted, since
+    That consumer must receive the original request. A file without consumers is accepted, since
     they may all be defined with ``crowd consumer``.
     """
     upstreams = {route.path: route.upstream for route in routes}
@@ -360,32 +376,20 @@ def _check_upstream_response_consumers(
             )
 
 
-def _check_table_count_limit(report: ConfigReport, table: str, count: int, maximum: int) -> None:
-    if count > maximum:
-        report.add_problem(table, f"{count:,} tables", f"at most {maximum:,} per cluster")
-
-
-def _hash_definitions(
-    routes: tuple[RouteDefinition, ...],
-    consumers: tuple[ConsumerDefinition, ...],
-    idempotency: IdempotencyKeyLimits,
-    policies: tuple[AdmissionPolicy, ...],
-    pass_through: tuple[RouteDefinition, ...],
-) -> bytes:
-    defined = [[definition_as_cbor_values(each) for each in part] for part in (routes, consumers)]
-    policy_values = msgspec.to_builtins(policies)
-    for policy in policy_values:
-        for later, default in (
-            ("answer", "crowd"),
-            ("options", ()),
-            ("reply", None),
-            ("handshake", None),
-        ):
+def _hash_definitions(parsed: Configuration, consumers: tuple[ConsumerDefinition, ...]) -> bytes:
+    """Return the `Configuration.file_hash` of `parsed`, with `consumers` in place of its own."""
+    routes, consumer_values, pass_through = (
+        [definition_as_cbor_values(each) for each in part]
+        for part in (parsed.routes, consumers, parsed.pass_through)
+    )
+    policies = msgspec.to_builtins(parsed.policies)
+    for policy in policies:
+        for later, default in _DEFAULTS_OF_LATER_POLICY_FIELDS.items():
             if policy[later] == default:
-                del policy[later]  # keeps the hash that version 0.1.0 computes
+                del policy[later]
         if policy["signature"] and policy["signature"]["base_url"] is None:
             del policy["signature"]["base_url"]
-    parts = [*defined, idempotency, policy_values]
+    parts = [routes, consumer_values, parsed.idempotency, policies]
     if pass_through:  # a file without any keeps the hash that older nodes compute
-        parts.append([definition_as_cbor_values(each) for each in pass_through])
+        parts.append(pass_through)
     return hashlib.sha256(pack(msgspec.to_builtins(parts))).digest()

@@ -10,16 +10,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from crowd.config import body_template, policy, policy_types, value_types
-from crowd.config.schema import Context, Table
+from crowd.config import policy, policy_types, value_types
+from crowd.config.schema import Context, TableSchema
 from crowd.config.table_reader import REQUIRED, TableReader
 from crowd.config.value_type import (
-    duration_range,
-    float_range,
-    integer_range,
-    one_of,
-    seconds_range,
-    size_range,
+    duration_s_type,
+    duration_us_type,
+    enum_type,
+    float_type,
+    integer_type,
+    size_bytes_type,
 )
 from crowd.config.value_types import BODY, DELAY, FLAG, LOCAL_PATH, NAME, SECRET, SIZE, STATUSES
 from crowd.model import definition
@@ -36,7 +36,7 @@ def _is_hmac(context: Context) -> bool:
 class CredentialOptions:
     """Declares the credentials that crowd sends to a consumer, upstream or webhook."""
 
-    def __init__(self, table: Table, prefix: str = "") -> None:
+    def __init__(self, table: TableSchema, prefix: str = "") -> None:
         self.auth = prefix + "auth"
         self.user = table.add_option(f"{self.auth}.user", value_types.USER, None, """
             User name for [HTTP Basic authentication](../deliver.md#authenticate-to-your-service). Use a secret reference if the
@@ -53,7 +53,7 @@ class CredentialOptions:
 class OAuth2Options:
     """Declares the OAuth 2.0 client with which crowd gets access tokens for a consumer."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: TableSchema) -> None:
         self.token_url = table.add_option("auth.oauth2.token_url", value_types.WEBHOOK_URL, None, """
             Token endpoint for the [OAuth 2.0 client credentials grant](../deliver.md#oauth-20). The consumer's `tls` and
             `reach` also apply to it.""", since_format=3)
@@ -61,28 +61,28 @@ class OAuth2Options:
             Client identifier. Required with `token_url`.""", since_format=3)
         self.client_secret = table.add_option("auth.oauth2.client_secret", SECRET, None, """
             Reference to the client secret. Required with `token_url`.""", since_format=3)
-        self.client_auth = table.add_option("auth.oauth2.client_auth", one_of("basic", "body"), "basic", """
+        self.client_auth = table.add_option("auth.oauth2.client_auth", enum_type("basic", "body"), "basic", """
             How the client identifier and secret are sent: with HTTP Basic authentication, or in the request body.""", since_format=3)
         self.scopes = table.add_option("auth.oauth2.scopes", value_types.SCOPES, [], """
             Scopes to request.""", since_format=3)
         self.audience = table.add_option("auth.oauth2.audience", value_types.TEXT, None, """
             The `audience` parameter, which some providers require to identify the API.""", since_format=3)
 
-    def is_configured(self, table: TableReader, consumer: definition.ConsumerDefinition) -> bool:
-        """Return whether a consumer uses OAuth 2.0. Defaults from ``crowd check`` do not count."""
-        # An invalid `token_url` is not in the definition.
-        return table.subtable("auth").subtable("oauth2").has("token_url") or any(
+    def is_any_key_set(self, consumer_toml: TableReader, consumer: definition.ConsumerDefinition) -> bool:
+        """Return whether a consumer sets any OAuth 2.0 key to something other than its default."""
+        # An invalid `token_url` is only in the TOML table, not in the definition.
+        return consumer_toml.subtable("auth").subtable("oauth2").has("token_url") or any(
             name.startswith("auth.oauth2.") for name, _ in consumer.options
         )
 
 
-def _add_signing_secrets(table: Table) -> None:
+def _add_signing_secrets(table: TableSchema) -> None:
     table.add_field("secrets", value_types.SECRETS, [], """
         References to the secrets that [sign](forms.md#signatures) requests. Each secret adds one signature.""")
 
 
-def _add_tls_and_egress_keys(table: Table) -> None:
-    tls = table.add_table("tls", definition.TlsFiles, field="proof")
+def _add_tls_and_egress_keys(table: TableSchema) -> None:
+    tls = table.add_table("tls", definition.TlsFiles, struct_field="proof")
     tls.add_field("authority", value_types.SHARED_PATH, None, """
         CA bundle (PEM) that verifies the server, [instead of the system's](../deliver.md#tls-and-mtls).""")
     tls.add_field("certificate", value_types.SHARED_PATH, None, """
@@ -99,7 +99,7 @@ def _add_tls_and_egress_keys(table: Table) -> None:
 
 # --- [node] ---
 
-NODE: Final = Table()
+NODE: Final = TableSchema()
 NODE.add_field("name", NAME, lambda context: REQUIRED if context["in_cluster"] else "single", """
     Name of this node. Required with `[cluster]`; otherwise the default is `"single"`. The data directory is
     permanently tied to this name.""")
@@ -134,7 +134,7 @@ NODE.add_field("trusted_proxies", policy_types.TRUSTED_PROXIES, [], """
       for `route.rate`, and is the last entry of the `X-Forwarded-For` header that your service receives.
     - **A proxy that terminates TLS** must be listed here, or your service sees the scheme `http`. The proxy must set
       or remove every [header that only trusted proxies may send](http-api.md#removed-headers).""")
-NODE.add_field("proxy_field", one_of("X-Forwarded-For", "Forwarded"), "X-Forwarded-For", """
+NODE.add_field("proxy_field", enum_type("X-Forwarded-For", "Forwarded"), "X-Forwarded-For", """
     Header in which trusted proxies report the client's address. crowd ignores the
     other header, because a client could forge it.""")
 NODE.add_field("balancers", value_types.NETWORKS, [], """
@@ -150,14 +150,14 @@ _LISTENER_TLS.add_field("private_key", LOCAL_PATH, REQUIRED, """
 _LISTENER_TLS.add_field("client_authority", LOCAL_PATH, None, """
     CA bundle (PEM) that verifies producers' client certificates (mTLS). If unset, no client certificate is requested.
     Revocation lists are not supported: to revoke certificates, replace the CA.""")
-_LISTENER_TLS.add_field("client_certificate", one_of("require", "ask"), "require", """
+_LISTENER_TLS.add_field("client_certificate", enum_type("require", "ask"), "require", """
     Whether a client certificate is mandatory or optional when `client_authority` is set. An invalid certificate is
     always rejected.""")
 
 NODE.add_field("workers", value_types.WORKERS, 0, """
     Number of worker processes that serve producers. With `0`, the main process serves them. Workers
     [increase throughput](../internals/speed.md#more-cores) only with three or more cores.""")
-LOG_LEVEL: Final = NODE.add_option("log_level", one_of("debug", "info", "warn", "error"), "info", """
+LOG_LEVEL: Final = NODE.add_option("log_level", enum_type("debug", "info", "warn", "error"), "info", """
     Minimum level of log messages. Changing it requires a restart.""")
 RETAIN: Final = NODE.add_option("retain", SIZE, None, """
     Maximum size of delivered messages that this node retains, regardless of their age. Retained messages can use up to
@@ -166,7 +166,7 @@ RETAIN: Final = NODE.add_option("retain", SIZE, None, """
 
 # --- [cluster] ---
 
-CLUSTER: Final = Table()
+CLUSTER: Final = TableSchema()
 CLUSTER.add_field("name", NAME, REQUIRED, """
     Cluster name, which peers verify in each node's certificate.""")
 CLUSTER.add_field("peers", value_types.PEERS, REQUIRED, """
@@ -187,7 +187,7 @@ CLUSTER.add_field("authority", LOCAL_PATH, REQUIRED, """
 
 # --- [limits] ---
 
-LIMITS: Final = Table()
+LIMITS: Final = TableSchema()
 LIMITS.add_field("body", BODY, "1 MiB", """
     Maximum size of a request body. Larger requests get 413.""", "body_bytes")
 LIMITS.add_field("in_flight", SIZE, "64 MiB", """
@@ -200,37 +200,37 @@ LIMITS.add_field("backlog", SIZE, "20 GiB", """
     [larger](../internals/relocation.md#when-the-leader-relocates).""", "backlog_bytes")
 LIMITS.add_field("backlog_messages", value_types.MESSAGE_COUNT, 50_000_000, """
     Maximum number of pending messages across all consumers.""")
-LIMITS.add_field("retention", duration_range("0 s", "365 d"),
+LIMITS.add_field("retention", duration_us_type("0 s", "365 d"),
                  lambda context: "24 h" if context["has_retain"] else "0 s", """
     How long a message is [retained after delivery to all consumers](../guarantees.md#retention), for
     `crowd find`, [`crowd replay`](../how-to/replay.md) and `from = "beginning"`. Retained messages use disk space in
     addition to `limits.backlog`. The default is `"0 s"`, or `"24 h"` if [`node.retain`](#noderetain) is
     set.""", "retention_us")
 # An election takes about a second, so under 100 ms every election would fail requests.
-LIMITS.add_field("acknowledge_within", seconds_range("100 ms", "10 min"), "5 s", """
+LIMITS.add_field("acknowledge_within", duration_s_type("100 ms", "10 min"), "5 s", """
     How long crowd waits for a quorum to store a request before responding
     [503](../guarantees.md#backpressure).""", "acknowledge_within_s")
 LIMITS.add_field("reads", value_types.CONCURRENCY, 256, """
     Maximum number of proxied reads in flight from this node to one upstream. Further reads get 503. Each read uses
     one upstream connection and up to 200 KiB of memory.""")
-LIMITS.add_field("idle", seconds_range("10 s", "24 h"), "75 s", """
+LIMITS.add_field("idle", duration_s_type("10 s", "24 h"), "75 s", """
     Idle timeout of producer connections. Set it above your load balancer's idle timeout, so the balancer closes
     connections first.""", "idle_s")
 DELIVERY_MEMORY: Final = LIMITS.add_option("delivery_memory", SIZE, "64 MiB", """
     Maximum total size of in-flight deliveries to all consumers. Further deliveries wait. Each
     consumer can always have one request in flight.""")
 # The two maxima leave at least 5,000 of a node's 20,000 connections to stored routes.
-PASS_THROUGH: Final = LIMITS.add_option("pass_through", integer_range(1, 5_000), 1_024, """
+PASS_THROUGH: Final = LIMITS.add_option("pass_through", integer_type(1, 5_000), 1_024, """
     Maximum number of requests in flight on this node's [pass-through routes](../how-to/reverse-proxy.md#limits).
     Further requests get 503. WebSockets and event streams count against `limits.streams` instead.""")
-STREAMS: Final = LIMITS.add_option("streams", integer_range(1, 10_000), 1_024, """
+STREAMS: Final = LIMITS.add_option("streams", integer_type(1, 10_000), 1_024, """
     Maximum number of open WebSockets and event streams on this node's
     [pass-through routes](../how-to/reverse-proxy.md#limits). Further requests get 503.""")
 
-IDEMPOTENCY_LIMITS: Final = Table()
+IDEMPOTENCY_LIMITS: Final = TableSchema()
 """The keys of ``[limits]`` that are replicated."""
 # Under a second, a producer has no time to retry. Over a month, the key count is the real limit.
-IDEMPOTENCY_LIMITS.add_field("idempotency_window", duration_range("1 s", "30 d"), "24 h", """
+IDEMPOTENCY_LIMITS.add_field("idempotency_window", duration_us_type("1 s", "30 d"), "24 h", """
     How long an [`Idempotency-Key`](../post.md#deduplication-with-idempotency-keys) is remembered for deduplication. This option
     and `idempotency_keys` are cluster-wide: the most recently applied configuration file wins.""", "window_us")
 IDEMPOTENCY_LIMITS.add_field("idempotency_keys", value_types.IDEMPOTENCY_KEY_COUNT, 500_000, """
@@ -240,7 +240,7 @@ IDEMPOTENCY_LIMITS.add_field("idempotency_keys", value_types.IDEMPOTENCY_KEY_COU
 
 # --- [notify]: modelled as a consumer, but never replicated ---
 
-NOTIFY: Final = Table()
+NOTIFY: Final = TableSchema()
 NOTIFY.add_field("url", value_types.WEBHOOK_URL, REQUIRED, """
     URL of the webhook, including path and query. Logs show only the host.""")
 NOTIFY_LOGIN: Final = CredentialOptions(NOTIFY)
@@ -249,7 +249,7 @@ _add_tls_and_egress_keys(NOTIFY)
 
 # --- [[route]]: the replicated definition ---
 
-ROUTE: Final = Table()
+ROUTE: Final = TableSchema()
 ROUTE.add_field("path", value_types.ROUTE_PATTERN, REQUIRED, """
     Path pattern, such as `"/shops/<shop>/leads"`, or `"/<path:rest>"` to match every path. Must be unique.""")
 ROUTE.add_field("store", FLAG, True, """
@@ -259,7 +259,7 @@ ROUTE.add_field("methods", value_types.METHODS,
                 lambda context: METHODS_DEFAULT if context["store"] else [policy.ANY_METHOD], """
     HTTP methods that are stored as messages, by default `["POST", "PUT", "PATCH", "DELETE"]`. For a read-only route,
     use `[]` with `reads = "proxy"`. Add `"GET"` for a [tracking pixel](../post.md#tracking-pixels-and-beacons).""")
-ROUTE.add_field("reads", one_of("proxy", "refuse", placeholder="refuse"),
+ROUTE.add_field("reads", enum_type("proxy", "refuse", if_invalid="refuse"),
                 lambda context: "refuse" if context["store"] else "proxy", """
     How GET, HEAD and OPTIONS are handled: `"proxy"` [forwards them](../post.md#proxy-reads) to
     `upstream`, and `"refuse"` responds with 405. The default is `"refuse"`, or `"proxy"` with `store = false`.""")
@@ -279,8 +279,8 @@ _add_tls_and_egress_keys(ROUTE)
 
 # --- [[route]]: the node-local admission policy (`crowd.config.policy.AdmissionPolicy`) ---
 
-ADMISSION: Final = Table()
-ADMISSION.add_field("answer", one_of("crowd", "upstream"), "crowd", """
+ADMISSION: Final = TableSchema()
+ADMISSION.add_field("answer", enum_type("crowd", "upstream"), "crowd", """
     Which response producers get: crowd's 200 once the message is stored, or
     [your API's response](../post.md#for-all-clients). Your API is the route's first `[[consumer]]`, which
     cannot use `batch` or a CloudEvents `form`.""")
@@ -288,7 +288,7 @@ ADMISSION.add_field("wait", policy_types.WAIT, lambda context: "10 s" if context
     How long producers may [wait for your API's response](../post.md#on-request-with-prefer-wait), rounded up to
     whole seconds. The default is `"0 s"`, or `"10 s"` with `answer = "upstream"`.""", "wait_s",
     type_for=lambda context: policy_types.UPSTREAM_WAIT if context["answer"] == "upstream" else policy_types.WAIT)
-ADMISSION.add_field("require", one_of("all", "any"), "all", """
+ADMISSION.add_field("require", enum_type("all", "any"), "all", """
     Whether a producer must pass all of the route's authentication methods (API key, signature, client certificate)
     or any one of them.""")
 
@@ -308,7 +308,7 @@ ADMISSION.add_field("key_from", policy_types.API_KEY_SOURCES, ["bearer"], """
 _SIGNATURE: Final = ADMISSION.add_table("signature", dict, """
     Requires a valid [webhook signature](../post.md#receive-webhooks) on every request.""",
     is_optional=True)
-_SIGNATURE.add_field("form", one_of(*policy.SIGNATURE_SCHEMES, "hmac"), REQUIRED, """
+_SIGNATURE.add_field("form", enum_type(*policy.SIGNATURE_SCHEMES, "hmac"), REQUIRED, """
     Signature scheme: a [provider's preset](../post.md#receive-webhooks), or `"hmac"` for a custom
     scheme defined by the keys below. See [the details of each scheme](../internals/options.md#signature-schemes).""")
 _SIGNATURE.add_field("name", NAME, lambda context: context["form"], """
@@ -318,16 +318,16 @@ _SIGNATURE.add_field("secrets", value_types.SIGNATURE_SECRETS, REQUIRED, """
     Changed secret files are reloaded within a minute, or immediately on SIGHUP. An unreadable secret prevents the
     node from starting; on a running node, requests get 503.""")
 # A lower limit would reject slight clock skew, and a higher one would allow late replay attacks.
-_SIGNATURE.add_field("tolerance", seconds_range("1 s", "24 h"), "5 min", """
+_SIGNATURE.add_field("tolerance", duration_s_type("1 s", "24 h"), "5 min", """
     Maximum difference between a signature's timestamp and the node's clock.""", "tolerance_s")
 _SIGNATURE.add_field("header", policy_types.HEADER_NAME, lambda context: REQUIRED if _is_hmac(context) else None, """
     Header that contains the signature. Required with `"hmac"`. Overrides a preset's header
     name, for example with `"Acme-Signature"`.""")
 _SIGNATURE.add_field("prefix", policy_types.SIGNATURE_PREFIX, "", """
     For `"hmac"`: text that precedes the signature, such as `"sha256="`.""", only_if=_is_hmac)
-_SIGNATURE.add_field("encoding", one_of("hex", "base64"), "hex", """
+_SIGNATURE.add_field("encoding", enum_type("hex", "base64"), "hex", """
     For `"hmac"`: encoding of the signature.""", only_if=_is_hmac)
-_SIGNATURE.add_field("hash", one_of("sha256", "sha512", "sha1"), "sha256", """
+_SIGNATURE.add_field("hash", enum_type("sha256", "sha512", "sha1"), "sha256", """
     For `"hmac"`: hash function.""", only_if=_is_hmac)
 _SIGNATURE.add_field("content", policy_types.SIGNATURE_TEMPLATE, "{body}", """
     For `"hmac"`: [template](../internals/options.md#signature-schemes) of the signed data, such as
@@ -377,7 +377,7 @@ _CONTENT.add_field("types", policy_types.MEDIA_TYPES, [], """
     Accepted `Content-Type` values; `[]` accepts any. Other types get 415.""")
 _CONTENT.add_field("json", FLAG, lambda context: context["schema"] is not None, """
     Whether the body must be valid JSON. The default is `false`, or `true` if `schema` is set.""")
-_CONTENT.add_field("depth", integer_range(1, policy_types.DEPTH_MAX), 64, """
+_CONTENT.add_field("depth", integer_type(1, policy_types.DEPTH_MAX), 64, """
     Maximum nesting depth of a JSON body.""")
 _CONTENT.add_field("unique", FLAG, True, """
     Whether to reject JSON objects with duplicate keys, which different parsers interpret differently.""")
@@ -386,9 +386,9 @@ _CONTENT.add_field("body", BODY, "16 MiB", """
 _CONTENT.add_field("decoded", BODY, "1 MiB", """
     Maximum size of a gzip or deflate body once [decompressed for validation](../internals/http.md#body-validation). Larger
     requests get 413.""", "decoded_bytes_max")
-_CONTENT.add_field("head", size_range("256 B", "32 KiB"), "32 KiB", """
+_CONTENT.add_field("head", size_bytes_type("256 B", "32 KiB"), "32 KiB", """
     Maximum total size of a request's headers on this route.""", "head_bytes_max")
-_CONTENT.add_field("fields", integer_range(4, 128), 128, """
+_CONTENT.add_field("fields", integer_type(4, 128), 128, """
     Maximum number of request headers on this route.""", "fields_max")
 
 ADMISSION.add_field("many", FLAG, False, """
@@ -411,7 +411,7 @@ SORRY: Final = ADMISSION.add_option("sorry", value_types.PAGE, None, """
 _REPLY: Final = ADMISSION.add_table("reply", dict, """
     Replaces `200 {"status": "OK"}` with [a custom response](../post.md#custom-responses), which is also sent only
     after the message is stored.""", is_optional=True)
-_REPLY.add_field("status", integer_range(200, 299), 200, """
+_REPLY.add_field("status", integer_type(200, 299), 200, """
     Status code of the response.""")
 _REPLY.add_field("headers", policy_types.REPLY_HEADERS, {}, """
     Response headers. The default `Content-Type` is XML for a body that starts with `<`, JSON for `{`, and otherwise plain
@@ -423,7 +423,7 @@ _REPLY.add_field("file", LOCAL_PATH, None, """
 
 _HANDSHAKE: Final = ADMISSION.add_table("handshake", policy.WebhookHandshakePolicy, """
     Responds to a webhook provider's [verification handshake](../post.md#verification-handshakes).""", is_optional=True)
-_HANDSHAKE.add_field("form", one_of("get", "meta", "linkedin", "slack", "microsoft-graph", "ebay"), REQUIRED, """
+_HANDSHAKE.add_field("form", enum_type("get", "meta", "linkedin", "slack", "microsoft-graph", "ebay"), REQUIRED, """
     The provider, or `"get"` for a plain 200 to GET and HEAD.""")
 _HANDSHAKE.add_field("secret", SECRET, REQUIRED, """
     Only for Meta's verify token, LinkedIn's client secret or eBay's verification token: a reference to it.""",
@@ -436,17 +436,17 @@ _RATE_LIMIT: Final = ADMISSION.add_table("rate", policy.RateLimitPolicy, """
     worker process enforces the limit separately.""", is_optional=True)
 _RATE_LIMIT.add_field("limit", value_types.RATE_PER_S, REQUIRED, """
     Average request rate allowed per producer.""", "per_s")
-_RATE_LIMIT.add_field("burst", integer_range(1, 100_000), lambda context: min(100_000, max(1, int(context["limit"]))), """
+_RATE_LIMIT.add_field("burst", integer_type(1, 100_000), lambda context: min(100_000, max(1, int(context["limit"]))), """
     Number of requests that a producer may send at once after an idle period. Defaults to one second's worth of
     `rate.limit`.""")
-_RATE_LIMIT.add_field("by", one_of("credential", "address", placeholder="address"),
+_RATE_LIMIT.add_field("by", enum_type("credential", "address", if_invalid="address"),
     lambda context: "credential" if context["key"] or context["signature"] or context["certificate"] else "address", """
     How producers are identified: by the name of their API key, signature or certificate, or by IP address. The
     default is `"credential"` if the route requires authentication, and `"address"` otherwise.""")
 
 # --- [[consumer]] ---
 
-CONSUMER: Final = Table()
+CONSUMER: Final = TableSchema()
 CONSUMER.add_field("name", NAME, REQUIRED, """
     Unique name of the consumer.""")
 CONSUMER.add_field("url", value_types.URL, REQUIRED, """
@@ -480,10 +480,10 @@ KEEP_HOST: Final = CONSUMER.add_option("keep_host", FLAG, False, _KEEP_HOST, sin
 PASS_HEADERS: Final = CONSUMER.add_option("pass_headers", value_types.HEADER_NAMES, ["Content-Type"], """
     Request headers that are [forwarded](../deliver.md#withhold-request-headers). With the default value, queues and tables
     receive only `Content-Type`, but HTTP consumers receive all headers: use `[]` to withhold them.""", since_format=2)
-BODY_CONVERSION: Final = CONSUMER.add_option("body", body_template.BODY_CONVERSION, "original", """
+BODY_CONVERSION: Final = CONSUMER.add_option("body", value_types.BODY_CONVERSION, "original", """
     [Body conversion](../deliver.md#convert-the-body-to-json). `"json"` converts forms, compressed bodies and other character
     sets to plain JSON. A table builds a JSON object from the selected values.""", since_format=3)
-KEY_FORMAT: Final = CONSUMER.add_option("key_format", one_of("text", "json"), "text", """
+KEY_FORMAT: Final = CONSUMER.add_option("key_format", enum_type("text", "json"), "text", """
     How a string that `order = "json:..."` selects becomes the [key in a queue or table](../deliver.md#queues-and-tables).
     `"json"` keeps its quotes and escapes, as crowd 0.2.0 did.""", since_format=3)
 IDEMPOTENT: Final = CONSUMER.add_option("idempotent", FLAG, True, """
@@ -494,15 +494,15 @@ IDEMPOTENT: Final = CONSUMER.add_option("idempotent", FLAG, True, """
 _RETRY: Final = CONSUMER.add_table("retry", definition.RetryPolicy)
 _RETRY.add_field("first", DELAY, "1 s", """
     Delay before the first retry, excluding jitter.""", "first_us")
-_RETRY.add_field("factor", float_range(1, 1_000), 2.0, """
+_RETRY.add_field("factor", float_type(1, 1_000), 2.0, """
     Factor by which the retry delay grows with each attempt.""")
 _RETRY.add_field("most", DELAY, "5 min", """
     Maximum delay between retries. Must be at least `retry.first`.""", "most_us")
 _RETRY.add_field("for", DELAY, "24 h", """
     How long a message is retried, [excluding consumer outages](../deliver.md#exponential-backoff).""", "for_us")
-_RETRY.add_field("attempts", integer_range(0, 1_000_000, "a whole number, or 0 for no limit"), 0, """
+_RETRY.add_field("attempts", integer_type(0, 1_000_000, "a whole number, or 0 for no limit"), 0, """
     Maximum number of attempts per message. See [which attempts count](../deliver.md#exponential-backoff).""")
-_RETRY.add_field("jitter", float_range(0, 1), 1.0, """
+_RETRY.add_field("jitter", float_type(0, 1), 1.0, """
     Fraction of each delay that is randomized. `1` (full jitter) waits between zero and the whole delay.""")
 _RETRY.add_field("schedule", value_types.RETRY_SCHEDULE, [], """
     Explicit retry delays, used instead of exponential backoff (`retry.first`, `retry.factor` and `retry.most`). The final
@@ -515,10 +515,10 @@ CONSUMER.add_field("backlog", SIZE, "5 GiB", """
     Maximum total size of this consumer's pending messages.""", "backlog_bytes")
 CONSUMER.add_field("backlog_messages", value_types.MESSAGE_COUNT, 20_000_000, """
     Maximum number of pending messages for this consumer.""")
-CONSUMER.add_field("when_full", one_of("refuse", "skip"), "refuse", """
+CONSUMER.add_field("when_full", enum_type("refuse", "skip"), "refuse", """
     What happens when the backlog is full: `"refuse"` rejects new messages with
     [503](../guarantees.md#backpressure) and `"skip"` skips them for this consumer.""")
-CONSUMER.add_field("on_dead", one_of("release", "hold"), "release", """
+CONSUMER.add_field("on_dead", enum_type("release", "hold"), "release", """
     What happens to later messages with the same ordering key as a dead letter: `"release"` delivers them, and `"hold"`
     blocks them until the dead letter is replayed or purged.""")
 CONSUMER.add_field("adaptive", FLAG, True, """
@@ -537,10 +537,10 @@ DONE: Final = CONSUMER.add_option("answers.done", STATUSES, [], """
     status is checked. Listing 404 is risky: a 404 from an intermediate proxy would lose the message.""", since_format=2)
 
 _BREAKER: Final = CONSUMER.add_table("breaker", definition.BreakerSettings)
-_BREAKER.add_field("failures", integer_range(1, 10_000), 10, """
+_BREAKER.add_field("failures", integer_type(1, 10_000), 10, """
     Number of consecutive failures that opens the [circuit breaker](../deliver.md#retries-and-circuit-breaker). With
     the default threshold, each message counts only once; with any other, every failed attempt counts.""")
-_BREAKER.add_field("ratio", float_range(0, 2, " (above 1 disables it)"), 0.9, """
+_BREAKER.add_field("ratio", float_type(0, 2, " (above 1 disables it)"), 0.9, """
     Fraction of failures among the last 50 delivery attempts that opens the circuit breaker. The default value
     turns this check off, even if you set it explicitly; to use the check, choose another value, such as 0.89.""")
 _BREAKER.add_field("first", DELAY, "1 s", """
@@ -549,20 +549,20 @@ _BREAKER.add_field("first", DELAY, "1 s", """
 _BREAKER.add_field("most", DELAY, "1 min", """
     Maximum interval between probe requests while the circuit breaker is open. Must be at least `breaker.first`.""", "most_us")
 
-CONSUMER.add_field("form", one_of("request", "cloudevents-binary", "cloudevents-structured"), "request", """
+CONSUMER.add_field("form", enum_type("request", "cloudevents-binary", "cloudevents-structured"), "request", """
     Delivery format: the producer's original request, or [a CloudEvent that wraps its body](forms.md#cloudevents).""")
 
 _BATCH: Final = CONSUMER.add_table("batch", definition.BatchLimits, """
     Enables batching: [each request carries multiple messages](../deliver.md#batching).""",
     is_optional=True)
-_BATCH.add_field("form", one_of("ndjson", "json", "cloudevents", "bulk"),
+_BATCH.add_field("form", enum_type("ndjson", "json", "cloudevents", "bulk"),
                  lambda context: REQUIRED if context["is_http"] else "ndjson", """
     Format of the [request body](forms.md#batches). Required only for HTTP consumers.""")
-_BATCH.add_field("count", integer_range(1, 10_000), lambda context: 500 if context["is_http"] else 100, """
+_BATCH.add_field("count", integer_type(1, 10_000), lambda context: 500 if context["is_http"] else 100, """
     Maximum number of messages per batch. The default is `500`, or `100` for queues and tables.""")
 _BATCH.add_field("bytes", BODY, "1 MiB", """
     Maximum total body size per batch. A larger message is sent alone.""", "bytes_max")
-_BATCH.add_field("linger", duration_range("0 s", "1 min"), "100 ms", """
+_BATCH.add_field("linger", duration_us_type("0 s", "1 min"), "100 ms", """
     How long an incomplete batch waits for more messages.""", "linger_us")
 
 CONSUMER.add_field("gzip", FLAG, False, """

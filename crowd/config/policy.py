@@ -1,9 +1,8 @@
 """Value types for a route's admission policy: the checks a request must pass to be stored.
 
-``crowd.producers.admission`` enforces it. A policy is
-node-local and not replicated, since it applies only until a message is accepted. It contains hashes
-and references, never secrets, and is included in the configuration's ``file_hash`` so that
-differences between nodes are detected.
+``crowd.producers.admission`` enforces it. A policy is not replicated, since it applies only until a
+message is accepted. It contains hashes and references, never secrets, and is included in the
+configuration's ``file_hash`` so that differences between nodes are detected.
 """
 
 from __future__ import annotations
@@ -29,9 +28,12 @@ class ApiKeyPolicy(msgspec.Struct, frozen=True):
 class SignatureScheme(msgspec.Struct, frozen=True):
     """A webhook provider's HMAC signature scheme.
 
-    ``content`` is the template of the signed data (`crowd.producers.admission.signed_content`).
-    ``prefix`` precedes each signature. ``list`` is the syntax for several signatures in one header.
-    ``timestamp`` is a header name or, with ``pairs``, a key in the signature header, by default ``t=``.
+    - ``header`` carries the signatures, each preceded by ``prefix``.
+    - ``content`` is the template of the signed data (`crowd.producers.admission.signed_content`).
+    - ``list`` is the header's syntax: a single signature (``one``), ``key=value`` items as in
+      ``t=TIME,v1=HEX`` (``pairs``), or signatures separated by ``spaces``.
+    - ``timestamp`` is a header name or, with ``pairs``, the item's key, by default ``t=``.
+    - ``id`` is the header that carries the webhook's id.
     """
 
     header: str
@@ -206,6 +208,7 @@ class AdmissionPolicy(msgspec.Struct, frozen=True):
 
     @property
     def id_selectors(self) -> tuple[str, ...]:
+        """The request values, such as ``json:/id``, that form the key for deduplicating webhooks."""
         return () if isinstance(self.idempotency, str) else self.idempotency
 
     @property

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from crowd.config import options
 from crowd.config.encoding import decode_text_file
-from crowd.config.intake_tables import build_reply_policy
 from crowd.config.json_schema import compile_schema
 from crowd.config.policy import (
     RETRY_HOURS,
@@ -16,10 +16,11 @@ from crowd.config.policy import (
     AdmissionPolicy,
     ContentPolicy,
     CorsPolicy,
+    CustomReply,
     SignaturePolicy,
     SignatureScheme,
 )
-from crowd.config.table_reader import format_for_error
+from crowd.config.table_reader import format_for_error, repeated_strings
 from crowd.model.selector import route_regex
 
 if TYPE_CHECKING:
@@ -27,35 +28,36 @@ if TYPE_CHECKING:
     from crowd.model.definition import IdempotencyKeyLimits, RouteDefinition
 
 SCHEMA_BYTES_MAX: Final = 1024 * 1024
-"""Maximum JSON Schema size, ten times a large one. Schemas are compiled at startup and on SIGHUP.
-"""
+"""Maximum JSON Schema size, ten times a large one. Schemas are compiled at startup and on SIGHUP."""
 
 KEYS_MAX: Final = 1_000
 """Maximum producers with API keys on one route. More than that call for a dedicated service."""
 
-_HOUR_US: Final = 3_600_000_000
+REPLY_BYTES_MAX: Final = 64 * 1024
+"""Maximum ``reply`` body: enough for a small image. Every waiting response holds a copy."""
 
+_BODILESS_STATUSES: Final = frozenset({204, 205})  # RFC 9110, 15.3.5 and 15.3.6
+_TYPES_BY_FIRST_BYTE: Final = {b"<": "text/xml; charset=utf-8", b"{": "application/json"}
+_HOUR_US: Final = 3_600_000_000
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 
 
-def read_policy(
-    route: TableReader, path: str, methods: tuple[str, ...], body_bytes: int
+def read_admission_policy(
+    route: TableReader, definition: RouteDefinition, body_bytes_max: int
 ) -> AdmissionPolicy:
-    """Read the admission policy of the route at `path`. `body_bytes` is ``limits.body``."""
-    fields = options.ADMISSION.read(route)
-    decoded_bytes_max = body_bytes
-    if fields["signature"] is not None:
-        fields["signature"] = _build_signature_policy(
-            route.subtable("signature"), path, **fields["signature"]
-        )
-    if fields["content"] is not None:
-        fields["content"] = _build_content_policy(
-            route.subtable("content"), fields["content"], body_bytes
-        )
-        decoded_bytes_max = min(body_bytes, fields["content"].decoded_bytes_max)
-    if fields["reply"] is not None:
-        fields["reply"] = build_reply_policy(route.subtable("reply"), **fields["reply"])
-    policy = AdmissionPolicy(path, methods, decoded_bytes_max=decoded_bytes_max, **fields)
+    """Read the checks that a route's requests must pass. `body_bytes_max` is ``limits.body``."""
+    fields, path = options.ADMISSION.read_struct_fields(route), definition.path
+    decoded_bytes_max = body_bytes_max
+    if keys := fields["signature"]:
+        fields["signature"] = _build_signature_policy(route.subtable("signature"), path, keys)
+    if keys := fields["content"]:
+        fields["content"] = _build_content_policy(route.subtable("content"), keys, body_bytes_max)
+        decoded_bytes_max = min(body_bytes_max, keys["decoded_bytes_max"])
+    if keys := fields["reply"]:
+        fields["reply"] = _build_custom_reply(route.subtable("reply"), **keys)
+    policy = AdmissionPolicy(
+        path, definition.methods, decoded_bytes_max=decoded_bytes_max, **fields
+    )
     _check_producer_credentials(route, policy)
     if policy.cors is not None:
         _check_cors(route.subtable("cors"), policy.cors)
@@ -75,10 +77,8 @@ def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy)
             expected = "store = true, because pass-through routes forward bodies unchecked"
             route.add_problem(name, expected, found=f"a {name} table with store = false")
     if any(each.startswith(("query:", "json:", "form:")) for each in policy.key_from):
-        route.add_problem(
-            "key_from",
-            "headers only, because pass-through routes forward the URL and body unchanged",
-        )
+        expected = "headers only, because pass-through routes forward the URL and body unchanged"
+        route.add_problem("key_from", expected)
     for name in ("reply", "handshake"):
         if route.has(name):
             expected = "store = true, because the upstream responds on a pass-through route"
@@ -90,13 +90,38 @@ def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy)
     )
 
 
-def with_event_id_selectors(
+def check_stored_route(table: TableReader, route: RouteDefinition, policy: AdmissionPolicy) -> None:
+    """Report conflicts between a route's methods and the settings that select its response."""
+    stores_gets, is_proxy = "GET" in route.methods, route.reads == "proxy"
+    if stores_gets and is_proxy:
+        table.add_problem("reads", '"refuse", because a GET is either stored or proxied')
+    if stores_gets and policy.answer == "upstream":
+        expected = (
+            '"crowd", because GET is stored; to return the API\'s response, use reads = "proxy"'
+        )
+        table.add_problem("answer", expected)
+    if policy.reply is not None and policy.answer == "upstream":
+        table.warn(
+            "reply",
+            'is sent only if the API\'s response is unavailable, because answer = "upstream"',
+        )
+    if policy.handshake and policy.handshake.form == "get" and (stores_gets or is_proxy):
+        expected = "another form, because this route already stores or proxies GET"
+        table.subtable("handshake").add_problem("form", expected)
+    elif policy.handshake and "POST" not in route.methods:
+        table.add_problem("methods", '"POST" among the methods, because handshake is set')
+
+
+def with_idempotency_selectors(
     table: TableReader,
     route: RouteDefinition,
     policy: AdmissionPolicy,
     limits: IdempotencyKeyLimits,
 ) -> RouteDefinition:
-    """Check the ``idempotency`` selectors of a webhook's event id; add them to `route`."""
+    """Return `route` with a replicated copy of its ``idempotency`` selectors, after checking them.
+
+    Selectors such as ``json:/id`` name the request values by which webhooks are deduplicated.
+    """
     if not policy.id_selectors:
         return route
     for each in policy.id_selectors:
@@ -114,9 +139,10 @@ def with_event_id_selectors(
             if form in RETRY_HOURS
             else "most providers retry for hours"
         )
-        table.report.warnings.append(
-            f"{table.qualified_key('idempotency')} misses late retries, because {retries} and "
-            f'limits.idempotency_window is shorter. Set it to at least "{hours} h"'
+        table.warn(
+            "idempotency",
+            f"misses late retries, because {retries} and "
+            f'limits.idempotency_window is shorter. Set it to at least "{hours} h"',
         )
     option = options.PROVIDER_ID.name, msgspec.json.encode(policy.id_selectors).decode()
     return msgspec.structs.replace(route, options=tuple(sorted((*route.options, option))))
@@ -128,22 +154,22 @@ def _check_producer_credentials(route: TableReader, policy: AdmissionPolicy) -> 
         route.warn_no_effect("key_from", "the route has no [[route.key]]")
     if len(policy.keys) > KEYS_MAX:
         route.add_problem("key", f"at most {KEYS_MAX:,}", found=f"{len(policy.keys):,} tables")
-    names = [key.name for key in policy.keys]
-    for name in sorted({name for name in names if name and names.count(name) > 1}):
+    for name in repeated_strings(key.name for key in policy.keys):
         route.add_problem("key", "unique names", found=f"{format_for_error(name)} twice")
-    hashes = [each for key in policy.keys for each in key.sha256]
-    if len(set(hashes)) != len(hashes):
+    if repeated_strings(each for key in policy.keys for each in key.sha256):
         route.add_problem("key", "unique API keys", found="the same API key under two names")
-    names = [name for each in policy.certificates for name in each.names]
-    if len(set(names)) != len(names):
+    if repeated_strings(name for each in policy.certificates for name in each.names):
         route.add_problem("certificate", "unique names", found="the same name in two tables")
 
 
 def _build_signature_policy(
-    table: TableReader, path: str, form: str, name: str, secrets: tuple[str, ...], tolerance_s: float,
-    base_url: str | None, **scheme: Any,
-) -> SignaturePolicy:  # fmt: skip
-    """Build a route's webhook signature check. `scheme` has custom HMAC fields or header names."""
+    table: TableReader, route_path: str, fields: dict[str, Any]
+) -> SignaturePolicy:
+    """Cross-check the parsed `fields` of a route's ``signature`` table, and build its policy."""
+    scheme = dict(fields)  # what remains defines a custom scheme, or renames a preset's headers
+    name, form, secrets, tolerance_s, base_url = map(
+        scheme.pop, ("name", "form", "secrets", "tolerance_s", "base_url")
+    )
     custom: SignatureScheme | None = None
     if form == "hmac":
         scheme["timestamp"] = scheme["timestamp"] or ""
@@ -164,7 +190,7 @@ def _build_signature_policy(
     elif base_url is None:
         expected = 'the public URL of crowd, such as "https://hooks.example", because this scheme signs the URL'
         table.add_problem("base_url", expected)
-    elif path != "/" and base_url.rstrip("/").endswith(path.rstrip("/")):
+    elif route_path != "/" and base_url.rstrip("/").endswith(route_path.rstrip("/")):
         table.add_problem("base_url", "the URL without the route's path, which crowd appends")
     return SignaturePolicy(name, form, secrets, tolerance_s, custom, base_url)
 
@@ -183,14 +209,14 @@ def _check_cors(table: TableReader, cors: CorsPolicy) -> None:
 
 
 def _build_content_policy(
-    table: TableReader, fields: dict[str, Any], body_bytes: int
+    table: TableReader, fields: dict[str, Any], body_bytes_max: int
 ) -> ContentPolicy:
     schema_text = _load_json_schema(table, fields["schema"]) if fields["schema"] else None
     content = ContentPolicy(**fields, schema_text=schema_text)
-    if content.body_bytes_max > body_bytes:
+    if content.body_bytes_max > body_bytes_max:
         table.warn_no_effect("body", "limits.body is smaller")
-        content = msgspec.structs.replace(content, body_bytes_max=body_bytes)
-    if content.decoded_bytes_max > body_bytes:
+        content = msgspec.structs.replace(content, body_bytes_max=body_bytes_max)
+    if content.decoded_bytes_max > body_bytes_max:
         table.warn_no_effect("decoded", "limits.body is smaller")
     if content.schema is not None and not content.json:
         table.add_problem("json", "true, because schema is set")
@@ -200,7 +226,7 @@ def _build_content_policy(
 def _load_json_schema(table: TableReader, path: str) -> str | None:
     """Read and validate a JSON Schema file. On failure, record the problem and return None."""
     try:
-        with open(path, "rb") as file:  # noqa: PTH123 - needs a size-limited read
+        with Path(path).open("rb") as file:
             content = file.read(SCHEMA_BYTES_MAX + 1)
         if len(content) <= SCHEMA_BYTES_MAX:
             text = decode_text_file(content)
@@ -213,3 +239,31 @@ def _load_json_schema(table: TableReader, path: str) -> str | None:
         found, expected = str(error), "a JSON Schema"
     table.add_problem("schema", expected, found=f"{path}: {found}")
     return None
+
+
+def _build_custom_reply(
+    table: TableReader, status: int, headers: tuple[tuple[str, str], ...], body: str | None,
+    file: str | None,
+) -> CustomReply:  # fmt: skip
+    key = "body" if file is None else "file"
+    if file is not None and body is not None:
+        table.add_problem("file", "either reply.body or reply.file, not both")
+    content = _read_reply_file(table, file) if file else (body or "").encode("utf-8")
+    if len(content) > REPLY_BYTES_MAX:
+        table.add_problem(key, f"at most {REPLY_BYTES_MAX:,} bytes", found="a larger body")
+    if content and status in _BODILESS_STATUSES:
+        table.add_problem(key, f"no body, because status = {status}")
+    if content and not any(name.lower() == "content-type" for name, _ in headers):
+        other = "application/octet-stream" if file else "text/plain; charset=utf-8"
+        content_type = _TYPES_BY_FIRST_BYTE.get(content.lstrip()[:1], other)
+        headers = (("Content-Type", content_type), *headers)
+    return CustomReply(status, headers, content)
+
+
+def _read_reply_file(table: TableReader, path: str) -> bytes:
+    try:
+        with Path(path).open("rb") as file:
+            return file.read(REPLY_BYTES_MAX + 1)
+    except OSError as error:
+        table.add_problem("file", "a readable file", found=f"{path}: {error.strerror}")
+        return b""

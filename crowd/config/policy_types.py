@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config.policy import UNIX
 from crowd.config.table_reader import format_redacted
 from crowd.config.value_type import (
     ValueType,
-    array_of,
     array_parser,
-    duration_range,
+    array_type,
+    duration_s_type,
+    duration_us_type,
     regex_parser,
-    seconds_range,
+    regex_type,
+    validator,
 )
-from crowd.config.value_types import CUSTOM_HEADERS_MAX, TOKEN
+from crowd.config.value_types import CUSTOM_HEADERS_MAX, parse_http_token
 from crowd.model.definition import NETWORKS_MAX
 from crowd.model.selector import Selector
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 HASHES_MAX: Final = 8
 """Maximum API keys per producer: the old and new key during a rotation, plus some headroom."""
@@ -27,12 +33,8 @@ DEPTH_MAX: Final = 512
 """Maximum JSON nesting: far below decoders' recursion limits, far above real documents' ten."""
 
 _EMPTY_SHA256 = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
-_SHA256 = re.compile(rf"(?!{_EMPTY_SHA256})[0-9a-f]{{64}}\Z")
-_ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://(\*\.)?([a-z0-9_.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?\Z")
-_MEDIA = re.compile(r"[a-z0-9!#$&^_.+-]{1,127}/(\*|[a-z0-9!#$&^_.+-]{1,127})\Z")  # RFC 6838, 4.2
-_PRINTABLE = re.compile(r"[ -~]{1,200}\Z")
-_PREFIX = re.compile(r"[!-~]{0,40}\Z")
-_CERTIFICATE_NAME = re.compile(r"(?:dns|uri|email|ip|cn):[^\x00-\x1f\x7f]{1,300}\Z")
+_ORIGIN = r"[a-z][a-z0-9+.-]*://(\*\.)?([a-z0-9_.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?"
+
 _RESERVED_HEADERS: Final = frozenset({
     "authorization", "connection", "content-length", "content-type", "host", "transfer-encoding",
 })  # fmt: skip
@@ -47,10 +49,6 @@ _RESERVED_REPLY_HEADER = re.compile(
     r"|location|idempotent-replayed|preference-applied|access-control-.*|crowd-.*)\Z",
     re.IGNORECASE,
 )
-_HEADER_VALUE = re.compile(r"[!-~]([ -~]{0,1022}[!-~])?\Z")
-_ANY_TEXT = re.compile(r"")
-
-_parse_header_name: Final = regex_parser(TOKEN)
 
 
 def _parse_api_key_source(value: Any) -> str:
@@ -65,9 +63,7 @@ def _parse_api_key_source(value: Any) -> str:
 
 def _parse_event_id_selector(value: Any) -> str:
     text = str(Selector.parse(value))
-    if text == "producer" or text.startswith(
-        "header:crowd-"
-    ):  # such headers are dropped on arrival
+    if text == "producer" or text.startswith("header:crowd-"):  # Crowd-* is dropped on arrival
         raise ValueError
     return text
 
@@ -83,10 +79,11 @@ def _parse_idempotency_source(value: Any) -> str | tuple[str, ...]:
 def _parse_reply_headers(value: Any) -> tuple[tuple[str, str], ...]:
     if type(value) is not dict or len(value) > CUSTOM_HEADERS_MAX:
         raise ValueError
-    names = {_parse_header_name(name).lower() for name in value}
+    names = {parse_http_token(name).lower() for name in value}
     if len(names) != len(value) or any(map(_RESERVED_REPLY_HEADER.match, names)):
         raise ValueError
-    return tuple((name, regex_parser(_HEADER_VALUE)(text)) for name, text in value.items())
+    parse_value = regex_parser(r"[!-~]([ -~]{0,1022}[!-~])?")
+    return tuple((name, parse_value(text)) for name, text in value.items())
 
 
 def _parse_trusted_proxy(value: Any) -> str:
@@ -96,7 +93,7 @@ def _parse_trusted_proxy(value: Any) -> str:
 
 
 def _parse_signature_template(value: Any) -> str:
-    text = regex_parser(_PRINTABLE)(value)
+    text = regex_parser(r"[ -~]{1,200}")(value)
     parts = re.findall(r"\{[^{}]*\}?|\}", text)
     if sum(part in {"{body}", "{form}"} for part in parts) != 1 or set(parts) - _PLACEHOLDERS:
         raise ValueError
@@ -106,21 +103,20 @@ def _parse_signature_template(value: Any) -> str:
 
 
 def _parse_timestamp_source(value: Any) -> str:
-    _parse_header_name(value.removesuffix("=") if type(value) is str else value)
+    parse_http_token(value.removesuffix("=") if type(value) is str else value)
     return str(value)
 
 
 def _parse_certificate_name(value: Any) -> str:
-    text = regex_parser(_CERTIFICATE_NAME)(value)
+    text = regex_parser(r"(?:dns|uri|email|ip|cn):[^\x00-\x1f\x7f]{1,300}")(value)
     prefix, _, name = text.partition(":")
     return f"dns:{name.lower()}" if prefix == "dns" else text
 
 
-def _parse_cors_origin(value: Any) -> str:
-    return value if value in {"*", "null"} else regex_parser(_ORIGIN)(value)
-
-
-def _reject_wildcard_mixed_with_items(items: tuple[str, ...]) -> tuple[str, ...]:
+def _parse_wildcard_or_list(
+    parse_item: Callable[[Any], str], items_min: int, value: Any
+) -> tuple[str, ...]:
+    items = array_parser(parse_item, items_min, 64)(value)
     if "*" in items and len(items) > 1:
         raise ValueError
     return items
@@ -138,20 +134,20 @@ IDEMPOTENCY_SOURCE: Final[ValueType[str | tuple[str, ...]]] = ValueType(
     "header",
     _parse_idempotency_source,
 )
-API_KEY_HASHES: Final = array_of(
+API_KEY_HASHES: Final = array_type(
     "hexadecimal SHA-256 hashes of non-empty keys, as printed by `crowd key`",
-    regex_parser(_SHA256),
+    regex_parser(rf"(?!{_EMPTY_SHA256})[0-9a-f]{{64}}"),
     1,
     HASHES_MAX,
     format_redacted,  # an invalid hash may be the key itself
 )
-CERTIFICATE_NAMES: Final = array_of(
+CERTIFICATE_NAMES: Final = array_type(
     'names such as ["dns:shop.example", "uri:spiffe://example/shop", "cn:shop"]',
     _parse_certificate_name,
     1,
     16,
 )
-TRUSTED_PROXIES: Final = array_of(
+TRUSTED_PROXIES: Final = array_type(
     'networks such as ["10.0.0.0/8", "fe80::/10"], optionally including "unix"',
     _parse_trusted_proxy,
     maximum=NETWORKS_MAX,
@@ -161,37 +157,37 @@ CORS_ORIGINS: Final[ValueType[tuple[str, ...]]] = ValueType(
     'an array of at most 64 origins such as ["https://shop.example", "https://*.shop.example"], '
     'or ["*"]',
     (),
-    lambda value: _reject_wildcard_mixed_with_items(array_parser(_parse_cors_origin, 1, 64)(value)),
+    partial(_parse_wildcard_or_list, regex_parser(rf"\*|null|{_ORIGIN}"), 1),
 )
 CORS_HEADERS: Final[ValueType[tuple[str, ...]]] = ValueType(
     'an array of at most 64 header names, or ["*"]',
     (),
-    lambda value: _reject_wildcard_mixed_with_items(array_parser(_parse_header_name, 0, 64)(value)),
+    partial(_parse_wildcard_or_list, parse_http_token, 0),
 )
 # Chromium caches a preflight response for at most two hours, and Firefox for a day.
-CORS_MAX_AGE: Final = duration_range("0 s", "24 h").map(lambda age_us: age_us // 1_000_000)
+CORS_MAX_AGE: Final = duration_us_type("0 s", "24 h").map(lambda age_us: age_us // 1_000_000)
 
-MEDIA_TYPES: Final = array_of(
-    'lowercase media types such as ["application/json", "text/*"]', regex_parser(_MEDIA), maximum=64
+MEDIA_TYPES: Final = array_type(
+    'lowercase media types such as ["application/json", "text/*"]',
+    regex_parser(r"[a-z0-9!#$&^_.+-]{1,127}/(\*|[a-z0-9!#$&^_.+-]{1,127})"),  # RFC 6838, 4.2
+    maximum=64,
 )
 # Below the timeout for a connection that is waiting for a response (`crowd.http.server.limits`).
-WAIT: Final = seconds_range("0 s", "1 min")
-UPSTREAM_WAIT: Final = seconds_range("1 s", "1 min", ', because answer = "upstream"')
+WAIT: Final = duration_s_type("0 s", "1 min")
+UPSTREAM_WAIT: Final = duration_s_type("1 s", "1 min", ', because answer = "upstream"')
 REPLY_HEADERS: Final[ValueType[tuple[tuple[str, str], ...]]] = ValueType(
     f"a table of at most {CUSTOM_HEADERS_MAX} headers with ASCII values, such as "
     '{ Content-Type = "text/xml" }, excluding CORS headers and those that crowd sets',
     (),
     _parse_reply_headers,
 )
-REGISTERED_URL: Final = ValueType(
-    'a URL such as "https://crowd.example/hooks/ebay"',
-    "",
-    regex_parser(re.compile(r"https?://[!-~]{1,2000}\Z")),
+REGISTERED_URL: Final = regex_type(
+    'a URL such as "https://crowd.example/hooks/ebay"', r"https?://[!-~]{1,2000}"
 )
-REPLY_BODY: Final = ValueType("a string", "", regex_parser(_ANY_TEXT))
-HEADER_NAME: Final = ValueType("a header name", "", _parse_header_name)
-SIGNATURE_PREFIX: Final = ValueType(
-    "at most 40 printable ASCII characters without spaces", "", regex_parser(_PREFIX)
+REPLY_BODY: Final = ValueType("a string", "", validator(lambda value: type(value) is str))
+HEADER_NAME: Final = ValueType("a header name", "", parse_http_token)
+SIGNATURE_PREFIX: Final = regex_type(
+    "at most 40 printable ASCII characters without spaces", r"[!-~]{0,40}"
 )
 SIGNATURE_TEMPLATE: Final = ValueType(
     "printable ASCII with exactly one {body}, or one {form} and a URL, and optionally {method}, "

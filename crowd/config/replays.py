@@ -31,7 +31,7 @@ _ERASED_TEXT: Final = '"^" '
 
 
 def is_replay_text_filter_erased(definition: ConsumerDefinition) -> bool:
-    """Return whether `crowd erase` has removed the text filter from a replay's definition."""
+    """Return whether `crowd erase` has overwritten the text for which a replay searches bodies."""
     return dict(definition.options).get(options.REPLAY_TEXT.name, "").startswith(_ERASED_TEXT)
 
 
@@ -54,21 +54,26 @@ def is_replay(definition: ConsumerDefinition) -> bool:
 
 
 def build_replay_consumer(
-    original: ConsumerDefinition, name: str, routes: tuple[str, ...], rate: str, first: Position, last: Position,
-    text: str | None = None,
+    original: ConsumerDefinition, name: str, routes: tuple[str, ...], rate: str,
+    first_position: Position, last_position: Position, body_text: str | None = None,
 ) -> ConsumerDefinition:  # fmt: skip
-    """Define a replay of consumer `original` for its messages on `routes`, from `first` to `last`.
+    """Define a temporary consumer that redelivers a range of the messages on `routes` to `original`.
 
-    If `text` is given, only messages whose body contains it are replayed.
+    If `body_text` is given, only messages whose body contains it are replayed.
     """
-    own = {options.REPLAY_OF.name: original.name, options.REPLAY_THROUGH.name: last}
-    if text is not None:
-        own[options.REPLAY_TEXT.name] = text
+    own = {options.REPLAY_OF.name: original.name, options.REPLAY_THROUGH.name: last_position}
+    if body_text is not None:
+        own[options.REPLAY_TEXT.name] = body_text
     encoded = tuple(
         (key, msgspec.json.encode(value).decode()) for key, value in sorted(own.items())
     )
     replay = msgspec.structs.replace(
-        original, name=name, routes=routes, rate=rate, from_=f"position:{first}", options=encoded
+        original,
+        name=name,
+        routes=routes,
+        rate=rate,
+        from_=f"position:{first_position}",
+        options=encoded,
     )
     return inherit_consumer_settings(replay, original)
 

@@ -9,15 +9,18 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from crowd.config.value_type import InvalidItemError
+from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from crowd.config.value_type import ValueType
 
@@ -47,21 +50,25 @@ class EffectiveSetting(msgspec.Struct, frozen=True):
     about: str
 
 
+@dataclass
 class ConfigReport:
     """The problems, warnings and settings of one file, in the order in which keys were read.
 
-    Relative paths in the file are resolved against `directory`.
+    `source` names the file in messages. Relative paths in it are resolved against `directory`.
     """
 
-    def __init__(self, source: str, directory: Path = Path()) -> None:
-        self.source = source
-        self.directory = directory
-        self.problems: list[str] = []
-        self.warnings: list[str] = []
-        self.settings: list[EffectiveSetting] = []
+    source: str
+    directory: Path = Path()
+    problems: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    settings: list[EffectiveSetting] = field(default_factory=list)
 
     def add_problem(self, key: str, found: str, expected: str) -> None:
         self.problems.append(f"{self.source}: {key}: found {found}; expected {expected}")
+
+    def raise_if_invalid(self) -> None:
+        if self.problems:
+            raise ConfigurationError(tuple(self.problems))
 
 
 class TableReader:
@@ -84,8 +91,8 @@ class TableReader:
     def has(self, name: str) -> bool:
         return name in self._content
 
-    def raw_string(self, name: str) -> str:
-        """Return a key's raw, unvalidated string, or "" if it is absent or not a string."""
+    def unvalidated_string(self, name: str) -> str:
+        """Return a key's value as written in the file, or "" if it is absent or not a string."""
         value = self._content.get(name)
         return value if isinstance(value, str) else ""
 
@@ -96,7 +103,7 @@ class TableReader:
         """
         is_default = name not in self._content
         if is_default and default is None:
-            self.record_computed_default(name, expected=type_.expected, description=description)
+            self.record_unset_key(name, description, type_.expected)
             return None
         self._read_keys.append(name)
         self._formatters[name] = type_.format_invalid or format_for_error
@@ -109,7 +116,7 @@ class TableReader:
         except (ValueError, TypeError) as error:
             found = None
             if isinstance(error, InvalidItemError) and not type_.format_invalid and len(value) > 1:
-                found = f"[…, {format_for_error(error.item)}, …]"
+                found = f"[…, {format_for_error(error.args[0])}, …]"
             self.add_problem(name, type_.expected, found=found)
             return type_.placeholder
         key = self.qualified_key(name)
@@ -130,6 +137,11 @@ class TableReader:
             content = {}
         table = self._tables[name] = TableReader(content, self.qualified_key(name), self.report)
         return table
+
+    def resolve_dotted_key(self, dotted_key: str) -> tuple[TableReader, str]:
+        """Return the subtable that holds a key such as ``auth.oauth2.scopes``, and its last part."""
+        name, _, rest = dotted_key.partition(".")
+        return self.subtable(name).resolve_dotted_key(rest) if rest else (self, name)
 
     def table_array(self, name: str) -> list[TableReader]:
         """Return an array of tables, each labelled in messages by its name, path or number."""
@@ -157,22 +169,24 @@ class TableReader:
             found = formatter(self._content[name]) if name in self._content else "nothing"
         self.report.add_problem(self.qualified_key(name), found, expected)
 
+    def warn(self, name: str, predicate: str) -> None:
+        """Record a warning that consists of the key's full name followed by `predicate`."""
+        self.report.warnings.append(f"{self.qualified_key(name)} {predicate}")
+
     def warn_no_effect(self, name: str, reason: str) -> None:
         """Warn that a key has no effect, if the file sets it."""
         if self.has(name):
-            self.report.warnings.append(
-                f"{self.qualified_key(name)} has no effect because {reason}"
-            )
+            self.warn(name, f"has no effect because {reason}")
 
-    def record_computed_default(
-        self, name: str, value: str = "not set", expected: str = "", description: str = ""
+    def record_unset_key(
+        self, name: str, description: str = "", valid_values: str = "", shown_as: str = "not set"
     ) -> None:
-        """Record, for ``crowd check``, the computed default of a key that the file omits."""
+        """List a key that the file omits, and that has no TOML default, in ``crowd check``."""
         self._read_keys.append(name)
-        setting = EffectiveSetting(
-            self.qualified_key(name), value, True, expected, None, description
+        key = self.qualified_key(name)
+        self.report.settings.append(
+            EffectiveSetting(key, shown_as, True, valid_values, None, description)
         )
-        self.report.settings.append(setting)
 
     def check_unknown_keys(self) -> None:
         """Report every key that was not read, in this table and its subtables."""
@@ -185,6 +199,11 @@ class TableReader:
                 self.add_problem(name, f"one of {known}", found="an unknown key")
         for table in (*self._tables.values(), *self._array_items):
             table.check_unknown_keys()
+
+
+def repeated_strings(strings: Iterable[str]) -> list[str]:
+    """Return the non-empty strings that occur more than once, sorted."""
+    return sorted(text for text, count in Counter(strings).items() if text and count > 1)
 
 
 def format_for_error(value: object) -> str:
@@ -242,8 +261,6 @@ def format_toml(value: object) -> str:
     if isinstance(value, list):
         return "[" + ", ".join(map(format_toml, value)) + "]"
     if isinstance(value, dict):
-        pairs = ", ".join(
-            f"{_format_key(key)} = {format_toml(inner)}" for key, inner in value.items()
-        )
+        pairs = ", ".join(f"{_format_key(key)} = {format_toml(value[key])}" for key in value)
         return "{ " + pairs + " }" if pairs else "{}"
     return str(value)

@@ -1,11 +1,12 @@
-"""`ValueType`, the type of a configuration value, and factories for common types.
+"""`ValueType`, which validates and describes a configuration value, and factories for common ones.
 
 A factory derives the validation and its description from the same limits, so the two cannot
-diverge. All limits are inclusive. A `hint` is appended to the description.
+diverge. All limits are inclusive.
 """
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import msgspec
@@ -13,7 +14,6 @@ import msgspec
 from crowd.model.units import parse_duration_us, parse_size_bytes
 
 if TYPE_CHECKING:
-    import re
     from collections.abc import Callable
 
 T = TypeVar("T")
@@ -24,15 +24,11 @@ _ITEMS_MAX: Final = 1_024
 
 
 class InvalidItemError(ValueError):
-    """Raised when an array in the configuration has an invalid element, which is ``item``."""
-
-    def __init__(self, item: object) -> None:
-        super().__init__()
-        self.item = item
+    """An array in the configuration has an invalid element, which is the error's argument."""
 
 
 class ValueType(msgspec.Struct, Generic[T], frozen=True):
-    """The type of a configuration value.
+    """The parser of one kind of TOML value, such as a URL or a size, and its error message.
 
     - ``expected``: describes valid values, in error messages and in the reference.
     - ``placeholder``: replaces an invalid value, so that parsing can continue after an error.
@@ -54,106 +50,105 @@ class ValueType(msgspec.Struct, Generic[T], frozen=True):
         )
 
 
-def integer_range(minimum: int, maximum: int, expected: str = "") -> ValueType[int]:
-    description = expected or f"a whole number from {minimum:,} to {maximum:,}"
-    return ValueType(description, 0, _range_parser(_parse_integer, minimum, maximum))
+def integer_type(minimum: int, maximum: int, expected: str = "") -> ValueType[int]:
+    return ValueType(
+        expected or f"a whole number from {minimum:,} to {maximum:,}",
+        0,
+        validator(lambda value: type(value) is int and minimum <= value <= maximum),
+    )
 
 
-def float_range(minimum: int, maximum: int, hint: str = "") -> ValueType[float]:
-    def parse(value: Any) -> float:
-        if type(value) not in {int, float} or not minimum <= value <= maximum:
-            raise ValueError
-        return float(value)
-
-    return ValueType(f"a number from {minimum:,} to {maximum:,}{hint}", 1.0, parse)
+def float_type(minimum: int, maximum: int, expected_suffix: str = "") -> ValueType[float]:
+    check = validator(lambda value: type(value) in {int, float} and minimum <= value <= maximum)
+    expected = f"a number from {minimum:,} to {maximum:,}{expected_suffix}"
+    return ValueType(expected, 1.0, lambda value: float(check(value)))
 
 
-def size_range(minimum: str, maximum: str) -> ValueType[int]:
-    """Return the type of a size such as "1 MiB", which is parsed to bytes."""
-    parse = _range_parser(parse_size_bytes, parse_size_bytes(minimum), parse_size_bytes(maximum))
-    return ValueType(f'a size from "{minimum}" to "{maximum}"', 0, parse)
+def size_bytes_type(minimum: str, maximum: str) -> ValueType[int]:
+    """Return a `ValueType` that parses a size such as "1 MiB" to bytes, between two such sizes."""
+    return _quantity_type("size", parse_size_bytes, minimum, maximum)
 
 
-def duration_range(minimum: str, maximum: str, hint: str = "") -> ValueType[int]:
-    """Return the type of a duration such as "5 min", which is parsed to microseconds."""
-    parse = _range_parser(parse_duration_us, parse_duration_us(minimum), parse_duration_us(maximum))
-    return ValueType(f'a duration from "{minimum}" to "{maximum}"{hint}', 0, parse)
+def duration_us_type(minimum: str, maximum: str) -> ValueType[int]:
+    """Return a `ValueType` that parses a duration such as "5 min" to microseconds, within limits."""
+    return _quantity_type("duration", parse_duration_us, minimum, maximum)
 
 
-def seconds_range(minimum: str, maximum: str, hint: str = "") -> ValueType[float]:
-    """Return the type of a duration such as "5 min", which is parsed to seconds."""
-    return duration_range(minimum, maximum, hint).map(lambda value_us: value_us / 1e6)
+def duration_s_type(minimum: str, maximum: str, expected_suffix: str = "") -> ValueType[float]:
+    """Return a `ValueType` that parses a duration such as "5 min" to seconds, within limits."""
+    in_us = duration_us_type(minimum, maximum)
+    return ValueType(in_us.expected + expected_suffix, 0.0, lambda value: in_us.parse(value) / 1e6)
 
 
-def one_of(*values: str, placeholder: str = "") -> ValueType[str]:
-    """Return a string enumeration type. `placeholder` defaults to the first value."""
-
-    def parse(value: Any) -> str:
-        if type(value) is not str or value not in values:
-            raise ValueError
-        return value
-
-    *others, last = (f'"{value}"' for value in values)
-    return ValueType(f"{', '.join(others)} or {last}", placeholder or values[0], parse)
+def _quantity_type(
+    noun: str, parse_amount: Callable[[Any], int], minimum: str, maximum: str
+) -> ValueType[int]:
+    low, high = parse_amount(minimum), parse_amount(maximum)
+    check = validator(lambda amount: low <= amount <= high)
+    expected = f'a {noun} from "{minimum}" to "{maximum}"'
+    return ValueType(expected, 0, lambda value: check(parse_amount(value)))
 
 
-def array_of(
+def enum_type(*choices: str, if_invalid: str = "") -> ValueType[str]:
+    """Return a `ValueType` that accepts only the strings `choices`.
+
+    After reporting an invalid value, parsing continues with `if_invalid` or the first choice.
+    """
+    *others, last = (f'"{choice}"' for choice in choices)
+    expected = f"{', '.join(others)} or {last}"
+    return ValueType(expected, if_invalid or choices[0], validator(lambda value: value in choices))
+
+
+def regex_type(expected: str, pattern: str) -> ValueType[str]:
+    return ValueType(expected, "", regex_parser(pattern))
+
+
+def array_type(
     items: str,
-    parse: Callable[[Any], str],
+    parse_item: Callable[[Any], str],
     minimum: int = 0,
     maximum: int = _ITEMS_MAX,
     format_invalid: Callable[[object], str] | None = None,
 ) -> ValueType[tuple[str, ...]]:
-    """Return the type of an array without duplicates. `items` describes its items, in the plural."""
+    """Return a `ValueType` for arrays without duplicates. `items` describes them, in the plural."""
     count = f"{minimum} to {maximum} " if minimum else f"at most {maximum} "
     description = f"an array of {count if maximum < _ITEMS_MAX else ''}{items}"
-    return ValueType(description, (), array_parser(parse, minimum, maximum), format_invalid)
+    return ValueType(description, (), array_parser(parse_item, minimum, maximum), format_invalid)
 
 
 def array_parser(
-    parse: Callable[[Any], str], minimum: int, maximum: int
+    parse_item: Callable[[Any], str], minimum: int, maximum: int
 ) -> Callable[[Any], tuple[str, ...]]:
     """Return a parser for arrays of `minimum` to `maximum` distinct items."""
 
-    def parse_item(item: object) -> str:
-        try:
-            return parse(item)
-        except (ValueError, TypeError):
-            raise InvalidItemError(item) from None
-
-    def parse_array(value: Any) -> tuple[str, ...]:
+    def parse(value: Any) -> tuple[str, ...]:
         if type(value) is not list or not minimum <= len(value) <= maximum:
             raise ValueError
-        parsed = tuple(map(parse_item, value))
+        parsed = []
+        for item in value:
+            try:
+                parsed.append(parse_item(item))
+            except (ValueError, TypeError):
+                raise InvalidItemError(item) from None
         if len(set(parsed)) != len(parsed):
             raise ValueError
-        return parsed
-
-    return parse_array
-
-
-def regex_parser(pattern: re.Pattern[str]) -> Callable[[Any], str]:
-    def parse(value: Any) -> str:
-        if type(value) is not str or not pattern.match(value):
-            raise ValueError
-        return value
+        return tuple(parsed)
 
     return parse
 
 
-def _parse_integer(value: Any) -> int:
-    if type(value) is not int:
-        raise ValueError
-    return value
+def regex_parser(pattern: str) -> Callable[[Any], str]:
+    """Return a parser that accepts only strings that match `pattern` in full."""
+    matches = re.compile(pattern).fullmatch
+    return validator(lambda value: type(value) is str and matches(value))
 
 
-def _range_parser(
-    convert: Callable[[Any], int], minimum: int, maximum: int
-) -> Callable[[Any], int]:
-    def parse(value: Any) -> int:
-        amount = convert(value)
-        if not minimum <= amount <= maximum:
+def validator(is_valid: Callable[[Any], object]) -> Callable[[Any], Any]:
+    """Return a parser that returns a value unchanged if `is_valid`, and else raises ValueError."""
+
+    def parse(value: Any) -> Any:
+        if not is_valid(value):
             raise ValueError
-        return amount
+        return value
 
     return parse

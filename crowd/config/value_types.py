@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
@@ -18,11 +18,13 @@ from crowd.config.table_reader import (
 )
 from crowd.config.value_type import (
     ValueType,
-    array_of,
-    duration_range,
-    integer_range,
+    array_type,
+    duration_us_type,
+    integer_type,
     regex_parser,
-    size_range,
+    regex_type,
+    size_bytes_type,
+    validator,
 )
 from crowd.model.definition import (
     NETWORKS_MAX,
@@ -46,17 +48,19 @@ _TEXT_MAX: Final = 4_096
 WORKERS_MAX: Final = 64
 """Maximum worker processes per node: enough for one per core on any likely machine."""
 
-_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\Z")
-TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}\Z")  # RFC 9110, 5.6.2
-_VISIBLE = re.compile(rf"[!-~]{{1,{_TEXT_MAX}}}\Z")
+TEMPLATE_DEPTH_MAX: Final = 8
+"""Maximum nesting of tables in a ``body`` template. APIs rarely need more than three levels."""
+
+BodyTemplate: TypeAlias = "dict[str, Selector | BodyTemplate]"
+"""A consumer's ``body`` table: the shape of a JSON object, and the request values that fill it."""
+
 _ASCII: Final = "".join(map(chr, range(0x21, 0x7F)))
 _PLACEHOLDER = re.compile(r"<(?:[a-zA-Z_]\w*(?:\([^()<>]*\))?:)?[a-zA-Z_]\w*>")
 _ADDRESS = re.compile(r"(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})\Z")
-_HOST = re.compile(r"(?!.{4097})(?:[A-Za-z0-9_~-]+(?:\.[A-Za-z0-9_~-]+)*|\[[0-9A-Fa-f:.]+\])\Z")
+_HOST = r"(?!.{4097})(?:[A-Za-z0-9_~-]+(?:\.[A-Za-z0-9_~-]+)*|\[[0-9A-Fa-f:.]+\])"
 _TCP = re.compile(r"(?:tcp6?|ssl):(?:port=)?([^:]*)")
-_LISTENER = re.compile(r"(haproxy:)?(tls:)?(.*)\Z", re.DOTALL)
-_STATUS = re.compile(r"[345]([0-9][0-9]|xx)\Z")
 _SECRET = re.compile(r"(?:file:/.+|env:[A-Za-z_][A-Za-z0-9_]*)\Z")
+
 CUSTOM_HEADERS_MAX: Final = 16
 """Maximum custom headers per consumer. They carry credentials, so few are needed."""
 
@@ -97,14 +101,23 @@ class ListenerAddress(NamedTuple):
 
 def parse_listener(text: str) -> ListenerAddress:
     """Parse a `node.http` entry: optional ``haproxy:``, optional ``tls:``, then the endpoint."""
-    match = _LISTENER.match(text)
-    assert match is not None, "the pattern matches any text"
-    return ListenerAddress(match[1] is not None, match[2] is not None, match[3])
+    rest = text.removeprefix("haproxy:")
+    return ListenerAddress(rest != text, rest.startswith("tls:"), rest.removeprefix("tls:"))
 
 
 def is_shareable_by_workers(endpoint: str) -> bool:
     """Return whether an endpoint is a plain socket, which worker processes can share."""
     return endpoint.startswith(("tcp:", "tcp6:", "unix:"))
+
+
+def normalize_header_name(name: str) -> str:
+    """Normalize a header name's case and underscores, as CGI servers do (RFC 3875, 4.1.18)."""
+    return name.lower().replace("_", "-")
+
+
+parse_http_token: Final = regex_parser(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}")  # RFC 9110, 5.6.2
+_parse_visible_ascii: Final = regex_parser(rf"[!-~]{{1,{_TEXT_MAX}}}")
+_parse_secret_reference: Final = validator(lambda value: _SECRET.match(_parse_text(value)))
 
 
 def _parse_text(value: Any) -> str:
@@ -133,12 +146,8 @@ def _parse_listener_entry(value: Any) -> str:
     return str(value)
 
 
-def _parse_host(value: Any) -> str:
-    return regex_parser(_HOST)(value).lower()
-
-
 def _parse_http_url(value: Any) -> str:
-    text = regex_parser(_VISIBLE)(value)
+    text = _parse_visible_ascii(value)
     parts = urlsplit(text)
     if parts.scheme not in {"http", "https"} or not parts.hostname or parts.port == 0:
         raise ValueError
@@ -150,7 +159,7 @@ def _parse_http_url(value: Any) -> str:
 
 def _parse_webhook_url(value: Any) -> str:
     """Parse a webhook URL, keeping its path and query. The path defaults to "/"."""
-    text = regex_parser(_VISIBLE)(value)
+    text = _parse_visible_ascii(value)
     parts = urlsplit(text)
     origin = _parse_http_url(f"{parts.scheme}://{parts.netloc}")
     if parts.fragment:
@@ -198,7 +207,7 @@ def _validate_route_pattern(text: str) -> str:
 
 
 def _parse_storable_http_method(value: Any) -> str:
-    text = regex_parser(TOKEN)(value)
+    text = parse_http_token(value)
     if text in _UNSTORED_METHODS or text != text.upper():
         raise ValueError
     return text
@@ -207,15 +216,10 @@ def _parse_storable_http_method(value: Any) -> str:
 def _parse_peers(value: Any) -> dict[str, str]:
     if type(value) is not dict or not 0 < len(value) <= 32:
         raise ValueError
-    name = regex_parser(_LABEL)
-    peers = {name(key): _parse_text(address) for key, address in value.items()}
+    peers = {NAME.parse(key): _parse_text(address) for key, address in value.items()}
     if len({split_address(address) for address in peers.values()}) != len(peers):
         raise ValueError
     return peers
-
-
-def _parse_rate(value: Any) -> str:
-    return normalize_rate_unit(_parse_text(value))
 
 
 def _parse_delivery_order(value: Any) -> str:
@@ -232,19 +236,6 @@ def _parse_start_position(value: Any) -> str:
     return format_utc_time(start.value) if start.at == "time" else text
 
 
-def _parse_idempotency_key_limit(value: Any) -> int:
-    count = integer_range(0, KEYS_MAX).parse(value)
-    if count == 1:
-        raise ValueError
-    return count
-
-
-def _parse_bool(value: Any) -> bool:
-    if type(value) is not bool:
-        raise ValueError
-    return value
-
-
 def _parse_retry_schedule(value: Any) -> tuple[int, ...]:
     if value == "patient":
         value = _PATIENT_SCHEDULE
@@ -253,39 +244,15 @@ def _parse_retry_schedule(value: Any) -> tuple[int, ...]:
     return tuple(map(DELAY.parse, value))
 
 
-def _parse_network(value: Any) -> str:
-    return _normalize_network(_parse_text(value))
-
-
 @lru_cache(1_024)  # routes and consumers share the same default networks
 def _normalize_network(text: str) -> str:
     return str(ipaddress.ip_network(text))
 
 
-def _parse_secret_reference(value: Any) -> str:
-    text = _parse_text(value)
-    if not _SECRET.match(text):
-        raise ValueError
-    return text
-
-
-def _parse_user(value: Any) -> str:
-    text = _parse_text(value)
-    # A user name cannot contain a colon (RFC 7617, 2), so it cannot be mistaken for a reference.
-    if ":" in text and not _SECRET.match(text):
-        raise ValueError
-    return text
-
-
-def normalize_header_name(name: str) -> str:
-    """Normalize a header name's case and underscores, as CGI servers do (RFC 3875, 4.1.18)."""
-    return name.lower().replace("_", "-")
-
-
 def _parse_custom_headers(value: Any) -> tuple[tuple[str, str], ...]:
     if type(value) is not dict or len(value) > CUSTOM_HEADERS_MAX:
         raise ValueError
-    keys = {normalize_header_name(name) for name in value if TOKEN.match(name)}
+    keys = {normalize_header_name(parse_http_token(name)) for name in value}
     if len(keys) != len(value) or any(map(_RESERVED_HEADER.match, keys)):
         raise ValueError
     return tuple((name, _parse_secret_reference(value[name])) for name in sorted(value))
@@ -298,30 +265,41 @@ def _parse_absolute_path(value: Any) -> str:
     return text
 
 
+def _parse_body_template(value: Any, depth: int = 1) -> BodyTemplate:
+    if type(value) is not dict or not value or depth > TEMPLATE_DEPTH_MAX:
+        raise ValueError
+    return {
+        key: _parse_body_template(item, depth + 1) if type(item) is dict else Selector.parse(item)
+        for key, item in value.items()
+    }
+
+
 TEXT: Final = ValueType("a non-empty string", "", _parse_text)
-FLAG: Final = ValueType("true or false", False, _parse_bool)
+FLAG: Final = ValueType("true or false", False, validator(lambda value: type(value) is bool))
 LOCAL_PATH: Final = msgspec.structs.replace(TEXT, is_local_path=True)
 # Absolute, because a definition is shared by all nodes, wherever their configuration files are.
 SHARED_PATH: Final = ValueType(
     "an absolute file path that is the same on every node", "", _parse_absolute_path
 )
-NAME: Final = ValueType(
+NAME: Final = regex_type(
     "a name of at most 63 characters (a-z, 0-9 and '-') that starts and ends with a letter or digit",
-    "",
-    regex_parser(_LABEL),  # a DNS label, because names appear in certificates
+    r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?",  # a DNS label, because names appear in certificates
 )
 
 ENDPOINT: Final = ValueType('a Twisted endpoint string such as "tcp:2104"', "", _parse_endpoint)
-LISTENERS: Final = array_of(
+LISTENERS: Final = array_type(
     'Twisted endpoint strings such as ["tcp:2104"], optionally prefixed with "haproxy:" or "tls:"',
     _parse_listener_entry,
     1,
 )
-HOSTS: Final = array_of(
-    'host names or addresses without ports, such as ["crowd.example", "[::1]"]', _parse_host
+HOSTS: Final = array_type(
+    'host names or addresses without ports, such as ["crowd.example", "[::1]"]',
+    lambda value: regex_parser(_HOST)(value).lower(),
 )
-NETWORKS: Final = array_of(
-    'networks such as ["10.0.0.0/8", "fe80::/10"]', _parse_network, maximum=NETWORKS_MAX
+NETWORKS: Final = array_type(
+    'networks such as ["10.0.0.0/8", "fe80::/10"]',
+    lambda value: _normalize_network(_parse_text(value)),
+    maximum=NETWORKS_MAX,
 )
 PEERS: Final[ValueType[dict[str, str]]] = ValueType(
     'a table of 1 to 32 name = "host:port" entries with distinct addresses', {}, _parse_peers
@@ -347,9 +325,9 @@ REQUEST_PATH: Final = ValueType(
 ROUTE_PATTERN: Final = ValueType(
     'a path in Klein\'s rule syntax, such as "/leads" or "/<path:rest>"', "", _parse_route_pattern
 )
-ROUTE_PATTERNS: Final = array_of("route paths", _parse_route_pattern)
+ROUTE_PATTERNS: Final = array_type("route paths", _parse_route_pattern)
 METHODS: Final = msgspec.structs.replace(
-    array_of(
+    array_type(
         "uppercase methods other than HEAD, OPTIONS, CONNECT and TRACE",
         _parse_storable_http_method,
     ),
@@ -357,24 +335,29 @@ METHODS: Final = msgspec.structs.replace(
 )
 
 # 16 MiB: a message must fit in one log entry, and an entry in one peer frame.
-BODY: Final = size_range("1 B", "16 MiB")
-SIZE: Final = size_range("1 MiB", "1024 TiB")
+BODY: Final = size_bytes_type("1 B", "16 MiB")
+SIZE: Final = size_bytes_type("1 MiB", "1024 TiB")
 # Each backlog message takes under 3 bytes of memory on every node, so at most 3 GB.
-MESSAGE_COUNT: Final = integer_range(1, 1_000_000_000)
+MESSAGE_COUNT: Final = integer_type(1, 1_000_000_000)
 # One slot is kept free for the next key, so a limit of 1 would remember nothing.
 IDEMPOTENCY_KEY_COUNT: Final = ValueType(
-    f"a whole number from 2 to {KEYS_MAX:,}, or 0 to disable", 0, _parse_idempotency_key_limit
+    f"a whole number from 2 to {KEYS_MAX:,}, or 0 to disable",
+    0,
+    validator(lambda count: integer_type(0, KEYS_MAX).parse(count) != 1),
 )
-WORKERS: Final = integer_range(0, WORKERS_MAX)
+WORKERS: Final = integer_type(0, WORKERS_MAX)
 # Above 1,000 concurrent requests to one consumer, sockets become the bottleneck.
-CONCURRENCY: Final = integer_range(1, 1_000)
-POSITION: Final = integer_range(1, INTEGER_MAX)
+CONCURRENCY: Final = integer_type(1, 1_000)
+POSITION: Final = integer_type(1, INTEGER_MAX)
 
-TIMEOUT: Final = duration_range("10 ms", "1 h")
-DELAY: Final = duration_range("1 ms", "365 d")
-RATE: Final = ValueType('a rate such as "200/s", "30/min" or "10/h"', "1/s", _parse_rate)
+TIMEOUT: Final = duration_us_type("10 ms", "1 h")
+DELAY: Final = duration_us_type("1 ms", "365 d")
+RATE: Final = ValueType(
+    'a rate such as "200/s", "30/min" or "10/h"',
+    "1/s",
+    lambda text: normalize_rate_unit(_parse_text(text)),
+)
 RATE_PER_S: Final = RATE.map(parse_rate_per_s)
-SELECTOR: Final = ValueType(f"a selector: {SYNTAX}", Selector("producer"), Selector.parse)
 ORDERING: Final = ValueType(
     f'"none", "all", "path", or a selector: {SYNTAX}', "none", _parse_delivery_order
 )
@@ -383,6 +366,12 @@ FILTER: Final[ValueType[Tables]] = ValueType(
     f"strings of at most 256 characters, integers or booleans, and whose keys are {SYNTAX}",
     (),
     parse_filter_tables,
+)
+BODY_CONVERSION: Final[ValueType[str | BodyTemplate]] = ValueType(
+    '"original", "json", or a table such as { Email = "form:email" } whose values are tables or '
+    f"selectors: {SYNTAX}",
+    "original",
+    lambda value: value if value in ("original", "json") else _parse_body_template(value),
 )
 START_POSITION: Final = ValueType(
     '"now", "beginning", "position:123" or a time such as "2026-11-24T12:00:00Z"',
@@ -394,14 +383,15 @@ RETRY_SCHEDULE: Final[ValueType[tuple[int, ...]]] = ValueType(
     (),
     _parse_retry_schedule,
 )
-STATUSES: Final = array_of(
-    'statuses from "300" to "599", or the classes "3xx", "4xx" and "5xx"', regex_parser(_STATUS)
+STATUSES: Final = array_type(
+    'statuses from "300" to "599", or the classes "3xx", "4xx" and "5xx"',
+    regex_parser(r"[345]([0-9][0-9]|xx)"),
 )
 
 _REFERENCES: Final = 'references such as ["file:/etc/crowd/secret", "env:SECRET"]'
 # An invalid reference may be the secret itself, so never echo it.
-SECRETS: Final = array_of(_REFERENCES, _parse_secret_reference, 0, SECRETS_MAX, format_redacted)
-SIGNATURE_SECRETS: Final = array_of(
+SECRETS: Final = array_type(_REFERENCES, _parse_secret_reference, 0, SECRETS_MAX, format_redacted)
+SIGNATURE_SECRETS: Final = array_type(
     _REFERENCES, _parse_secret_reference, 1, SECRETS_MAX, format_redacted
 )
 SECRET: Final = ValueType(
@@ -413,15 +403,16 @@ SECRET: Final = ValueType(
 USER: Final = ValueType(
     'a name without a colon, or a reference such as "file:/etc/crowd/user" or "env:USER"',
     "",
-    _parse_user,
+    # A user name cannot contain a colon (RFC 7617, 2), so it cannot be mistaken for a reference.
+    validator(lambda value: ":" not in _parse_text(value) or _SECRET.match(value)),
     format_redacted,
 )
-SCOPES: Final = array_of(
+SCOPES: Final = array_type(
     'scopes without spaces, such as ["leads.write"]',
-    regex_parser(re.compile(r"[!#-\[\]-~]+\Z")),  # RFC 6749, 3.3
+    regex_parser(r"[!#-\[\]-~]+"),  # RFC 6749, 3.3
 )
-HEADER_NAMES: Final = array_of(
-    'header names such as ["Content-Type"]', regex_parser(TOKEN), maximum=CUSTOM_HEADERS_MAX
+HEADER_NAMES: Final = array_type(
+    'header names such as ["Content-Type"]', parse_http_token, maximum=CUSTOM_HEADERS_MAX
 )
 CUSTOM_HEADERS: Final[ValueType[tuple[tuple[str, str], ...]]] = ValueType(
     f"a table of at most {CUSTOM_HEADERS_MAX} headers with secret references, such as "

@@ -17,8 +17,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.config.destinations import DESTINATIONS, sqs_over_http_warning
-from crowd.config.destinations.void import VOID
+from crowd.config.destinations import DESTINATIONS, VOID, destination_of, sqs_over_http_warning
 from crowd.ledger.route_warnings import ConfigWarning
 from crowd.model.command import NO_FILE_HASH
 
@@ -135,7 +134,7 @@ def _find_duplicate_consumers(consumers: list[Consumer]) -> Iterator[tuple[str, 
     groups: dict[Hashable, list[Consumer]] = {}
     routes: dict[Hashable, int] = {}
     for consumer in consumers:
-        if consumer.definition.url == VOID.url:
+        if destination_of(consumer.definition.url) is VOID:
             continue
         key = _destination_identity(consumer.definition)
         if routes.get(key, 0) & consumer.route_mask:

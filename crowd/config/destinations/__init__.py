@@ -7,21 +7,23 @@ destination" in docs/internals/architecture.md.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from crowd.config import value_types
 from crowd.config.destinations.amqp import AMQP
 from crowd.config.destinations.connection_strings import suggest_sqs_url, suggest_url
+from crowd.config.destinations.destination import Destination
 from crowd.config.destinations.kafka import KAFKA
 from crowd.config.destinations.postgresql import POSTGRESQL
 from crowd.config.destinations.sqs import SQS
-from crowd.config.destinations.void import VOID
-from crowd.config.value_type import ValueType
+from crowd.config.value_type import ValueType, regex_parser
 
 if TYPE_CHECKING:
-    from crowd.config.destinations.destination import Destination
     from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition
+
+VOID: Final = Destination("nowhere", ("void",), "void:", regex_parser("void:"))
+"""Acknowledges and discards messages, to test routes and rates."""
 
 DESTINATIONS: Final = (AMQP, KAFKA, POSTGRESQL, SQS, VOID)
 
@@ -41,7 +43,7 @@ def _parse_consumer_url(value: Any) -> str:
         return value_types.URL.parse(value)
     if not value.isascii() or not value.isprintable() or " " in value or "@" in value:
         raise ValueError
-    return destination.parse(value)
+    return destination.parse_url(value)
 
 
 def _is_consumer_url(text: str) -> bool:
@@ -52,14 +54,14 @@ def _is_consumer_url(text: str) -> bool:
     return True
 
 
-def url_type(text: str) -> ValueType[str]:
-    """Return the parser for a consumer's URL; its error message suggests a correction of `text`."""
-    destination = destination_of(text)
+def consumer_url_type(configured_url: str) -> ValueType[str]:
+    """Return the parser for a consumer's URL; its error suggests how to fix `configured_url`."""
+    destination = destination_of(configured_url)
     if destination is None:
         expected = value_types.URL.expected
     else:
-        expected = f'a URL such as "{destination.url}", without query or credentials'
-    suggestion = None if _is_consumer_url(text) else suggest_url(text)
+        expected = f'a URL such as "{destination.example_url}", without query or credentials'
+    suggestion = None if _is_consumer_url(configured_url) else suggest_url(configured_url)
     if suggestion is not None and _is_consumer_url(suggestion.url):
         expected = f'a URL such as "{suggestion.url}", {suggestion.advice}'
     return ValueType(expected, "", _parse_consumer_url, value_types.URL.format_invalid)
@@ -74,24 +76,32 @@ def missing_library_error(consumer: ConsumerDefinition) -> str:
 
 
 def feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
-    """Name the destination feature for which a consumer needs log format version 3, or ""."""
+    """Name what a consumer's queue or table uses that nodes before Raft log format 3 cannot handle.
+
+    Returns "" if there is nothing, so that the consumer can be defined in a cluster with such nodes.
+    """
     destination = destination_of(consumer.url)
     return "" if destination is None else destination.feature_needing_log_format_3(consumer)
 
 
-def sqs_over_http_warning(consumer: ConsumerDefinition) -> tuple[str, str] | None:
-    """Return a warning and advice if an HTTP consumer's URL is an SQS queue's, else None."""
+class WarningWithAdvice(NamedTuple):
+    warning: str
+    advice: str
+
+
+def sqs_over_http_warning(consumer: ConsumerDefinition) -> WarningWithAdvice | None:
+    """Return a warning if an HTTP consumer's URL is that of an SQS queue, else None."""
     suggestion = suggest_sqs_url(consumer.url) if consumer.url.startswith("http") else None
     if suggestion is None:
         return None
-    return (
+    return WarningWithAdvice(
         f"consumer {consumer.name} sends unsigned HTTP requests to an SQS queue, which rejects them",
         f'set url = "{suggestion.url}", {suggestion.advice}',
     )
 
 
-def check_destination_keys(table: TableReader, consumer: ConsumerDefinition) -> None:
-    """Report consumer keys that do not apply to its destination, or that are missing."""
+def check_destination_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
+    """Report a consumer's settings that do not apply to its type of destination, or that are missing."""
     if not consumer.url:  # already reported; the destination is unknown
         return
     destination = destination_of(consumer.url)
@@ -102,10 +112,7 @@ def check_destination_keys(table: TableReader, consumer: ConsumerDefinition) -> 
     queue = suggest_sqs_url(consumer.url) if destination is None else None
     advice = f'; set url = "{queue.url}"' if queue else ""
     for name in configured.intersection(foreign):
-        *tables, key = name.split(".")
-        subtable = table
-        for each in tables:
-            subtable = subtable.subtable(each)
+        subtable, key = table.resolve_dotted_key(name)
         subtable.add_problem(
             key, f"no value, because it does not apply to {scheme}: consumers{advice}"
         )
@@ -116,4 +123,4 @@ def check_destination_keys(table: TableReader, consumer: ConsumerDefinition) -> 
             table.add_problem(name, "no value, because it applies only to HTTP consumers")
     if table.subtable("auth").has("bearer"):
         table.subtable("auth").add_problem("bearer", "auth.user and auth.password instead")
-    destination.check(table, consumer)
+    destination.check_settings(table, consumer)

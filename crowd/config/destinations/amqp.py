@@ -9,7 +9,7 @@ import msgspec
 
 from crowd.config import options
 from crowd.config.destinations.destination import Destination
-from crowd.config.value_type import ValueType
+from crowd.config.value_type import ValueType, validator
 
 if TYPE_CHECKING:
     from crowd.config.table_reader import TableReader
@@ -65,12 +65,8 @@ def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
     return "the list of hosts" if "," in urlsplit(consumer.url).netloc else ""
 
 
-def _parse_amqp_name(value: Any) -> str:
-    if type(value) is not str or not value.isprintable():
-        raise ValueError
-    if not 1 <= len(value.encode()) <= _NAME_BYTES_MAX:
-        raise ValueError
-    return value
+def _is_amqp_name(value: Any) -> bool:
+    return type(value) is str and value.isprintable() and 0 < len(value.encode()) <= _NAME_BYTES_MAX
 
 
 def _check_amqp_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
@@ -82,7 +78,7 @@ def _check_amqp_settings(table: TableReader, consumer: ConsumerDefinition) -> No
 
 
 _NAME: Final = ValueType(
-    f'a name such as "leads", of at most {_NAME_BYTES_MAX} bytes', "", _parse_amqp_name
+    f'a name such as "leads", of at most {_NAME_BYTES_MAX} bytes', "", validator(_is_amqp_name)
 )
 
 QUEUE: Final = options.CONSUMER.add_option("amqp.queue", _NAME, None, """

@@ -39,14 +39,14 @@ _CREDENTIALS: Final = "the credentials in auth.user and auth.password"
 _LOGIN: Final = f"with {_CREDENTIALS}"
 
 
-class Suggestion(NamedTuple):
+class SuggestedURL(NamedTuple):
     """A consumer URL derived from a pasted connection string, with advice on related settings."""
 
     url: str
     advice: str = _LOGIN
 
 
-def suggest_sqs_url(text: str) -> Suggestion | None:
+def suggest_sqs_url(text: str) -> SuggestedURL | None:
     """Suggest an ``sqs://`` consumer URL for a queue's AWS URL or ARN; None for other text."""
     match = _SQS_QUEUE.match(text)
     if match is None:
@@ -55,15 +55,15 @@ def suggest_sqs_url(text: str) -> Suggestion | None:
     advice = "which has the region, the account and the queue"
     if region.startswith("cn-") or "vpce" in text or "sqs-fips." in text:
         advice += ", with the host's https:// URL in sqs.endpoint"
-    return Suggestion(f"sqs://{region}/{account}/{name}", advice)
+    return SuggestedURL(f"sqs://{region}/{account}/{name}", advice)
 
 
-def suggest_url(text: str) -> Suggestion | None:
+def suggest_url(text: str) -> SuggestedURL | None:
     """Suggest a consumer URL for a provider's connection string; None if it is not recognized."""
     text = text.strip()
     if len(text) > _TEXT_MAX or not text.isascii():
         return None
-    if suggestion := suggest_sqs_url(text) or _convert_provider_syntax(text):
+    if suggestion := suggest_sqs_url(text) or _suggest_url_for_cloud_service(text):
         return suggestion
     text = re.sub(r",\s*(?:[\w+]+://)?", ",", text)  # some lists repeat the scheme
     if "://" in text:
@@ -73,20 +73,21 @@ def suggest_url(text: str) -> Suggestion | None:
     return _suggest_url_from_keywords(text)
 
 
-def _convert_provider_syntax(text: str) -> Suggestion | None:
+def _suggest_url_for_cloud_service(text: str) -> SuggestedURL | None:
+    """Recognize the connection strings of Azure Event Hubs, Google Cloud SQL and ActiveMQ."""
     if match := _EVENT_HUBS.match(text):
         advice = 'with auth.user = "$ConnectionString" and the connection string in auth.password'
-        return Suggestion(f"kafka+ssl://{match[1]}:9093", advice)
+        return SuggestedURL(f"kafka+ssl://{match[1]}:9093", advice)
     if _CLOUD_SQL.search(text):
         advice = f"with the server's CA in tls.authority, and {_CREDENTIALS}"
-        return Suggestion("postgresql://IP-ADDRESS/DATABASE?sslmode=verify-ca", advice)
+        return SuggestedURL("postgresql://IP-ADDRESS/DATABASE?sslmode=verify-ca", advice)
     if "amqp+ssl://" in text:
         advice = "of a RabbitMQ broker, because ActiveMQ does not support AMQP 0-9-1"
-        return Suggestion("amqps://HOST:5671", advice)
+        return SuggestedURL("amqps://HOST:5671", advice)
     return None
 
 
-def _suggest_url_from_other_url(text: str) -> Suggestion | None:
+def _suggest_url_from_other_url(text: str) -> SuggestedURL | None:
     match = _URL.search(text)
     if match is None or text.count("://") > 1:
         return None
@@ -96,32 +97,32 @@ def _suggest_url_from_other_url(text: str) -> Suggestion | None:
         return None
     if scheme.removeprefix("jdbc:").startswith("postgres"):
         settings = dict(pair.partition("=")[::2] for pair in query.lower().split("&"))
-        return _postgresql_url(hosts, path[1:], settings)
+        return _suggest_postgresql_url(hosts, path[1:], settings)
     if scheme in {"amqp", "amqps"}:
-        return Suggestion(f"{scheme}://{hosts}{path}")
+        return SuggestedURL(f"{scheme}://{hosts}{path}")
     kafka_scheme = _KAFKA_SCHEMES.get(scheme)
-    return Suggestion(f"{kafka_scheme}://{hosts}") if kafka_scheme else None
+    return SuggestedURL(f"{kafka_scheme}://{hosts}") if kafka_scheme else None
 
 
-def _suggest_url_from_hosts(hosts: str) -> Suggestion | None:
+def _suggest_url_from_hosts(hosts: str) -> SuggestedURL | None:
     """Suggest a URL for hosts without a scheme, if a host name or port identifies the service."""
     if re.search(r"postgres|^pg-|\.rds\.|\.neon\.tech|\.supabase\.co|:5432\Z", hosts):
-        return _postgresql_url(hosts, "", {"sslmode": "verify-full"})
+        return _suggest_postgresql_url(hosts, "", {"sslmode": "verify-full"})
     if re.search(r"rabbit|amqp|\.mq\.|:567[12]\Z", hosts):
-        return Suggestion(f"{'amqp' if hosts.endswith(':5672') else 'amqps'}://{hosts}")
+        return SuggestedURL(f"{'amqp' if hosts.endswith(':5672') else 'amqps'}://{hosts}")
     if not re.search(r"kafka|\.confluent\.cloud|\.servicebus\.|:909[2-8]\Z", hosts):
         return None
     if re.search(r"\.amazonaws\.com:(9|20)092\Z", hosts):
-        return Suggestion(f"kafka://{hosts}", "because this port has no TLS")
+        return SuggestedURL(f"kafka://{hosts}", "because this port has no TLS")
     if re.search(r"\.amazonaws\.com:(9[01]|200)9[68]\Z", hosts):
         advice = f'with kafka.mechanism = "SCRAM-SHA-512" and {_CREDENTIALS}'
         if hosts.endswith("8"):
             advice += ", because crowd does not support the IAM authentication of the given port"
-        return Suggestion("kafka+ssl://" + re.sub(r"(:\d+9)8\b", r"\g<1>6", hosts), advice)
-    return Suggestion(f"kafka+ssl://{hosts}", f"or kafka:// without TLS, {_LOGIN}")
+        return SuggestedURL("kafka+ssl://" + re.sub(r"(:\d+9)8\b", r"\g<1>6", hosts), advice)
+    return SuggestedURL(f"kafka+ssl://{hosts}", f"or kafka:// without TLS, {_LOGIN}")
 
 
-def _suggest_url_from_keywords(text: str) -> Suggestion | None:
+def _suggest_url_from_keywords(text: str) -> SuggestedURL | None:
     """Suggest a URL for a ``keyword=value`` connection string of libpq or ADO.NET."""
     settings = {
         name.lower().replace(" ", ""): value.strip("'\"")
@@ -133,10 +134,10 @@ def _suggest_url_from_keywords(text: str) -> Suggestion | None:
     database = settings.get("dbname") or settings.get("database") or ""
     if not re.fullmatch(_HOSTS, hosts) or not re.fullmatch(r"[\w.-]*", database):
         return None
-    return _postgresql_url(hosts, database, settings)
+    return _suggest_postgresql_url(hosts, database, settings)
 
 
-def _postgresql_url(hosts: str, database: str, settings: dict[str, str]) -> Suggestion:
+def _suggest_postgresql_url(hosts: str, database: str, settings: dict[str, str]) -> SuggestedURL:
     mode = re.sub("^verify-?", "verify-", settings.get("sslmode", "").lower())
     # Channel binding authenticates the server. asyncpg lacks it, so verify the certificate instead.
     if settings.get("channel_binding") == "require" or (not mode and settings.get("ssl") == "true"):
@@ -147,4 +148,4 @@ def _postgresql_url(hosts: str, database: str, settings: dict[str, str]) -> Sugg
     is_valid = re.fullmatch("disable|allow|prefer|require|verify-ca|verify-full", mode)
     query = f"?sslmode={mode}" if is_valid else ""
     url = f"postgresql://{hosts.partition(',')[0]}/{database or 'DATABASE'}{query}"
-    return Suggestion(url, f"with no parameter other than a valid sslmode, and {_CREDENTIALS}")
+    return SuggestedURL(url, f"with no parameter other than a valid sslmode, and {_CREDENTIALS}")

@@ -15,27 +15,23 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
 
-def _skip_consumer_check(table: TableReader, consumer: ConsumerDefinition) -> None:
-    """Validate nothing: the default `Destination.check`, for types without rules of their own."""
-
-
 class Destination(msgspec.Struct, frozen=True):
     """A type of queue or table to which messages can be delivered.
 
-    ``schemes`` are its URL schemes, and ``url`` is an example. ``parse`` normalizes a URL or raises
-    ValueError. ``options`` apply only to this type, and ``check`` records inconsistent settings in
-    a consumer's table. ``library`` is the client module that its sender imports, and ``extra`` is
-    the package extra that installs it; both are empty if none is needed. ``needs_library`` exempts
-    some consumers from that. ``feature_needing_log_format_3`` names what a consumer uses, other than an option,
-    that requires log format 3, or returns "".
+    - ``parse_url`` normalizes a URL with one of ``schemes``, or raises ValueError.
+    - ``options`` apply only to this type. ``check_settings`` reports inconsistent ones.
+    - ``library`` is the client module that the sender imports, if any, and ``extra`` the package
+      extra that installs it. ``needs_library`` exempts some consumers from that.
+    - ``feature_needing_log_format_3`` names what a consumer uses, other than an option, that
+      requires version 3 of the Raft log's format, or returns "".
     """
 
     name: str
     schemes: tuple[str, ...]
-    url: str
-    parse: Callable[[str], str]
+    example_url: str
+    parse_url: Callable[[str], str]
     options: tuple[Option[Any], ...] = ()
-    check: Callable[[TableReader, ConsumerDefinition], None] = _skip_consumer_check
+    check_settings: Callable[[TableReader, ConsumerDefinition], None] = lambda *_: None
     library: str = ""
     extra: str = ""
     needs_library: Callable[[ConsumerDefinition], bool] = lambda _: True

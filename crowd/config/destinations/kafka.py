@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config import options
 from crowd.config.destinations.destination import Destination
-from crowd.config.value_type import ValueType, one_of, regex_parser
+from crowd.config.value_type import ValueType, enum_type, regex_parser, regex_type
 from crowd.config.value_types import split_address
 from crowd.model.definition import TlsFiles
 
@@ -42,7 +42,7 @@ def _check_kafka_settings(table: TableReader, consumer: ConsumerDefinition) -> N
         table.subtable("kafka").add_problem("topic", _TOPIC.expected)
     if consumer.proof != TlsFiles() and not consumer.url.startswith(TLS_SCHEME):
         table.add_problem("url", f"a {TLS_SCHEME}:// URL, because tls is set")
-    kafka, has_oauth2 = table.subtable("kafka"), options.OAUTH2.is_configured(table, consumer)
+    kafka, has_oauth2 = table.subtable("kafka"), options.OAUTH2.is_any_key_set(table, consumer)
     if kafka.has("mechanism") and has_oauth2 != (MECHANISM.value_in(consumer) == OAUTHBEARER):
         kafka.add_problem("mechanism", f'"{OAUTHBEARER}" if auth.oauth2 is set, and only then')
     if kafka.has("oauth2_extensions") and not has_oauth2:
@@ -57,9 +57,7 @@ def _parse_sasl_extensions(value: Any) -> dict[str, str]:
     """Parse SASL extensions (RFC 7628, 3.1). The name "auth" is reserved for the token."""
     if type(value) is not dict or "auth" in value:
         raise ValueError
-    parse_name, parse_value = (
-        regex_parser(re.compile(each)) for each in (r"[A-Za-z]+\Z", r"[!-~]+\Z")
-    )
+    parse_name, parse_value = regex_parser("[A-Za-z]+"), regex_parser("[!-~]+")
     return {parse_name(name): parse_value(text) for name, text in value.items()}
 
 
@@ -68,16 +66,15 @@ _EXTENSIONS: Final[ValueType[dict[str, str]]] = ValueType(
     {},
     _parse_sasl_extensions,
 )
-_TOPIC: Final = ValueType(
+_TOPIC: Final = regex_type(
     'a topic such as "leads", of letters, digits, dots, underscores and hyphens',
-    "",
-    regex_parser(re.compile(r"(?!\.{1,2}\Z)[a-zA-Z0-9._-]{1,249}\Z")),
+    r"(?!\.{1,2}\Z)[a-zA-Z0-9._-]{1,249}",
 )
 
 TOPIC: Final = options.CONSUMER.add_option("kafka.topic", _TOPIC, None, """
     [Kafka topic](../how-to/kafka.md) to produce to. It must already exist.""", since_format=2)  # fmt: skip
 MECHANISM: Final = options.CONSUMER.add_option(
-    "kafka.mechanism", one_of("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", OAUTHBEARER), "PLAIN", """
+    "kafka.mechanism", enum_type("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", OAUTHBEARER), "PLAIN", """
     SASL mechanism for authenticating to Kafka as [`auth.user`](#consumerauthuser). `"PLAIN"` sends the password in
     clear text, so use it only with TLS. [`auth.oauth2`](../how-to/kafka.md#oauth-20) implies `"OAUTHBEARER"`.""", since_format=2)  # fmt: skip
 EXTENSIONS: Final = options.CONSUMER.add_option("kafka.oauth2_extensions", _EXTENSIONS, {}, """

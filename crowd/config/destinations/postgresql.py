@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from crowd.config import value_types
 from crowd.config.destinations.destination import Destination
 from crowd.config.options import CONSUMER
-from crowd.config.value_type import ValueType, regex_parser
+from crowd.config.value_type import regex_type
 from crowd.model.definition import TlsFiles
 
 if TYPE_CHECKING:
@@ -18,11 +18,10 @@ if TYPE_CHECKING:
 
 PORT: Final = 5432
 
-_TABLE: Final = ValueType(
+_TABLE: Final = regex_type(
     'the name of a table such as "leads" or "sales.leads"',
-    "",
     # PostgreSQL limits identifiers to 63 bytes. Dots and quotes within them are not supported here.
-    regex_parser(re.compile(r'[^."\x00-\x1f]{1,63}(\.[^."\x00-\x1f]{1,63})?\Z')),
+    r'[^."\x00-\x1f]{1,63}(\.[^."\x00-\x1f]{1,63})?',
 )
 
 TABLE: Final = CONSUMER.add_option("postgresql.table", _TABLE, None, """
@@ -36,8 +35,14 @@ TLS: Final = CONSUMER.add_option("postgresql.tls", value_types.FLAG, False, """
 _SSL_MODE: Final = re.compile("sslmode=(disable|allow|prefer|require|verify-ca|verify-full)")
 
 
-def parse_database_url(url: str) -> tuple[str, int, str]:
-    """Return the host, port and database of a URL. Raises ValueError if it is invalid."""
+class DatabaseAddress(NamedTuple):
+    host: str
+    port: int
+    database: str
+
+
+def parse_database_url(url: str) -> DatabaseAddress:
+    """Parse a ``postgresql://`` URL. Raises ValueError if it is invalid."""
     parts = urlsplit(url)
     database = unquote(parts.path[1:], errors="strict")
     if not parts.hostname or "," in parts.netloc or parts.port == 0 or "#" in url:
@@ -47,7 +52,7 @@ def parse_database_url(url: str) -> tuple[str, int, str]:
     if parts.path.count("/") != 1 or not database or "\0" in database:
         raise ValueError("the URL's path must be one database name; write a slash in it as %2F")
     parts.hostname.encode("idna")  # raises UnicodeError, a ValueError, for an invalid name
-    return parts.hostname, parts.port or PORT, database
+    return DatabaseAddress(parts.hostname, parts.port or PORT, database)
 
 
 def ssl_mode(consumer: ConsumerDefinition) -> str:

@@ -9,6 +9,7 @@ import msgspec
 
 from crowd.config import options, value_types
 from crowd.config.destinations.destination import Destination
+from crowd.config.value_type import validator
 from crowd.model.definition import TlsFiles
 
 if TYPE_CHECKING:
@@ -26,8 +27,8 @@ _URL: Final = re.compile(
 _ATTRIBUTE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9_.-]*\Z")
 
 
-class Queue(msgspec.Struct, frozen=True):
-    """An SQS queue. ``url`` is its queue URL, and ``endpoint`` is where requests are sent."""
+class SQSQueueAddress(msgspec.Struct, frozen=True):
+    """An SQS queue. Requests go to the service at ``endpoint`` and name the queue by its ``url``."""
 
     region: str
     endpoint: str
@@ -35,14 +36,14 @@ class Queue(msgspec.Struct, frozen=True):
     is_fifo: bool
 
 
-def parse_sqs_queue(consumer: ConsumerDefinition) -> Queue:
+def parse_sqs_queue(consumer: ConsumerDefinition) -> SQSQueueAddress:
     """Return a consumer's queue. Raises ValueError if its URL is not a valid SQS URL."""
     match = _URL.match(consumer.url)
     if match is None:
-        raise ValueError(f"found the URL {consumer.url}; expected one such as {SQS.url}")
+        raise ValueError(f"found the URL {consumer.url}; expected one such as {SQS.example_url}")
     region, account, name = match.groups()
     endpoint = ENDPOINT.value_in(consumer) or f"https://sqs.{region}.amazonaws.com"
-    return Queue(region, endpoint, f"{endpoint}/{account}/{name}", name.endswith(".fifo"))
+    return SQSQueueAddress(region, endpoint, f"{endpoint}/{account}/{name}", name.endswith(".fifo"))
 
 
 def uses_credential_chain(consumer: ConsumerDefinition) -> bool:
@@ -52,12 +53,6 @@ def uses_credential_chain(consumer: ConsumerDefinition) -> bool:
 
 def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
     return "the AWS credential chain" if uses_credential_chain(consumer) else ""
-
-
-def _validate_url(text: str) -> str:
-    if not _URL.match(text):
-        raise ValueError
-    return text
 
 
 def _check_sqs_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
@@ -83,7 +78,7 @@ SESSION_TOKEN: Final = options.CONSUMER.add_option("sqs.session_token", value_ty
     Reference to the session token of temporary AWS credentials.""", since_format=2)  # fmt: skip
 
 SQS: Final = Destination(
-    "Amazon SQS", ("sqs",), "sqs://eu-central-1/123456789012/leads.fifo", _validate_url,
+    "Amazon SQS", ("sqs",), "sqs://eu-central-1/123456789012/leads.fifo", validator(_URL.match),
     (ENDPOINT, SESSION_TOKEN), _check_sqs_settings, "botocore", "aws",
     uses_credential_chain, _feature_needing_log_format_3,
 )  # fmt: skip

@@ -33,7 +33,7 @@ from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from crowd.config.destinations.sqs import Queue
+    from crowd.config.destinations.sqs import SQSQueueAddress
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
     from crowd.delivery.scheduling.outcome import AttemptResult
@@ -185,7 +185,7 @@ def classify_error(status: int, code: str, reason: str) -> AttemptFailure:
 
 class SQSSender:
     def __init__(
-        self, pool: Pool, definition: ConsumerDefinition, queue: Queue, host: str, path: str,
+        self, pool: Pool, definition: ConsumerDefinition, queue: SQSQueueAddress, host: str, path: str,
         keys: ConfiguredAWSKey | CredentialChain, wall_s: Callable[[], float],
     ) -> None:  # fmt: skip
         """Post to `path`, with `host` as the Host header. `wall_s` gives Unix time for signing."""

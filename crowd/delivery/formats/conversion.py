@@ -19,7 +19,7 @@ from crowd.model.selector import MessageView, Selector, UnreadableBodyError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.config.body_template import BodyTemplate
+    from crowd.config.value_types import BodyTemplate
     from crowd.model.message import Message
 
 _JSON: Final = b"application/json"

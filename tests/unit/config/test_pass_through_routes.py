@@ -81,7 +81,7 @@ def test_stored_catch_all_with_the_upstreams_response_gets_a_warning(warnings):
 def test_store_flag_stores_the_named_paths_and_keeps_host():
     flags = Options()
     flags.parseOptions(["--upstream", "http://api", "--store", "/leads", "--store=/a/<id>"])
-    configuration = single_node_config(flags["upstream"], store=flags.store)
+    configuration = single_node_config(flags["upstream"], stored_paths=flags.store)
     assert [route.path for route in configuration.routes] == ["/leads", "/a/<id>"]
     assert options.UPSTREAM_KEEP_HOST.value_in(*configuration.pass_through)
     assert options.KEEP_HOST.value_in(*configuration.consumers)
@@ -98,4 +98,4 @@ def test_store_flag_needs_upstream_and_a_path():
     with pytest.raises(UsageError, match="--store requires --upstream"):
         Options().parseOptions(["--config", "node.toml", "--store", "/leads"])
     with pytest.raises(ConfigurationError, match=r"--store: .*leads"):
-        single_node_config("http://api", store=["leads"])
+        single_node_config("http://api", stored_paths=["leads"])

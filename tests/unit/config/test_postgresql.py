@@ -25,7 +25,7 @@ def problems(*arguments, **more):
 @pytest.mark.parametrize(
     ("url", "found"),
     [
-        (POSTGRESQL.url, ("db.example", 5432, "shop")),
+        (POSTGRESQL.example_url, ("db.example", 5432, "shop")),
         ("postgresql://[::1]:5433/Caf%C3%A9%2F1", ("::1", 5433, "Café/1")),
     ],
 )

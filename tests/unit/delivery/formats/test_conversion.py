@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from crowd.config.body_template import BODY_CONVERSION
+from crowd.config.value_types import BODY_CONVERSION
 from crowd.delivery.formats.conversion import convert_body
 from crowd.model.body_search import DECODED_BYTES_MAX
 from crowd.model.errors import MalformedMessageError

@@ -16,7 +16,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from http.client import HTTPConnection, HTTPException
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException, HTTPResponse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -40,9 +41,7 @@ if TYPE_CHECKING:
 
 POST_INTERVAL_S: Final = 0.4
 RESPONSE_TIMEOUT_S: Final = 15.0
-"""Longer than a node's default quorum timeout, so that the node responds before the client gives
-up.
-"""
+"""Longer than a node's default quorum timeout, so that the node responds first."""
 
 DELIVERY_TIMEOUT_S: Final = 20.0
 """Time allowed for the last deliveries. The first retry follows after 1 s, the next after 2 s."""
@@ -88,11 +87,10 @@ class FailoverDemo:
         self, directory: Path, settings: NewClusterSettings, nodes: list[LocalNode], sink_log: Path
     ) -> None:
         self._directory = directory
-        self._plan = settings
+        self._settings = settings
         self._nodes = nodes
         self._deliveries = sink_log.open("rb")
         self._start_s = time.monotonic()
-        self._sent = 0
         self._pending: dict[str, PostedMessage] = {}
         self._done: set[str] = set()
         self._partial_line = b""
@@ -106,15 +104,16 @@ class FailoverDemo:
         span_s = float("inf") if duration_s is None else duration_s
         kill_at_s, restart_at_s = min(_KILL_AT_S, 0.3 * span_s), min(_RESTART_AT_S, 0.6 * span_s)
         restarted = False
+        sent = 0
         while (elapsed_s := self._elapsed_s()) < span_s:
             if self.killed is None and elapsed_s >= kill_at_s:
                 self._kill_leader()
             if self.killed is not None and not restarted and elapsed_s >= restart_at_s:
                 restarted = True
                 self.print_event("restarted", self.killed, "catching up from its peers")
-                self._nodes = start_stopped_nodes(self._directory, self._plan)
-            self._post_round_robin(SAMPLE_REQUESTS[self._sent % len(SAMPLE_REQUESTS)], self._sent)
-            self._sent += 1
+                self._nodes = start_stopped_nodes(self._directory, self._settings)
+            self._post_round_robin(SAMPLE_REQUESTS[sent % len(SAMPLE_REQUESTS)], sent)
+            sent += 1
             self._tail_sink_log(time.monotonic() + POST_INTERVAL_S)
 
     def wait_for_deliveries(self) -> bool:
@@ -142,23 +141,24 @@ class FailoverDemo:
                     "KILLED", node.name, "the leader, with kill -9; the other nodes keep serving"
                 )
 
-    def _post_round_robin(self, example: SampleRequest, first: int) -> None:
+    def _post_round_robin(self, request: SampleRequest, first_node_index: int) -> None:
         """Post a sample message to the next node that accepts a connection, round-robin."""
-        title = f"{example.method} {example.target}"
-        for number in range(first, first + len(self._nodes)):
+        title = f"{request.method} {request.target}"
+        for number in range(first_node_index, first_node_index + len(self._nodes)):
             node = self._nodes[number % len(self._nodes)]
             start_s = time.time()
             try:
-                status, message_id, text = _send_request(node, example)
+                response, text = _fetch_response_and_text(node, request)
             except ConnectionRefusedError:
                 self.print_event("down", node.name, "the producer retries on the next node")
                 continue
             except (OSError, HTTPException) as error:
                 self.print_event("no reply", node.name, f"{title}: {error}; its outcome is unknown")
                 return
-            if status != 200 or message_id is None:
+            message_id = response.getheader("Crowd-Message-Id")
+            if response.status != 200 or message_id is None:
                 self.rejected += 1
-                self.print_event("rejected", node.name, f"{title}: {status} {text}")
+                self.print_event("rejected", node.name, f"{title}: {response.status} {text}")
                 return
             self.accepted += 1
             self._pending[message_id] = PostedMessage(title, start_s)
@@ -196,17 +196,13 @@ class FailoverDemo:
         self.print_event("delivered", "", f"{title:<30} {after_ms:8.1f} ms  attempt {attempt}")
 
 
-def _send_request(node: LocalNode, example: SampleRequest) -> tuple[int, str | None, str]:
-    parts = urlsplit(node.http)
-    connection = HTTPConnection(parts.hostname or "", parts.port, timeout=RESPONSE_TIMEOUT_S)
-    try:
-        headers = {"Content-Type": example.content_type, "Accept": "application/json"}
-        connection.request(example.method, example.target, example.body, headers)
+def _fetch_response_and_text(node: LocalNode, request: SampleRequest) -> tuple[HTTPResponse, str]:
+    connection = HTTPConnection(urlsplit(node.http).netloc, timeout=RESPONSE_TIMEOUT_S)
+    with closing(connection):
+        headers = {"Content-Type": request.content_type, "Accept": "application/json"}
+        connection.request(request.method, request.target, request.body, headers)
         response = connection.getresponse()
-        text = response.read(1 << 16).decode("utf-8", "replace")
-        return response.status, response.getheader("Crowd-Message-Id"), text
-    finally:
-        connection.close()
+        return response, response.read(1 << 16).decode("utf-8", "replace")
 
 
 def find_free_base_port(preferred: int, nodes: int) -> int:
@@ -239,29 +235,29 @@ def run_demo(duration_s: float | None, port: int, directory: Path) -> int:
     """Run the demo with its files in `directory`; return the exit status."""
     port = find_free_base_port(port, _NODES)  # first, so that a failure leaves nothing to clean up
     sink, url = _start_sink(directory / "sink.log")
-    plan = NewClusterSettings(cluster="demo", nodes=_NODES, port=port, upstream=url)
+    settings = NewClusterSettings(cluster="demo", nodes=_NODES, port=port, upstream=url)
     try:
         print(f"starting three nodes, with their files in {directory}", flush=True)
-        nodes = start_cluster(directory, plan)
+        nodes = start_cluster(directory, settings)
         for node in nodes:
             print(f"node {node.name}: producers {node.http}, dashboard {node.admin}/", flush=True)
         print(f"consumer: {url}, which fails {FAIL_RATIO:.0%} of all attempts", flush=True)
-        demonstration = FailoverDemo(directory, plan, nodes, directory / "sink.log")
+        demo = FailoverDemo(directory, settings, nodes, directory / "sink.log")
         try:
-            demonstration.post_messages_and_kill_leader(duration_s)
+            demo.post_messages_and_kill_leader(duration_s)
         except KeyboardInterrupt:
-            demonstration.print_event("stopping", "", "waiting for the last deliveries")
-        all_delivered = demonstration.wait_for_deliveries()
+            demo.print_event("stopping", "", "waiting for the last deliveries")
+        all_delivered = demo.wait_for_deliveries()
     finally:
         stop_cluster(directory)
         sink.terminate()
         sink.wait()
     print(
-        f"{demonstration.accepted} accepted, {demonstration.delivered} of them delivered, "
-        f"{demonstration.rejected} rejected; leader killed: {demonstration.killed or 'none'}"
+        f"{demo.accepted} accepted, {demo.delivered} of them delivered, "
+        f"{demo.rejected} rejected; leader killed: {demo.killed or 'none'}"
     )
-    was_demonstrated = demonstration.killed is not None or duration_s is None
-    return 0 if all_delivered and demonstration.accepted and was_demonstrated else 1
+    was_demonstrated = demo.killed is not None or duration_s is None
+    return 0 if all_delivered and demo.accepted and was_demonstrated else 1
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

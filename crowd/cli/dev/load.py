@@ -17,7 +17,7 @@ import time
 from collections import deque
 from math import ceil
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
@@ -66,6 +66,13 @@ class LoadTestSettings(msgspec.Struct, frozen=True):
     numbered: bool = False
 
 
+class RequestTemplate(NamedTuple):
+    """A request's bytes around its sequence number. An unnumbered one is all in the first part."""
+
+    before_number: bytes
+    after_number: bytes
+
+
 def add_arguments(command: CommandParser) -> None:
     command.describe(
         "Generate HTTP load, and measure throughput and latency.",
@@ -110,7 +117,7 @@ def run_load(options: argparse.Namespace, generator: type[LoadGenerator] | None 
         raise UsageError(
             "--connections and --seconds must be positive, and --rate must not be negative"
         )
-    plan = LoadTestSettings(
+    settings = LoadTestSettings(
         targets=tuple(dict.fromkeys(options.url)),
         rate=options.rate,
         seconds=options.seconds,
@@ -124,7 +131,7 @@ def run_load(options: argparse.Namespace, generator: type[LoadGenerator] | None 
     )
     loop = EpollLoop()
     loop.install_signal_handlers()
-    load = (generator or LoadGenerator)(loop, plan, log=options.log)
+    load = (generator or LoadGenerator)(loop, settings, log=options.log)
     load.start()
     loop.run()
     report = load.finish()
@@ -162,11 +169,7 @@ def parse_target(url: str) -> LoadTarget:
     return LoadTarget(url, parts.hostname, parts.port or 80, parts.netloc, path)
 
 
-def build_request_template(settings: LoadTestSettings, target: LoadTarget) -> tuple[bytes, bytes]:
-    """Return the request bytes before and after the sequence number.
-
-    If requests are not numbered, the first part is the entire request.
-    """
+def build_request_template(settings: LoadTestSettings, target: LoadTarget) -> RequestTemplate:
     headers = {"Host": target.authority, "Content-Type": "application/json"}
     given = {name.lower() for name, _ in settings.headers}
     lines = [f"{name}: {value}" for name, value in headers.items() if name.lower() not in given]
@@ -174,8 +177,8 @@ def build_request_template(settings: LoadTestSettings, target: LoadTarget) -> tu
     lines.append(f"Content-Length: {len(settings.body)}")
     head = "\r\n".join([f"{settings.method} {target.path} HTTP/1.1", *lines])
     if settings.numbered:
-        return f"{head}\r\nX-Load-Number: ".encode(), b"\r\n\r\n" + settings.body
-    return f"{head}\r\n\r\n".encode() + settings.body, b""
+        return RequestTemplate(f"{head}\r\nX-Load-Number: ".encode(), b"\r\n\r\n" + settings.body)
+    return RequestTemplate(f"{head}\r\n\r\n".encode() + settings.body, b"")
 
 
 def resolve_host(host: str) -> str:
@@ -200,7 +203,7 @@ class LoadGenerator:
         # Resolve once, before the run: a lookup blocks the loop, and would be measured as latency.
         addresses = [(resolve(target.host), target.port) for target in settings.targets]
         self._loop = loop
-        self._plan = settings
+        self._settings = settings
         self._log = BufferedLog(log, loop) if log is not None else None
         self._idle: deque[LoadConnection] = deque()
         self._sent = 0
@@ -211,16 +214,16 @@ class LoadGenerator:
             LoadConnection(loop, self, index, addresses[index], capture_ids=log is not None)
             for index in indexes
         ]
-        self._parts = [build_request_template(settings, target) for target in settings.targets]
+        self._templates = [build_request_template(settings, target) for target in settings.targets]
 
     def start(self) -> None:
         self._start_s = self._loop.now_s()
-        self._end_s = self._start_s + self._plan.seconds
-        self._wall_s = time.time() - self._start_s
+        self._end_s = self._start_s + self._settings.seconds
+        self._unix_offset_s = time.time() - self._start_s
         self.stats.record_start_time(self._start_s)
         for connection in self._connections:
             connection.connect()
-        if self._plan.rate:
+        if self._settings.rate:
             self._on_send_timer()
         self._check_timeouts()
 
@@ -233,16 +236,18 @@ class LoadGenerator:
         return self.stats.build_report(self._loop.now_s())
 
     def build_request(self, target_index: int, number: int) -> bytes:
-        head, rest = self._parts[target_index]
+        head, rest = self._templates[target_index]
         return head + b"%d" % number + rest if rest else head
 
     # --- LoadConnectionCallbacks ----------------------------------------------------
 
     def on_connection_idle(self, connection: LoadConnection) -> None:
         """Send the next request on an idle connection, now or when it is due."""
-        if not self._plan.rate:
+        if not self._settings.rate:
             now_s = self._loop.now_s()
-            if self._check_time_and_count_limits(now_s):
+            if self._is_past_end_of_run(now_s):
+                self._stop_sending()
+            else:
                 self._send_request(connection, now_s)
             return
         self._idle.append(connection)
@@ -251,8 +256,8 @@ class LoadGenerator:
     def on_request_finished(self, connection: LoadConnection, outcome: RequestOutcome) -> None:
         self.stats.record_outcome(connection.target_index, outcome)
         if self._log is not None:
-            url = self._plan.targets[connection.target_index].url
-            self._log.write_line(outcome.to_log_line(self._wall_s, url))
+            url = self._settings.targets[connection.target_index].url
+            self._log.write_line(outcome.to_log_line(self._unix_offset_s, url))
         if not self._is_sending and self._is_idle():
             self._loop.stop()
 
@@ -261,17 +266,20 @@ class LoadGenerator:
     def _on_send_timer(self) -> None:
         self._send_due_requests()
         if self._is_sending:
-            next_s = self._start_s + self._sent / self._plan.rate
+            next_s = self._start_s + self._sent / self._settings.rate
             # If no connection is idle, the next response triggers the send and this timer only polls.
             wait_s = next_s if self._idle else max(next_s, self._loop.now_s() + 0.01)
             self._loop.call_at(wait_s, self._on_send_timer)
 
     def _send_due_requests(self) -> None:
         now_s = self._loop.now_s()
-        idle, rate = self._idle, self._plan.rate
+        idle, rate = self._idle, self._settings.rate
         while idle:
             due_s = self._start_s + self._sent / rate
-            if due_s > now_s or not self._check_time_and_count_limits(due_s):
+            if due_s > now_s:
+                return
+            if self._is_past_end_of_run(due_s):
+                self._stop_sending()
                 return
             connection = idle.popleft()
             if connection.usable:
@@ -281,12 +289,9 @@ class LoadGenerator:
         self._sent += 1
         connection.send(self.build_request(connection.target_index, self._sent), due_s)
 
-    def _check_time_and_count_limits(self, due_s: float) -> bool:
-        requests = self._plan.requests
-        if due_s < self._end_s and (requests is None or self._sent < requests):
-            return True
-        self._stop_sending()
-        return False
+    def _is_past_end_of_run(self, due_s: float) -> bool:
+        requests = self._settings.requests
+        return not (due_s < self._end_s and (requests is None or self._sent < requests))
 
     def _stop_sending(self) -> None:
         if self._is_sending:
@@ -303,20 +308,20 @@ class LoadGenerator:
         # In an open loop, requests that were due before the end may still be sent late: for up to
         # one timeout, and only if some target is reachable.
         connected = not all(connection.last_error for connection in self._connections)
-        grace_s = self._plan.timeout_s if self._plan.rate and connected else 0.0
+        grace_s = self._settings.timeout_s if self._settings.rate and connected else 0.0
         if now_s >= self._end_s + grace_s:
             self._count_unsent_requests()
             self._stop_sending()
         for connection in self._connections:
-            connection.check_timeout(now_s - self._plan.timeout_s)
+            connection.check_timeout(now_s - self._settings.timeout_s)
         self._loop.call_at(now_s + _TIMEOUT_CHECK_INTERVAL_S, self._check_timeouts)
 
     def _count_unsent_requests(self) -> None:
         """Count as failed the requests that the fixed rate made due but that got no connection."""
-        if self._is_sending and self._plan.rate:
-            due = ceil(self._plan.rate * self._plan.seconds)
-            if self._plan.requests is not None:
-                due = min(due, self._plan.requests)
+        if self._is_sending and self._settings.rate:
+            due = ceil(self._settings.rate * self._settings.seconds)
+            if self._settings.requests is not None:
+                due = min(due, self._settings.requests)
             self.stats.unsent = max(0, due - self._sent)
             self.stats.connection_errors = tuple(
                 sorted({connection.last_error for connection in self._connections} - {""})

@@ -44,9 +44,8 @@ class LoadConnection:
         self._owner = owner
         self.target_index = target_index
         self._address = address
-        self._callbacks = (
-            _MessageIdParserCallbacks(self) if capture_ids else _ResponseParserCallbacks(self)
-        )
+        if capture_ids:  # otherwise llhttp skips the headers, which saves most of the cost
+            self.on_header = self._capture_message_id
         self._socket: socket.socket | None = None
         self._unsent = b""
         self._due_s = 0.0
@@ -55,9 +54,9 @@ class LoadConnection:
         self.last_error = ""
         """The last connection error; empty while connected, or before the first result."""
         self._closed = False
-        self.complete = False
-        self.keeps_alive = False
-        self.message_id: str | None = None
+        self._is_response_complete = False
+        self._keeps_alive = False
+        self._message_id: str | None = None
 
     def connect(self) -> None:
         """Start connecting. Failed connections are retried until `close` is called."""
@@ -74,7 +73,7 @@ class LoadConnection:
         self._loop.watch(sock.fileno(), WRITE, self._on_connect_finished)
 
     def send(self, request: bytes, due_s: float) -> None:
-        """Send a request that was due at loop time `due_s`. The connection must be `usable`."""
+        """Send a request scheduled for monotonic time `due_s`. The connection must be `usable`."""
         assert self._socket is not None
         self.busy, self.usable, self._due_s = True, False, due_s
         try:
@@ -87,9 +86,9 @@ class LoadConnection:
             self._unsent = request[sent:]
             self._loop.watch(self._socket.fileno(), READ | WRITE, self._on_socket_event)
 
-    def check_timeout(self, before_s: float) -> None:
-        """Fail the request in flight if it was due before `before_s`."""
-        if self.busy and self._due_s < before_s:
+    def check_timeout(self, cutoff_s: float) -> None:
+        """Time out the request in flight if it was scheduled before monotonic time `cutoff_s`."""
+        if self.busy and self._due_s < cutoff_s:
             self._on_connection_lost("no answer in time")
 
     def close(self) -> None:
@@ -102,7 +101,7 @@ class LoadConnection:
         if failure:
             self._on_connection_lost(os.strerror(failure))
             return
-        self._parser = self._callbacks.parser = HttpResponseParser(self._callbacks)
+        self._parser = HttpResponseParser(self)
         self._loop.watch(self._socket.fileno(), READ, self._on_socket_event)
         self.usable, self.last_error = True, ""
         self._owner.on_connection_idle(self)
@@ -129,22 +128,31 @@ class LoadConnection:
         except (HttpParserError, HttpParserUpgrade):
             self._on_connection_lost("an answer that is not HTTP")
             return
-        if self.complete:
+        if self._is_response_complete:
             self._on_response_complete()
 
+    def on_message_complete(self) -> None:
+        """Note the end of a response. Called by llhttp, which then forgets its keep-alive flag."""
+        self._is_response_complete = True
+        self._keeps_alive = self._parser.should_keep_alive()
+
+    def _capture_message_id(self, name: bytes, value: bytes) -> None:
+        if len(name) == 16 and name.lower() == b"crowd-message-id":
+            self._message_id = value.decode("latin-1")
+
     def _on_response_complete(self) -> None:
-        self.complete = False
+        self._is_response_complete = False
         status = self._parser.get_status_code()
         if status == 100:
             return
         if not self.busy:
             self._on_connection_lost("an answer to no request")
             return
-        keep = self.keeps_alive and not self._unsent
+        keep = self._keeps_alive and not self._unsent
         self.busy = False
         now_s = self._loop.now_s()
-        outcome = RequestOutcome(now_s, now_s - self._due_s, status, self.message_id, None)
-        self.message_id = None
+        outcome = RequestOutcome(now_s, now_s - self._due_s, status, self._message_id, None)
+        self._message_id = None
         if not keep:
             self._close_socket()
             self._owner.on_request_finished(self, outcome)
@@ -168,30 +176,9 @@ class LoadConnection:
 
     def _close_socket(self) -> None:
         self.usable = False
-        self.complete = False
+        self._is_response_complete = False
         self._unsent = b""
         sock, self._socket = self._socket, None
         if sock is not None:
             self._loop.unwatch(sock.fileno())
             sock.close()
-
-
-class _ResponseParserCallbacks:
-    """Callbacks for the HTTP parser (llhttp) that detect only the end of a response."""
-
-    parser: HttpResponseParser
-
-    def __init__(self, connection: LoadConnection) -> None:
-        self._connection = connection
-
-    def on_message_complete(self) -> None:
-        self._connection.complete = True
-        self._connection.keeps_alive = self.parser.should_keep_alive()  # reset after this callback
-
-
-class _MessageIdParserCallbacks(_ResponseParserCallbacks):
-    """Callbacks for the HTTP parser (llhttp) that also capture a response's message id header."""
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        if len(name) == 16 and name.lower() == b"crowd-message-id":
-            self._connection.message_id = value.decode("latin-1")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from array import array
+from collections import Counter
 from typing import Any, Final
 
 import msgspec
@@ -67,12 +68,12 @@ class Histogram:
 
 
 class RequestOutcome(msgspec.Struct, frozen=True, gc=False):
-    """The result of one load-test request: latency, and status or error. ``now_s`` is loop time.
+    """The result of one load-test request, which ended at monotonic time ``finished_s``.
 
     If there was no response, ``status`` is 0 and ``error`` gives the reason.
     """
 
-    now_s: float
+    finished_s: float
     latency_s: float
     status: int
     message_id: str | None
@@ -82,10 +83,10 @@ class RequestOutcome(msgspec.Struct, frozen=True, gc=False):
     def succeeded(self) -> bool:
         return 200 <= self.status < 300
 
-    def to_log_line(self, wall_s: float, url: str) -> bytes:
-        """Return a JSON log line. `wall_s` is the offset from loop time to Unix time."""
+    def to_log_line(self, unix_offset_s: float, url: str) -> bytes:
+        """Format the request to `url` as JSON. `unix_offset_s` is Unix time minus monotonic time."""
         content: dict[str, Any] = {
-            "time": round(self.now_s + wall_s, 6),
+            "time": round(self.finished_s + unix_offset_s, 6),
             "id": self.message_id,
             "status": self.status,
             "latency": round(self.latency_s, 6),
@@ -130,40 +131,41 @@ class LoadStats:
         self._urls = urls
         self._succeeded = [0] * len(urls)
         self._failed = [0] * len(urls)
-        self._statuses: dict[int, int] = {}
-        self._errors: dict[str, int] = {}
+        self._statuses: Counter[int] = Counter()
+        self._errors: Counter[str] = Counter()
         self._latencies = Histogram()
-        self._pause_s = 0.0
+        self._longest_pause_s = 0.0
         self._end_s: float | None = None
         self.unsent = 0
         self.connection_errors: tuple[str, ...] = ()
 
     def record_start_time(self, now_s: float) -> None:
-        self._begin_s = self._last_s = now_s
+        self._begin_s = self._last_success_s = now_s
 
     def mark_end_of_sending(self, now_s: float) -> None:
         """Mark the end of sending. Idle time after it does not count as a pause."""
         self._end_s = now_s
 
     def record_outcome(self, target_index: int, outcome: RequestOutcome) -> None:
-        status = outcome.status
-        self._statuses[status] = self._statuses.get(status, 0) + 1
+        self._statuses[outcome.status] += 1
         if outcome.succeeded:
             self._succeeded[target_index] += 1
             self._latencies.record(int(outcome.latency_s * 1e6))
-            self._pause_s = max(self._pause_s, outcome.now_s - self._last_s)
-            self._last_s = outcome.now_s
+            self._longest_pause_s = max(
+                self._longest_pause_s, outcome.finished_s - self._last_success_s
+            )
+            self._last_success_s = outcome.finished_s
             return
         self._failed[target_index] += 1
         if outcome.error is not None:
-            self._errors[outcome.error] = self._errors.get(outcome.error, 0) + 1
+            self._errors[outcome.error] += 1
 
     def build_report(self, now_s: float) -> LoadReport:
         """Return the results, excluding requests that are still in flight."""
         end_s = now_s if self._end_s is None else self._end_s
         succeeded, failed = sum(self._succeeded), sum(self._failed) + self.unsent
         # Responses that arrive after the end of sending are counted, so their time is too.
-        seconds = max(end_s, self._last_s) - self._begin_s
+        seconds = max(end_s, self._last_success_s) - self._begin_s
         latencies = self._latencies
 
         def percentile_ms(percent: float) -> float:
@@ -183,7 +185,7 @@ class LoadStats:
             p95_ms=percentile_ms(95),
             p99_ms=percentile_ms(99),
             max_ms=round(latencies.max_us / 1e3, 3),
-            longest_pause_s=round(max(self._pause_s, end_s - self._last_s), 3),
+            longest_pause_s=round(max(self._longest_pause_s, end_s - self._last_success_s), 3),
             statuses={str(status): count for status, count in sorted(self._statuses.items())},
             errors=dict(sorted(self._errors.items())),
             urls={

@@ -25,7 +25,6 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-import crowd
 from crowd.cli.arguments import parse_port
 from crowd.cli.cluster_status import fetch_statuses_concurrently
 from crowd.cli.commands.init import (
@@ -38,6 +37,7 @@ from crowd.config.encoding import decode_text_file
 from crowd.config.loader import load_file
 from crowd.config.value_types import admin_url
 from crowd.model.errors import ConfigurationError, CrowdError
+from crowd.sockets.child_process import child_environment
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -90,9 +90,8 @@ def start_stopped_nodes(directory: Path, settings: NewClusterSettings) -> list[L
     directory.mkdir(parents=True, exist_ok=True)
     with _lock_directory(directory):
         if not list_config_files(directory):
-            for each in assign_node_names_and_ports(
-                settings
-            ):  # before writing, so a retry can use other ports
+            # Check before writing, so that a retry can use other ports.
+            for each in assign_node_names_and_ports(settings):
                 _require_free_ports(each.name, (each.port, each.port + 2))
             write_cluster_files(directory, settings)
         nodes = [_load_node(config) for config in list_config_files(directory)]
@@ -129,7 +128,7 @@ def list_config_files(directory: Path) -> list[Path]:
 
 def is_running(node: LocalNode) -> bool:
     """Return whether the node's PID is alive and still belongs to that node."""
-    return bool(node.pid) and _is_node_process(node.pid, node.config)
+    return _is_node_process(node.pid, node.config)
 
 
 def _load_node(config: Path) -> LocalNode:
@@ -150,13 +149,10 @@ def _spawn_node(node: LocalNode) -> LocalNode:
     """Start a node in its own session, so that it outlives this process."""
     config = Path(node.config)
     twistd = Path(sys.executable).with_name("twistd")
-    root = str(Path(crowd.__file__).parents[1])
-    paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
     with config.with_suffix(".log").open("ab") as log:
         process = subprocess.Popen(  # noqa: S603 - runs crowd itself, with a generated path
             [sys.executable, str(twistd), "-n", "--pidfile=", "crowd", "--config", str(config)],
-            stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment,
+            stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=child_environment(),
             cwd=config.parent, start_new_session=True,
         )  # fmt: skip
     config.with_suffix(".pid").write_text(f"{process.pid}\n")

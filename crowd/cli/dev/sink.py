@@ -12,8 +12,10 @@ import hashlib
 import random
 import socket
 import time
+from collections import Counter
+from functools import cache
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
@@ -95,12 +97,14 @@ def add_arguments(command: CommandParser) -> None:
 
 def run_sink(options: argparse.Namespace, server: type[HTTPSinkServer] | None = None) -> int:
     """Run a sink until SIGINT or SIGTERM; return the exit status."""
-    plan = SinkResponseSettings(options.status, options.fail, options.delay, options.fail_status)
+    settings = SinkResponseSettings(
+        options.status, options.fail, options.delay, options.fail_status
+    )
     host, port, log = options.host, options.port, options.log
     loop = EpollLoop()
     loop.install_signal_handlers()
     try:
-        sink = (server or HTTPSinkServer)(loop, plan, host=host, port=port, log=log)
+        sink = (server or HTTPSinkServer)(loop, settings, host=host, port=port, log=log)
     except OSError as error:
         address = f"{host}:{port}" if log is None else f"{host}:{port} or write {log}"
         print_line(f"cannot listen on {address}: {error.strerror}")
@@ -127,25 +131,23 @@ def _parse_status_code(text: str) -> int:
     return int(text)
 
 
-class RequestReader:
-    """Request parser for one connection. No I/O.
+class RespondCallback(Protocol):
+    def __call__(self, status: int, keep_alive: bool, record: RecordedRequest | None) -> None: ...  # noqa: FBT001
 
-    For each complete request, `on_request` is called with the chosen status, whether to keep the
-    connection open, and the record. The record is None if `recording` is off, which saves most of
-    the cost.
+
+class RequestReader:
+    """Request parser for one connection, which calls `respond` for each request. No I/O.
+
+    It detects only the end of a request, which saves most of the cost. The ``on_...`` methods are
+    llhttp callbacks.
     """
 
-    def __init__(
-        self, choose_status: Callable[[], int], on_request: Callable[[int, bool, RecordedRequest | None], None],
-        *, recording: bool,
-    ) -> None:  # fmt: skip
-        self._choose_response_status = choose_status
-        self._on_request = on_request
-        self._parser = HttpRequestParser(
-            _RecordingParserCallbacks(self) if recording else _CountOnlyParserCallbacks(self)
-        )
+    def __init__(self, choose_status: Callable[[], int], respond: RespondCallback) -> None:
+        self._choose_status = choose_status
+        self._respond = respond
+        self._parser = HttpRequestParser(self)
 
-    def feed(self, data: bytes) -> bool:
+    def try_parse(self, data: bytes) -> bool:
         """Parse received bytes; return False if they are invalid and the connection must close."""
         try:
             self._parser.feed_data(data)
@@ -153,39 +155,16 @@ class RequestReader:
             return False
         return True
 
-    def on_recorded_request(
-        self, target: bytes, headers: list[tuple[bytes, bytes]], digest: str
-    ) -> None:
-        status = self._choose_response_status()
-        decoded = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
-        ids = (value for name, value in decoded if name.lower() == "crowd-message-id")
-        record = RecordedRequest(
-            time.time(), next(ids, None), self._parser.get_method().decode("latin-1"),
-            target.decode("latin-1"), decoded, digest, status,
-        )  # fmt: skip
-        self._on_request(status, self._parser.should_keep_alive(), record)
-
-    def on_request_without_logging(self) -> None:
-        self._on_request(self._choose_response_status(), self._parser.should_keep_alive(), None)
+    def on_message_complete(self) -> None:
+        self._respond(self._choose_status(), self._parser.should_keep_alive(), None)
 
 
-class _CountOnlyParserCallbacks:
-    """Callbacks for the HTTP parser (llhttp) that detect only the end of a request."""
-
-    def __init__(self, reader: RequestReader) -> None:
-        self.on_message_complete = reader.on_request_without_logging
-
-
-class _RecordingParserCallbacks:
-    """Callbacks for the HTTP parser (llhttp) that record a request's URL, headers and body hash."""
-
-    def __init__(self, reader: RequestReader) -> None:
-        self._reader = reader
-        self.on_message_begin()
+class RecordingRequestReader(RequestReader):
+    """Request parser that also passes each request's target, headers and body hash to `respond`."""
 
     def on_message_begin(self) -> None:
         self._target = b""
-        self._headers: list[tuple[bytes, bytes]] = []
+        self._headers: list[tuple[str, str]] = []
         self._header_bytes = 0
         self._hash = hashlib.sha256()
 
@@ -196,15 +175,22 @@ class _RecordingParserCallbacks:
         self._header_bytes += len(name) + len(value)
         if self._header_bytes > HEADER_BYTES_MAX:
             raise ValueError("headers too large")
-        self._headers.append((name, value))
+        self._headers.append((name.decode("latin-1"), value.decode("latin-1")))
 
     def on_body(self, body: bytes) -> None:
         self._hash.update(body)
 
     def on_message_complete(self) -> None:
-        self._reader.on_recorded_request(self._target, self._headers, self._hash.hexdigest())
+        status = self._choose_status()
+        ids = (value for name, value in self._headers if name.lower() == "crowd-message-id")
+        record = RecordedRequest(
+            time.time(), next(ids, None), self._parser.get_method().decode("latin-1"),
+            self._target.decode("latin-1"), self._headers, self._hash.hexdigest(), status,
+        )  # fmt: skip
+        self._respond(status, self._parser.should_keep_alive(), record)
 
 
+@cache
 def encode_response(status: int, *, keep_alive: bool) -> bytes:
     try:
         phrase = HTTPStatus(status).phrase
@@ -222,13 +208,12 @@ class HTTPSinkServer:
         log: str | None = None, rng: random.Random | None = None,
     ) -> None:  # fmt: skip
         self.loop = loop
-        self.plan = settings
-        self.statuses: dict[int, int] = {}
+        self.settings = settings
+        self.statuses: Counter[int] = Counter()
         self._rng = rng or random.Random()  # noqa: S311 - not used for security
         self._log = BufferedLog(log, loop) if log is not None else None
         self._encode = msgspec.json.Encoder().encode
-        self._responses: dict[tuple[int, bool], bytes] = {}
-        self._connections: set[_Connection] = set()
+        self.connections: set[_SinkConnection] = set()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, port), family=family, backlog=1_024)
         self._listener.setblocking(False)
@@ -236,19 +221,16 @@ class HTTPSinkServer:
         loop.watch(self._listener.fileno(), READ, self._accept)
 
     def close(self) -> None:
-        for connection in list(self._connections):
+        for connection in list(self.connections):
             connection.close()
         self.loop.unwatch(self._listener.fileno())
         self._listener.close()
         if self._log is not None:
             self._log.close()
 
-    def create_request_reader(
-        self, on_request: Callable[[int, bool, RecordedRequest | None], None]
-    ) -> RequestReader:
-        return RequestReader(
-            self._choose_response_status, on_request, recording=self._log is not None
-        )
+    def create_request_reader(self, respond: RespondCallback) -> RequestReader:
+        reader_class = RequestReader if self._log is None else RecordingRequestReader
+        return reader_class(self._choose_response_status, respond)
 
     def record_and_build_response(
         self,
@@ -257,23 +239,15 @@ class HTTPSinkServer:
         record: RecordedRequest | None,
     ) -> bytes:
         """Count and log one request; return the encoded response."""
-        self.statuses[status] = self.statuses.get(status, 0) + 1
+        self.statuses[status] += 1
         if record is not None and self._log is not None:
             self._log.write_line(self._encode(record))
-        response = self._responses.get((status, keep_alive))
-        if response is None:
-            response = self._responses[status, keep_alive] = encode_response(
-                status, keep_alive=keep_alive
-            )
-        return response
-
-    def remove_connection(self, connection: _Connection) -> None:
-        self._connections.discard(connection)
+        return encode_response(status, keep_alive=keep_alive)
 
     def _choose_response_status(self) -> int:
-        if self.plan.fail_ratio and self._rng.random() < self.plan.fail_ratio:
-            return self.plan.fail_status
-        return self.plan.status
+        if self.settings.fail_ratio and self._rng.random() < self.settings.fail_ratio:
+            return self.settings.fail_status
+        return self.settings.status
 
     def _accept(self, _: int) -> None:
         try:
@@ -281,12 +255,12 @@ class HTTPSinkServer:
                 accepted, _address = self._listener.accept()
                 accepted.setblocking(False)
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                self._connections.add(_Connection(self, accepted))
+                self.connections.add(_SinkConnection(self, accepted))
         except BlockingIOError:
             return  # no more pending connections
 
 
-class _Connection:
+class _SinkConnection:
     """One client connection. Responses stay in order because all have the same delay."""
 
     def __init__(self, sink: HTTPSinkServer, accepted: socket.socket) -> None:
@@ -304,23 +278,23 @@ class _Connection:
             self._sink.loop.unwatch(self._fd)
             self._fd = -1
             self._socket.close()
-            self._sink.remove_connection(self)
+            self._sink.connections.discard(self)
 
     def _on_socket_event(self, events: int) -> None:
         try:
             if events & WRITE:
-                self._flush_output()
+                self._send_buffered_responses()
                 return
             data = self._socket.recv(_READ_BYTES)
         except ConnectionError:
             data = b""
         if not data:
             self.close()
-        elif not self._reader.feed(data):
+        elif not self._reader.try_parse(data):
             self._closing = True
             self._write(encode_response(400, keep_alive=False))
         elif self._out:
-            self._flush_output()
+            self._send_buffered_responses()
 
     def _queue_response(
         self,
@@ -329,7 +303,7 @@ class _Connection:
         record: RecordedRequest | None,
     ) -> None:
         response = self._sink.record_and_build_response(status, keep_alive, record)
-        delay_s = self._sink.plan.delay_s
+        delay_s = self._sink.settings.delay_s
         if delay_s:
             due_s = self._sink.loop.now_s() + delay_s
             self._sink.loop.call_at(
@@ -346,9 +320,9 @@ class _Connection:
 
     def _write(self, response: bytes) -> None:
         self._out += response
-        self._flush_output()
+        self._send_buffered_responses()
 
-    def _flush_output(self) -> None:
+    def _send_buffered_responses(self) -> None:
         try:
             sent = self._socket.send(self._out)
         except BlockingIOError:

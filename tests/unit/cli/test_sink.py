@@ -13,7 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.cli.dev.epoll_loop import READ, EpollLoop
-from crowd.cli.dev.sink import HTTPSinkServer, RequestReader, SinkResponseSettings, encode_response
+from crowd.cli.dev.sink import (
+    HTTPSinkServer,
+    RecordingRequestReader,
+    RequestReader,
+    SinkResponseSettings,
+    encode_response,
+)
 
 REQUEST = (
     b"POST /a%2fb?x=[1] HTTP/1.1\r\nHost: h\r\nCROWD-Message-ID: t-1\r\nX-a: 1\r\nx-A: 2\r\n"
@@ -36,12 +42,12 @@ class Responses:
 @given(st.lists(st.integers(1, len(REQUEST) * 2), max_size=6))
 def test_request_is_parsed_identically_however_it_is_split(cuts):
     responses = Responses()
-    reader = RequestReader(lambda: 200, responses, recording=True)
+    reader = RecordingRequestReader(lambda: 200, responses)
     stream = REQUEST * 2
     edges = [0, *sorted(cuts), len(stream)]
     for begin, end in pairwise(edges):
         if begin < end:
-            assert reader.feed(stream[begin:end])
+            assert reader.try_parse(stream[begin:end])
     assert len(responses.records) == 2
     for status, record in responses.records:
         assert status == record.status == 200
@@ -52,8 +58,8 @@ def test_request_is_parsed_identically_however_it_is_split(cuts):
 
 def test_without_a_log_requests_are_only_counted():
     responses = Responses()
-    reader = RequestReader(lambda: 503, responses, recording=False)
-    assert reader.feed(REQUEST + b"GET / HTTP/1.0\r\n\r\n")
+    reader = RequestReader(lambda: 503, responses)
+    assert reader.try_parse(REQUEST + b"GET / HTTP/1.0\r\n\r\n")
     assert responses.records == [(503, None), (503, None)]
     assert responses.kept == [True, False]
 
@@ -62,12 +68,12 @@ def test_without_a_log_requests_are_only_counted():
     "data", [b"nonsense\r\n\r\n", b"GET / HTTP/1.1\r\nX: " + b"a" * (2 << 20) + b"\r\n\r\n"]
 )
 def test_invalid_request_closes_the_connection(data):
-    assert not RequestReader(lambda: 200, Responses(), recording=True).feed(data)
+    assert not RecordingRequestReader(lambda: 200, Responses()).try_parse(data)
 
 
 @given(st.binary())
 def test_arbitrary_bytes_never_raise(data):
-    assert RequestReader(lambda: 200, Responses(), recording=True).feed(data) in {True, False}
+    assert RecordingRequestReader(lambda: 200, Responses()).try_parse(data) in {True, False}
 
 
 def test_responses_have_content_length_and_connection_close_when_last():

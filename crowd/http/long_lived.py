@@ -5,10 +5,12 @@ See RFC 6455, 5.2 and 7.4.1, and the HTML standard, 9.2.5. No payload is buffere
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+_BytesScanned: TypeAlias = int
 
 GOING_AWAY: Final = b"\x88\x02\x03\xe9"
 """A server's Close frame with status 1001, "going away"."""
@@ -45,7 +47,7 @@ class WebSocketFrameTracker:
     def at_boundary(self) -> bool:
         return not (self._header or self._payload_bytes_left)
 
-    def feed(self, data: bytes, *, stop_at_boundary: bool = False) -> int:
+    def feed(self, data: bytes, *, stop_at_boundary: bool = False) -> _BytesScanned:
         """Scan `data`, or only up to the next frame boundary; return the bytes scanned."""
         offset = 0
         while offset < len(data) and not (stop_at_boundary and self.at_boundary):

@@ -24,25 +24,30 @@ _CHUNK_BYTES: Final = 256 * 1024
 
 
 def serve_requests(
-    connection: socket.socket, request_type: type[Any], handle: Callable[[Any], msgspec.Struct]
+    connection: socket.socket,
+    request_type: type[Any],
+    handle_request: Callable[[Any], msgspec.Struct],
 ) -> None:
-    """Decode each request on `connection` as `request_type` and respond with `handle`, until end of file."""
+    """Respond to each request, decoded as `request_type`, until `connection` is closed."""
     frames = FrameDecoder()
     decode = msgspec.msgpack.Decoder(request_type).decode
     while chunk := connection.recv(_CHUNK_BYTES):
         for frame in frames.feed(chunk):
-            connection.sendall(encode_frame(msgspec.msgpack.encode(handle(decode(frame)))))
+            connection.sendall(encode_frame(msgspec.msgpack.encode(handle_request(decode(frame)))))
 
 
 def run_helper_process(
-    request_type: type[Any], handle: Callable[[Any], msgspec.Struct], nice: int
+    request_type: type[Any], handle_request: Callable[[Any], msgspec.Struct], niceness: int
 ) -> int:
-    """Serve the parent over standard input, ignoring terminal signals, which the parent handles."""
+    """Serve the parent's requests at a lower CPU priority until it exits; return exit status 0.
+
+    Terminal signals are ignored, because the parent handles them.
+    """
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    os.nice(nice)
+    os.nice(niceness)
     with socket.socket(fileno=0) as connection, suppress(ConnectionError):  # the parent has exited
-        serve_requests(connection, request_type, handle)
+        serve_requests(connection, request_type, handle_request)
     return 0
 
 

@@ -2,7 +2,7 @@
 
 A frame is a 4-byte big-endian length followed by that many bytes. An empty frame is a keep-alive.
 An excessive length is rejected as soon as the prefix arrives, before any of the frame is buffered,
-so an untrusted peer that claims 4 GiB costs no memory (I7).
+so an untrusted peer that claims 4 GiB costs no memory.
 """
 
 from __future__ import annotations
@@ -70,23 +70,6 @@ class FrameDecoder:
             self._chunks.clear()
             self.buffered_bytes = 0
         # Frames usually arrive complete and are sliced from `data` without an extra copy.
-        frames, used = self._split_frames(data)
-        if used < len(data):
-            self._buffer_partial_frame(data[used:])
-        return frames
-
-    def _buffer_partial_frame(self, data: bytes) -> None:
-        self.buffered_bytes += len(data)
-        chunks = self._chunks
-        if len(data) >= _SMALL_BYTES:
-            chunks.append(data)
-        elif chunks and type(chunks[-1]) is bytearray and len(chunks[-1]) < _COALESCE_BYTES:
-            chunks[-1] += data
-        else:
-            chunks.append(bytearray(data))
-
-    def _split_frames(self, data: bytes) -> tuple[list[bytes], int]:
-        """Return the complete frames at the start of `data`, and the number of bytes consumed."""
         frames: list[bytes] = []
         start, end = 0, len(data)
         self._needed_bytes = LENGTH_BYTES
@@ -104,4 +87,16 @@ class FrameDecoder:
             frames.append(data[body : body + length])
             start = body + length
             self._next_bytes_max = self._bytes_max
-        return frames, start
+        if start < end:
+            self._buffer_partial_frame(data[start:])
+        return frames
+
+    def _buffer_partial_frame(self, data: bytes) -> None:
+        self.buffered_bytes += len(data)
+        chunks = self._chunks
+        if len(data) >= _SMALL_BYTES:
+            chunks.append(data)
+        elif chunks and type(chunks[-1]) is bytearray and len(chunks[-1]) < _COALESCE_BYTES:
+            chunks[-1] += data
+        else:
+            chunks.append(bytearray(data))

@@ -100,21 +100,20 @@ def make_certificate_options(
     chain: Sequence[x509.Certificate] = (),
     key: Any = None,
     authorities: Sequence[x509.Certificate] | None = None,
-    **others: Any,
+    **twisted_options: Any,
 ) -> Any:
     """Return Twisted CertificateOptions that present `chain`, if any, and trust `authorities`.
 
-    `others` are passed to CertificateOptions. Its defaults disable session tickets and the session
-    cache, so every connection is fully authenticated. Raises ValueError if OpenSSL rejects the
-    certificate.
+    The defaults of `twisted_options` disable session tickets and the session cache, so every
+    connection is fully authenticated. Raises ValueError if OpenSSL rejects the certificate.
     """
     if authorities is not None:
         trust_root: Any = trustRootFromCertificates  # this and `Certificate` are untyped
         wrapped: Any = Certificate
-        others["trustRoot"] = trust_root(
+        twisted_options["trustRoot"] = trust_root(
             [wrapped(X509.from_cryptography(each)) for each in authorities]
         )
-    options = CertificateOptions(**others)
+    options = CertificateOptions(**twisted_options)
     if chain:
         # Set these on the context, not the options: the options pass on pyOpenSSL's certificate and
         # key types, while pyOpenSSL expects those of cryptography.

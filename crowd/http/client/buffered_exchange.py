@@ -33,7 +33,6 @@ ERROR_BODY_BYTES_MAX: Final = 1_024
 _RETRY_AFTER: Final = b"retry-after"
 _KEPT_HEADERS: Final = frozenset({_RETRY_AFTER, b"date", b"location"})
 
-
 SMALL_RESPONSE_BYTES: Final = 1 << 20
 """A response up to this size needs no slot: 32 MiB in all at the default concurrency."""
 
@@ -44,22 +43,21 @@ LARGE_RESPONSES_MAX: Final = 2
 class LargeResponseSemaphore:
     """Semaphore that limits how many large responses of one consumer are buffered at a time.
 
-    Only `LARGE_RESPONSES_MAX` responses may grow beyond `SMALL_RESPONSE_BYTES`.
-
-    The other connections stop reading. A slot's holder has a deadline, so none waits forever.
+    Only `LARGE_RESPONSES_MAX` responses may grow beyond `SMALL_RESPONSE_BYTES`. The other
+    connections stop reading. A slot's holder has a deadline, so none waits forever.
     """
 
     def __init__(self) -> None:
         self._queue: list[ClientConnection] = []
 
-    def acquire(self, connection: ClientConnection) -> None:
+    def acquire_slot_or_pause(self, connection: ClientConnection) -> None:
         """Let the connection buffer a large response, or pause it until it may. Idempotent."""
         if connection not in self._queue:
             self._queue.append(connection)
             if len(self._queue) > LARGE_RESPONSES_MAX:
                 connection.pause_reading()
 
-    def release(self, connection: ClientConnection) -> None:
+    def release_slot(self, connection: ClientConnection) -> None:
         """Free the connection's slot, or remove the connection from the queue."""
         if connection in self._queue:
             held_slot = self._queue.index(connection) < LARGE_RESPONSES_MAX
@@ -136,11 +134,11 @@ class BufferedExchange(Exchange):
             reason = f"the response headers exceed {RESPONSE_BYTES_MAX:,} bytes"
             connection.abort_with_error(FailureKind.MALFORMED, reason)
         elif self.slots is not None and self._body_bytes > SMALL_RESPONSE_BYTES:
-            self.slots.acquire(connection)
+            self.slots.acquire_slot_or_pause(connection)
 
     def _exceeds_size_limit(self, connection: ClientConnection) -> bool:
-        """Return whether the response is too large. An awaited body's chunk framing is free."""
-        if self.awaited and connection.head_complete:
+        """Return whether so much of the response has arrived that the rest must not be read."""
+        if self.awaited and connection.head_complete:  # allow as much again for chunk framing
             return (
                 self._is_truncated or connection.received > RESPONSE_BYTES_MAX + 2 * self.body_max
             )
@@ -173,27 +171,31 @@ class BufferedExchange(Exchange):
         self._body_bytes += len(data)
 
     def on_connection_error(self, connection: ClientConnection, error: AttemptFailedError) -> None:
-        """Succeed with the partial response if it decides the delivery; otherwise fail."""
-        if connection.is_complete or self._is_body_optional(connection):
+        """Fail with `error`, unless the part of the response that the caller needs has arrived."""
+        if connection.is_complete or self._is_partial_response_usable(connection):
             self.succeed(self._build_response(connection))
         else:
             self.fail(error)
 
     def on_response_still_pending(self, connection: ClientConnection) -> None:
-        """Finish without waiting for a slow body, unless it is needed, as an error's text is."""
-        if connection.status < 400 and not self.awaited and self._is_body_optional(connection):
+        """Report a success or redirect now if only its body is outstanding and is not needed."""
+        if (
+            connection.status < 400
+            and not self.awaited
+            and self._is_partial_response_usable(connection)
+        ):
             self.succeed(self._build_response(connection))
         elif self.on_slow_body is not None and connection.status // 100 == 2:
             self.on_slow_body()
 
-    def _is_body_optional(self, connection: ClientConnection) -> bool:
+    def _is_partial_response_usable(self, connection: ClientConnection) -> bool:
         is_enough = connection.status >= 300 or self.awaited or not self.body_max
         return connection.head_complete and is_enough
 
     def _build_response(self, connection: ClientConnection) -> BufferedResponse:
-        """Return the response received so far, and free its large-response slot."""
+        """Return the response received so far, and let another connection buffer a large one."""
         if self.slots is not None:
-            self.slots.release(connection)
+            self.slots.release_slot(connection)
         body, self._body = b"".join(self._body or ()), None
         return BufferedResponse(
             connection, body, is_complete=connection.is_complete and not self._is_truncated

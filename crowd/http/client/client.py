@@ -68,7 +68,7 @@ class _SerializedURL(EncodedURL):
 
 
 def _parse_method_and_target(head: bytes) -> tuple[str, str]:
-    """Percent-encode non-ASCII bytes for treq. The original bytes are still what is sent."""
+    """Parse a request line for treq, percent-encoding non-ASCII bytes. `head` is sent as it is."""
     line = head[: head.index(b" HTTP/1.1\r\n")]
     text = line.decode() if line.isascii() else quote_from_bytes(line, string.punctuation + " ")
     method, _, target = text.partition(" ")

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import httptools
 from twisted.internet.error import ConnectionDone
 from twisted.internet.interfaces import IHandshakeListener
-from twisted.internet.protocol import Protocol as TwistedProtocol
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 from twisted.web.client import ResponseDone
@@ -25,6 +24,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.proxy_headers import has_header
 from crowd.http.client.tls import describe_tls_error, is_client_certificate_rejected
 from crowd.model.errors import AttemptFailedError
+from crowd.sockets.direct_write import DirectWriteProtocol
 from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.http.client.proxy_headers import Header
+    from crowd.model.clock import Clock
 
 TRANSFER_ENCODING: Final = b"transfer-encoding"
 _FRAMING: Final = frozenset({b"content-length", TRANSFER_ENCODING})
@@ -103,7 +104,7 @@ class Exchange:
     is_duplex = False
     """Whether more than `head` and `body` may follow, so that `on_request_sent` must be called."""
     is_websocket = False
-    """Whether 101 (Switching Protocols) is a final response."""
+    """Whether this is a WebSocket handshake, so that 101 (Switching Protocols) ends it."""
     idle_s_max = float("inf")
     """Maximum idle time of a connection that this exchange may reuse."""
 
@@ -122,7 +123,7 @@ class Exchange:
         raise NotImplementedError
 
     def on_response_still_pending(self, connection: ClientConnection) -> None:
-        """Periodic hook, called each time the pool checks timeouts while this is in flight."""
+        """React to a slow response. Called at least twice a second until it ends or times out."""
 
     def succeed(self, response: Any) -> None:
         deferred, self.deferred = self.deferred, None
@@ -138,7 +139,11 @@ class Exchange:
 class ClientConnectionPool(Protocol):
     """Interface of the connection pool, to which a connection reports its state changes."""
 
-    def new_deadline_s(self) -> float: ...
+    clock: Clock
+    timeout_s: float
+    secure: bool
+    record_time: Callable[[float], None] | None
+
     def on_connection_ready(self, connection: ClientConnection) -> None: ...
     def on_connection_released(
         self, connection: ClientConnection, exchange: Exchange | None
@@ -150,14 +155,13 @@ class ClientConnectionPool(Protocol):
 
 
 @implementer(IHandshakeListener)
-class ClientConnection(TwistedProtocol):
+class ClientConnection(DirectWriteProtocol):
     """A connection with at most one request in flight (no pipelining).
 
     The ``on_...`` methods are llhttp callbacks. They only record state, which the exchange acts on
     after llhttp returns.
     """
 
-    transport: Any  # an ITCPTransport; zope interfaces are untyped
     auth_client: object = None
     """The client whose NTLM or Negotiate handshake this connection is reserved for."""
     is_upgraded = False
@@ -166,18 +170,13 @@ class ClientConnection(TwistedProtocol):
     closing = False
     """Whether it is sending its last buffered bytes; see `close_after_writes`."""
 
-    def __init__(
-        self, pool: ClientConnectionPool, first_exchange: Exchange, seconds: Callable[[], float],
-        record_time: Callable[[float], None] | None, *, secure: bool,
-    ) -> None:  # fmt: skip
+    def __init__(self, pool: ClientConnectionPool, first_exchange: Exchange) -> None:
         self.exchange: Exchange | None = first_exchange
         self.deadline_s = self.reusable_until_s = 0.0
         self.is_ready = self.is_closed = False
         self.pool = pool
-        self._seconds = seconds
-        self._record_time = record_time
-        self._secure = secure
-        self._write: Any = None  # writeSomeData, until the first partial write
+        self._seconds = pool.clock.seconds
+        self._write_some = None
         self._paused = self._request_sent = False
         self._keeps_alive = True
         self._parser: Any = httptools.HttpResponseParser(self)
@@ -194,8 +193,8 @@ class ClientConnection(TwistedProtocol):
 
     def connectionMade(self) -> None:
         self.transport.setTcpNoDelay(True)
-        if not self._secure:
-            self._write = getattr(self.transport, "writeSomeData", None)
+        if not self.pool.secure:
+            self._write_some = getattr(self.transport, "writeSomeData", None)
             self.handshakeCompleted()
 
     def handshakeCompleted(self) -> None:
@@ -209,26 +208,14 @@ class ClientConnection(TwistedProtocol):
         self.deadline_s = exchange.deadline_s
 
     def send_request(self, exchange: Exchange) -> None:
-        """Write the exchange's request. After a partial write, the transport buffers all data."""
         self._request_sent = True
-        if self._write is None:
+        if self._write_some is None:
             self.transport.writeSequence((exchange.head, exchange.body))
         else:
             self.write(exchange.head + exchange.body)
         if exchange.is_duplex:
             self.got_continue = False
             exchange.on_request_sent(self)
-
-    def write(self, data: bytes) -> None:
-        """Write part of a request, directly to the socket until that first blocks."""
-        if self._write is not None:
-            sent = self._write(data)
-            if sent == len(data):
-                return
-            self._write = None
-            if isinstance(sent, int):
-                data = data[sent:]
-        self.transport.write(data)
 
     def dataReceived(self, data: bytes) -> None:
         exchange = self.exchange
@@ -242,7 +229,7 @@ class ClientConnection(TwistedProtocol):
                     self, exchange, AttemptFailedError(FailureKind.BROKEN, reason)
                 )
             return
-        record_time = self._record_time
+        record_time = self.pool.record_time
         started_s = 0.0 if record_time is None else self._seconds()
         self.received += len(data)
         self._feed_parser(data)
@@ -265,10 +252,10 @@ class ClientConnection(TwistedProtocol):
             self.parser_rejected = isinstance(error, httptools.HttpParserError)
             self.has_excess_data = True
 
-    def restart_parser(self, data: bytes = b"") -> None:
-        """Replace llhttp after a parse error, or when it expects a body that will not come."""
+    def restart_parser(self, first_input: bytes = b"") -> None:
+        """Parse from `first_input` on with a new parser: the old one failed or awaits a body."""
         self._parser = httptools.HttpResponseParser(self)
-        self._feed_parser(data)
+        self._feed_parser(first_input)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.is_closed = True
@@ -308,7 +295,7 @@ class ClientConnection(TwistedProtocol):
 
     def renew_deadline(self) -> None:
         if not self._paused:
-            self.deadline_s = self.pool.new_deadline_s()
+            self.deadline_s = self._seconds() + self.pool.timeout_s
 
     def release_to_pool(self) -> None:
         exchange, self.exchange = self.exchange, None
@@ -334,7 +321,7 @@ class ClientConnection(TwistedProtocol):
         """Close without a TCP reset, and without awaiting TLS close_notify (RFC 8446, 6.1)."""
         self.pool.remove_connection(self)
         self.transport.loseConnection()
-        if self._secure:
+        if self.pool.secure:
             self.transport.transport.loseConnection()
 
     def abort_with_error(self, kind: FailureKind, reason: str) -> None:

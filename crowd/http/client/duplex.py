@@ -29,7 +29,7 @@ CONTINUE_AFTER_CHECKS: Final = 2
 """Timeout checks (1 s at most) after which crowd sends the 100 (Continue) that a server omits."""
 
 
-class BodySource(Protocol):
+class RequestBodySource(Protocol):
     """Interface to a request body that is streamed from the client to the upstream.
 
     Implemented by `crowd.http.server.streamed_body.StreamedRequestBody`.
@@ -55,8 +55,8 @@ class BodySource(Protocol):
     def resume(self) -> None: ...
 
 
-def framing_or_upgrade_header_lines(source: BodySource, *, is_websocket: bool) -> bytes:
-    """Return the header lines that announce a streamed body or a WebSocket handshake."""
+def framing_or_upgrade_header_lines(source: RequestBodySource, *, is_websocket: bool) -> bytes:
+    """Return the header lines that request a WebSocket, or else frame the body from `source`."""
     if is_websocket:
         return b"Upgrade: websocket\r\nConnection: Upgrade\r\n"
     length = source.length
@@ -81,11 +81,11 @@ class FullDuplexExchange(PassThroughExchange):
 
     def __init__(
         self, head: bytes, body: bytes, auth_client: object = None,
-        *, source: BodySource, is_websocket: bool,
+        *, source: RequestBodySource, is_websocket: bool,
     ) -> None:  # fmt: skip
         super().__init__(head, body, auth_client)
         self.is_websocket = is_websocket
-        self._source: BodySource | None = source  # until the body has ended
+        self._source: RequestBodySource | None = source  # until the body has ended
         self._chunked = source.length is None and not is_websocket
         self._connection: ClientConnection | None = None  # while the body is being written to it
         self._response_complete = False
@@ -93,7 +93,7 @@ class FullDuplexExchange(PassThroughExchange):
 
     @property
     def awaits_request_body(self) -> bool:
-        """Whether more request body is awaited. False for a WebSocket: it has an idle timeout."""
+        """Whether the client must send more of the body. Never for a WebSocket, which may time out."""
         return (
             not self.is_websocket and self._source is not None and self._source.awaits_request_body
         )
@@ -101,7 +101,6 @@ class FullDuplexExchange(PassThroughExchange):
     # --- The request ------------------------------------------------------------------------------
 
     def on_request_sent(self, connection: ClientConnection) -> None:
-        """Start streaming the request body."""
         super().on_request_sent(connection)
         if not self.is_websocket:
             self._attach_body_source(connection)

@@ -36,7 +36,7 @@ def parse_ip(host: str) -> Address | None:
 
 
 class EgressFilter:
-    """A consumer's allowed and denied networks. Raises ValueError for an invalid network."""
+    """Decides which IP addresses crowd may connect to. Raises ValueError for an invalid network."""
 
     def __init__(self, rules: EgressRules) -> None:
         self._allow = tuple(map(ip_network, rules.allow))

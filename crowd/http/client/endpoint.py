@@ -35,7 +35,6 @@ CONNECT_TIMEOUT_S: Final = 5.0
 ADDRESSES_MAX: Final = 16
 """Addresses tried per name. More could not be started within `CONNECT_TIMEOUT_S`."""
 
-
 _LISTED_MAX: Final = 4
 """Rejected addresses listed in an error, which appears in the log and the status."""
 
@@ -129,18 +128,12 @@ class FilteredEndpoint:
             return fail(
                 AttemptFailedError(FailureKind.CONNECT, "too few file descriptors; raise ulimit -n")
             )
-        if self._address is not None:
-            reason = self._egress_filter.denial_reason(self._address)
-            if reason is not None:
-                return fail(AttemptFailedError(FailureKind.CONNECT, reason))
-            endpoint_class = (
-                TCP4ClientEndpoint if self._address.version == 4 else TCP6ClientEndpoint
-            )
-            endpoint: Any = endpoint_class(
-                self._reactor, self._host, self._port, timeout=int(CONNECT_TIMEOUT_S)
-            )
-            return endpoint.connect(protocolFactory)  # type: ignore[no-any-return]  # untyped
-        return self._resolve().addCallback(self._connect_to_addresses, protocolFactory)
+        if self._address is None:
+            return self._resolve().addCallback(self._connect_to_addresses, protocolFactory)
+        kind = TCP4ClientEndpoint if self._address.version == 4 else TCP6ClientEndpoint
+        endpoint: Any = kind(self._reactor, self._host, self._port, timeout=int(CONNECT_TIMEOUT_S))
+        allowed = self.resolve_allowed_addresses()
+        return allowed.addCallback(lambda _: endpoint.connect(protocolFactory))
 
     def resolve_allowed_addresses(self) -> Deferred[list[str]]:
         """Fire with the permitted IP addresses, for libraries that open their own connections."""
@@ -180,12 +173,10 @@ class FilteredEndpoint:
         return allowed[:ADDRESSES_MAX]
 
     def _connect_to_addresses(self, addresses: list[Any], factory: Any) -> Deferred[Any]:
-        pinned_reactor = _ReactorWithFixedAddresses(self._reactor, self._host, addresses)
+        reactor = _ReactorWithFixedAddresses(self._reactor, self._host, addresses)
         # Pass an address, because Twisted rejects names with an underscore.
         host = addresses[0].host
-        endpoint: Any = HostnameEndpoint(
-            pinned_reactor, host, self._port, timeout=CONNECT_TIMEOUT_S
-        )
+        endpoint: Any = HostnameEndpoint(reactor, host, self._port, timeout=CONNECT_TIMEOUT_S)
         return endpoint.connect(factory)  # type: ignore[no-any-return]  # untyped
 
 

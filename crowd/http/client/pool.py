@@ -68,6 +68,8 @@ class _ClientConnectionFactory(Factory):
 
 @implementer(IAgent)
 class Pool:
+    """HTTP/1.1 connection pool for one server, which runs `Exchange`s and times them out."""
+
     def __init__(
         self,
         clock: Clock,
@@ -89,10 +91,10 @@ class Pool:
         """
         self.clock = clock
         self._endpoint = endpoint
-        self._timeout_s = timeout_s
-        self._secure = secure
+        self.timeout_s = timeout_s
+        self.secure = secure
         self._may_send = may_send
-        self._record_time = record_time
+        self.record_time = record_time
         self.concurrency_max = concurrency_max
         self._check_interval_s = min(TIMEOUT_CHECK_S, max(TIMEOUT_CHECK_MIN_S, timeout_s / 10))
         self._open: set[ClientConnection] = set()
@@ -107,7 +109,7 @@ class Pool:
     @property
     def origin(self) -> str:
         """Scheme, host and port of the server, as the start of a URL."""
-        return f"{'https' if self._secure else 'http'}://{self._endpoint.authority}"
+        return f"{'https' if self.secure else 'http'}://{self._endpoint.authority}"
 
     @property
     def connection_count(self) -> int:
@@ -146,7 +148,7 @@ class Pool:
 
     def _start_exchange(self, exchange: Exchange) -> None:
         now_s = self.clock.seconds()
-        exchange.deadline_s = now_s + self._timeout_s
+        exchange.deadline_s = now_s + self.timeout_s
         if exchange.auth_client is not None:
             connection = self._auth_connections.pop(exchange.auth_client, None)
         else:
@@ -163,7 +165,7 @@ class Pool:
         exchange.reused = True
         connection.assign_exchange(exchange)
         if len(self._open) - len(self._idle) <= IMMEDIATE_WRITES_MAX:
-            self._send_if_leader_lease_valid(connection, exchange)
+            self._write_request_if_permitted(connection, exchange)
             return
         if not self._unsent:
             self.clock.callLater(0, self._flush_unsent_requests)
@@ -173,10 +175,10 @@ class Pool:
         unsent, self._unsent = self._unsent, []
         for connection, exchange in unsent:
             if connection.exchange is exchange:  # otherwise the connection has closed
-                self._send_if_leader_lease_valid(connection, exchange)
+                self._write_request_if_permitted(connection, exchange)
 
-    def _send_if_leader_lease_valid(self, connection: ClientConnection, exchange: Exchange) -> None:
-        # The process may have been suspended since the attempt began.
+    def _write_request_if_permitted(self, connection: ClientConnection, exchange: Exchange) -> None:
+        # The leader lease may have expired since the attempt began, if the process was suspended.
         if self._may_send is None or self._may_send():
             connection.send_request(exchange)
         else:
@@ -184,9 +186,6 @@ class Pool:
             exchange.fail(
                 AttemptFailedError(FailureKind.FENCED, "this node may no longer be the leader")
             )
-
-    def new_deadline_s(self) -> float:
-        return self.clock.seconds() + self._timeout_s
 
     def close(self) -> None:
         """Reject new exchanges, and close each connection once it is idle."""
@@ -208,7 +207,8 @@ class Pool:
             self._check_timer = None
 
     def _cancel_exchange(self, deferred: Deferred[Any]) -> None:
-        """Cancel the exchange of `deferred`. It is searched for, to avoid a reference cycle."""
+        """Abort the request whose `deferred` was cancelled."""
+        # Search for the exchange: a canceller that referred to it would form a reference cycle.
         for connection in self._open:
             if connection.exchange is not None and connection.exchange.deferred is deferred:
                 connection.abort_with_error(FailureKind.STOPPED, "cancelled")
@@ -233,9 +233,7 @@ class Pool:
         now_s = self.clock.seconds()
         exchange.reused = False
         exchange.connect_until_s = min(exchange.deadline_s, now_s + CONNECT_TIMEOUT_S)
-        connection = ClientConnection(
-            self, exchange, self.clock.seconds, self._record_time, secure=self._secure
-        )
+        connection = ClientConnection(self, exchange)
         connection.deadline_s = exchange.connect_until_s
         connection.reusable_until_s = now_s + CONNECTION_AGE_MAX_S
         connecting = self._endpoint.connect(_ClientConnectionFactory(connection))
@@ -262,7 +260,7 @@ class Pool:
             connection.abort()
         else:
             connection.assign_exchange(exchange)
-            self._send_if_leader_lease_valid(connection, exchange)
+            self._write_request_if_permitted(connection, exchange)
 
     # --- Connection reuse -------------------------------------------------------------------------
 
@@ -305,7 +303,7 @@ class Pool:
 
         The server most likely closed it while idle. If it did process the request, the duplicate is
         acceptable: reads are idempotent (RFC 9110, 9.2.2), and messages are delivered at least once
-        with the same id (I4).
+        with the same id.
         """
         got_no_response = error.kind == FailureKind.BROKEN and connection.received == 0
         if (
@@ -353,7 +351,7 @@ class Pool:
             elif connection.deadline_s > now_s or active.awaits_request_body:
                 active.on_response_still_pending(connection)
             elif connection.is_ready:
-                reason = f"{active.timeout_text} within {self._timeout_s:g} s"
+                reason = f"{active.timeout_text} within {self.timeout_s:g} s"
                 connection.abort_with_error(FailureKind.TIMEOUT, reason)
             else:
                 connection.abort_with_error(FailureKind.TLS, "TLS handshake timed out")

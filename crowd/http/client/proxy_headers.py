@@ -20,7 +20,7 @@ from crowd.model.errors import AttemptFailedError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from crowd.http.client.request import HTTPAddress
+    from crowd.http.client.request import HeadAndUsesConnectionAuth, HTTPAddress
     from crowd.http.client.rewrite_plans import HeaderNames
     from crowd.model.message import Message
 
@@ -48,7 +48,6 @@ _PHRASE: Final = re.compile(rb"[\t\x20-\x7e\x80-\xff]*\Z")
 
 _PROTECTED_OPTIONS: Final = frozenset({b"close", b"keep-alive", b"content-length", b"via"})
 """Connection tokens that remove no header: options, and headers that are always kept."""
-
 
 _VIA_ELEMENTS: Final = {"1.1": b"1.1 crowd", "1.0": b"1.0 crowd"}
 _NAME: Final = itemgetter(0)
@@ -91,18 +90,17 @@ def decrement_max_forwards(headers: Iterable[Header]) -> tuple[Header, ...] | No
 def build_upstream_request_head(
     request: Message,
     destination: HTTPAddress,
-    via_nodes: Iterable[bytes],
-    hop_by_hop: bytes = b"",
-) -> tuple[bytes, bool]:
+    crowd_through_nodes: Iterable[bytes],
+    extra_lines: bytes = b"",
+) -> HeadAndUsesConnectionAuth:
     """Return the head of a proxied request, and whether it carries NTLM or Negotiate.
 
-    `via_nodes` lists the nodes it has passed, ending with this one. `hop_by_hop` has additional
-    header lines.
+    `crowd_through_nodes` lists the nodes that it has passed, ending with this one.
     """
     lines, uses_connection_auth = build_forwarded_head(
         request, destination, always_content_length=False
     )
-    head = b"%b%b%b: %b\r\n\r\n" % (lines, hop_by_hop, THROUGH, b", ".join(via_nodes))
+    head = b"%b%b%b: %b\r\n\r\n" % (lines, extra_lines, THROUGH, b", ".join(crowd_through_nodes))
     return head, uses_connection_auth
 
 
@@ -128,7 +126,7 @@ class ProxiedResponseHead(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def headers(self) -> list[Header]:
-        """The headers, parsed again from `lines`."""
+        """The headers as (name, value) pairs, parsed from their serialized form on each access."""
         return [line.partition(b": ")[::2] for line in self.lines.split(b"\r\n")[:-1]]
 
 
@@ -137,19 +135,20 @@ def serialize_headers(headers: Iterable[Header]) -> bytes:
 
 
 class _ResponseRewritePlan(msgspec.Struct, frozen=True):
-    """Cached plan for rewriting a response's headers. Indexes are positions in its header list.
+    """How to rewrite the headers of all responses that have the same sequence of header names.
 
-    `lines` takes all values, and one more for a new Via header if the response has none.
-    `fixed_bytes` is the size of the received header lines without their values.
+    `lines_format` is a ``%`` template for the output. Its arguments are the header values, and one
+    more for a new Via header if the response has none. `fixed_bytes` is the size of the received
+    header lines without their values. Indexes refer to the received header list.
     """
 
-    lines: bytes
+    lines_format: bytes
     fixed_bytes: int
-    dated: bool
-    length: int | None
-    via: int | None
-    connections: tuple[int, ...]
-    codings: tuple[int, ...]
+    has_date: bool
+    length_index: int | None
+    via_index: int | None
+    connection_indexes: tuple[int, ...]
+    transfer_encoding_indexes: tuple[int, ...]
 
 
 def _plan_response_header_rewrite(
@@ -193,29 +192,29 @@ def build_proxied_response_head(
     if size > HEAD_BYTES_MAX or len(names) > HEADERS_MAX:
         detail = f"the response headers are too large: {size:,} bytes in {len(names)} headers"
         raise AttemptFailedError(FailureKind.LARGE, detail)
-    codings = plan.codings
+    codings = plan.transfer_encoding_indexes
     if codings and (len(codings) > 1 or values[codings[0]].lstrip().lower() != b"chunked"):
         detail = "unsupported Transfer-Encoding in the response; expected chunked or none"
         raise AttemptFailedError(FailureKind.MALFORMED, detail)
     dropped = _HOP_BY_HOP
-    for index in plan.connections:
+    for index in plan.connection_indexes:
         if values[index].lower() not in _PROTECTED_OPTIONS:
             options = {option.strip() for option in values[index].lower().split(b",")}
             dropped |= options - _PROTECTED_OPTIONS
-    if status in {101, 204} and plan.length is not None:
+    if status in {101, 204} and plan.length_index is not None:
         dropped |= {b"content-length"}  # forbidden by RFC 9110, 8.6
     if dropped is not _HOP_BY_HOP:
         plan = _plan_response_header_rewrite(names, dropped)
-    if plan.via is None:
+    if plan.via_index is None:
         values.append(via)
     else:
-        values[plan.via] += b", " + via if values[plan.via] else via
+        values[plan.via_index] += b", " + via if values[plan.via_index] else via
     return ProxiedResponseHead(
         status,
         phrase if _PHRASE.match(phrase) else b"",
-        plan.lines % tuple(values),
+        plan.lines_format % tuple(values),
         # Any number of leading zeros is valid, but int() limits the number of digits.
-        None if plan.length is None else int(values[plan.length].lstrip(b"0") or b"0"),
+        None if plan.length_index is None else int(values[plan.length_index].lstrip(b"0") or b"0"),
         is_head_request or status in {204, 304},
-        plan.dated,
+        plan.has_date,
     )

@@ -1,4 +1,4 @@
-"""Serialization of a stored message as an HTTP/1.1 request (I9).
+"""Serialization of a stored message as an HTTP/1.1 request.
 
 The method, target, body and end-to-end headers are preserved, including header order and case. Host
 and Content-Length are set for the consumer; Via (RFC 9110, 7.6.3), Forwarded (RFC 7239) and the
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 from urllib.parse import urlsplit
 
 import msgspec
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from crowd.http.client.rewrite_plans import HeaderNames
     from crowd.model.message import Message, Position
+
+HeadAndUsesConnectionAuth: TypeAlias = tuple[bytes, bool]
 
 _TOKEN = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+\Z")
 _PATH = re.compile(r"[\x21-\x7e]*\Z")  # visible ASCII, as in a request line
@@ -51,8 +53,8 @@ class HTTPAddress(msgspec.Struct, frozen=True):
     """An HTTP consumer's address. `authority` is the value of its Host header.
 
     `prefix` is prepended to a message's target. `path`, if set, replaces the target's path, and
-    also its query if `path` has one. With `preserves_host_header`, the producer's Host header is sent instead,
-    if there was one.
+    also its query if `path` has one. With `preserves_host_header`, the producer's Host header, if
+    any, is sent instead of `authority`.
     """
 
     scheme: str
@@ -65,7 +67,7 @@ class HTTPAddress(msgspec.Struct, frozen=True):
 
 
 class DeliveryMetadata(msgspec.Struct, frozen=True, gc=False):
-    """Metadata for one delivery attempt. `id` is the same on every attempt (I4).
+    """Metadata for one delivery attempt. `id` never changes, so consumers can deduplicate.
 
     `replay` marks a redelivery requested by an operator. `awaited` means that a producer is
     waiting, so the response is kept. `on_slow_body` is called while a successful response's body is
@@ -82,7 +84,7 @@ class DeliveryMetadata(msgspec.Struct, frozen=True, gc=False):
 
 
 def parse_destination(
-    url: str, path: str | None, *, preserves_host_header: bool = False
+    url: str, fixed_path: str | None, *, preserves_host_header: bool = False
 ) -> HTTPAddress:
     """Parse an HTTP consumer's URL; raise ValueError with the reason if it is invalid."""
     parts = urlsplit(url)
@@ -92,10 +94,10 @@ def parse_destination(
         raise ValueError("url: must have a host and no user name")
     if parts.query or parts.fragment:
         raise ValueError("url: must not have a query or fragment")
-    for text in (parts.netloc, parts.path, path or ""):
+    for text in (parts.netloc, parts.path, fixed_path or ""):
         if not _PATH.match(text):
             raise ValueError("url and path: expected visible ASCII characters only")
-    if path is not None and not path.startswith("/"):
+    if fixed_path is not None and not fixed_path.startswith("/"):
         raise ValueError("path: must start with a slash")
     return HTTPAddress(
         parts.scheme,
@@ -103,7 +105,7 @@ def parse_destination(
         parts.port or _PORTS[parts.scheme],
         parts.netloc.encode("ascii"),
         parts.path.rstrip("/").encode("ascii"),
-        None if path is None else path.encode("ascii"),
+        None if fixed_path is None else fixed_path.encode("ascii"),
         preserves_host_header,
     )
 
@@ -123,10 +125,10 @@ def rewrite_target(destination: HTTPAddress, target: bytes) -> bytes:
         target = to_origin_form(target)
     if destination.path is None:
         return destination.prefix + target
-    query = target.partition(b"?")
     if b"?" in destination.path:
         return destination.prefix + destination.path
-    return destination.prefix + destination.path + query[1] + query[2]
+    _, mark, query = target.partition(b"?")
+    return destination.prefix + destination.path + mark + query
 
 
 def build_request_head(
@@ -145,20 +147,21 @@ def build_request_head(
 
 
 class _RequestRewritePlan(msgspec.Struct, frozen=True):
-    """Cached plan for rewriting a request's headers. Indexes are positions in its header list.
+    """How to rewrite the headers of all requests that have the same sequence of header names.
 
-    `lines` takes all values. `added` takes crowd's elements of the `_LIST_HEADERS`, the
-    X-Forwarded-Host line and the scheme, and omits each header that the request already has.
-    `appended` pairs the index of an existing list header with its index in `_LIST_HEADERS`.
+    The two formats are ``%`` templates. `lines_format` takes the header values. `added_format`
+    takes crowd's elements of the `_LIST_HEADERS`, the X-Forwarded-Host line and the scheme, and
+    omits each header that the request already has. Indexes refer to the request's header list;
+    `appended` pairs that of an existing list header with its index in `_LIST_HEADERS`.
     """
 
-    lines: bytes
-    added: bytes
+    lines_format: bytes
+    added_format: bytes
     appended: tuple[tuple[int, int], ...]
-    host: int | None
-    length: int | None
-    version: int | None
-    authorizations: tuple[int, ...]
+    host_index: int | None
+    length_index: int | None
+    version_index: int | None
+    authorization_indexes: tuple[int, ...]
 
 
 def _plan_request_header_rewrite(names: HeaderNames) -> _RequestRewritePlan:
@@ -194,22 +197,23 @@ _PLANS: Final = HeaderRewritePlanCache(_plan_request_header_rewrite)
 
 def build_forwarded_head(
     message: Message, destination: HTTPAddress, *, always_content_length: bool = True
-) -> tuple[bytes, bool]:
+) -> HeadAndUsesConnectionAuth:
     """Return the serialized request head, and whether it uses NTLM or Negotiate authentication.
 
-    The blank line is not included. `always_content_length` adds Content-Length to an empty body.
+    The blank line is not included. A request with neither a body nor Content-Length gets that
+    header only with `always_content_length`.
     """
     names, values = zip(*message.headers) if message.headers else ((), ())  # noqa: B905  all pairs
     plan = _PLANS[names]
-    host = b"" if plan.host is None else values[plan.host]
+    host = b"" if plan.host_index is None else values[plan.host_index]
     client, scheme = message.client or b"unknown", message.scheme
     node = client if _TOKEN.match(client) else _format_forwarded_for_value(client)
-    host_and_proto, host_line = _format_original_host(host, scheme)
-    via = b"1.1 crowd" if plan.version is None else values[plan.version] + b" crowd"
+    host_and_proto, host_line = _forwarded_parameters_and_host_line(host, scheme)
+    via = b"1.1 crowd" if plan.version_index is None else values[plan.version_index] + b" crowd"
     elements = client, b"for=" + node + host_and_proto, via, host_line, scheme
     rewritten, length_line = [*values], b""
-    if plan.length is not None:
-        rewritten[plan.length] = b"%d" % len(message.body)
+    if plan.length_index is not None:
+        rewritten[plan.length_index] = b"%d" % len(message.body)
     elif always_content_length or message.body:
         length_line = b"Content-Length: %d\r\n" % len(message.body)
     for index, element in plan.appended:
@@ -219,18 +223,18 @@ def build_forwarded_head(
         message.method,
         rewrite_target(destination, message.target),
         host if destination.preserves_host_header and host else destination.authority,
-        plan.lines % tuple(rewritten),
+        plan.lines_format % tuple(rewritten),
         length_line,
-        plan.added % elements,
+        plan.added_format % elements,
     )
-    for index in plan.authorizations:
+    for index in plan.authorization_indexes:
         if _CONNECTION_AUTH.match(values[index]):
             return head, True
     return head, False
 
 
 @lru_cache(maxsize=256)  # A cluster serves few host names.
-def _format_original_host(host: bytes, scheme: bytes) -> tuple[bytes, bytes]:
+def _forwarded_parameters_and_host_line(host: bytes, scheme: bytes) -> tuple[bytes, bytes]:
     """Return the Forwarded header's ``;host=;proto=`` parameters, and any X-Forwarded-Host line."""
     proto = b";proto=" + _quote_unless_token(scheme)
     if not host:

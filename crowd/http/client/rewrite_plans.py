@@ -1,4 +1,4 @@
-"""Cache of header rewriting plans ("layouts"), keyed by the sequence of header names.
+"""Cache of header rewriting plans, keyed by the sequence of header names.
 
 Header values change with every request, but each client or server program sends its names in a few
 fixed sequences. Deciding once per sequence which headers to keep or rewrite leaves only a format

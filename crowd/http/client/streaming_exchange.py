@@ -43,9 +43,6 @@ class CompleteResponse(BaseResponse):
         self.body = body
 
 
-def _noop_abandon_callback(_: ClientConnection) -> None: ...
-
-
 @implementer(IPushProducer)
 class StreamedResponse(BaseResponse):
     """A streamed response, which also acts as the transport of the body's protocol.
@@ -59,7 +56,7 @@ class StreamedResponse(BaseResponse):
         abandon: Callable[[ClientConnection], None],
     ) -> None:  # fmt: skip
         """Create a response. `abandon` closes the connection if the body is discarded."""
-        self._abandon = abandon
+        self._abandon: Callable[[ClientConnection], None] | None = abandon
         self.head = head
         self.code = head.status
         self.phrase = head.phrase
@@ -79,8 +76,7 @@ class StreamedResponse(BaseResponse):
             self._protocol.dataReceived(data)
 
     def on_body_end(self, error: AttemptFailedError | None) -> None:
-        self._connection = None
-        self._abandon = _noop_abandon_callback  # the exchange's method would be a reference cycle
+        self._connection = self._abandon = None  # the exchange's method is a reference cycle
         done: Any = ResponseDone() if error is None else error
         self._end = Failure(done)  # type: ignore[no-untyped-call]  # Twisted's
         if self._protocol is not None:
@@ -112,9 +108,9 @@ class StreamedResponse(BaseResponse):
 
     def stopProducing(self) -> None:
         """Discard the rest of the body and close the connection."""
-        connection, self._connection = self._connection, None
-        abandon, self._abandon = self._abandon, _noop_abandon_callback
-        if connection is not None:
+        connection, abandon = self._connection, self._abandon
+        self._connection = self._abandon = None
+        if connection is not None and abandon is not None:
             abandon(connection)
 
     loseConnection = stopProducing  # noqa: N815

@@ -12,6 +12,7 @@ fatal, and OpenSSL's reason is reported.
 from __future__ import annotations
 
 import weakref
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -37,7 +38,7 @@ from crowd.sockets.tls import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from OpenSSL.crypto import X509
 
@@ -111,44 +112,41 @@ class _VerifyingConnectionCreator:
 class ConsumerTLS:
     """TLS client configuration for one consumer, whose URL names `host`.
 
-    `wrap_factory` reads changed files (a few kilobytes) on the reactor thread, so they should not
-    be on a network file system. Loading the system CAs takes a few milliseconds on the first
-    connection.
+    `wrap_factory` reads new and changed files (a few kilobytes) on the reactor thread, so they
+    should not be on a network file system. Loading the system CAs takes a few milliseconds on the
+    first connection.
     """
 
     def __init__(self, clock: Clock, host: str, files: TlsFiles) -> None:
-        """Raise ValueError if `host` is not a valid identity. Files are read on first use."""
+        """Prepare to verify `host`, or raise ValueError if no certificate could name it."""
         _server_identity(host)
         self._clock = clock
         self._host = host
-        self._paths = {
-            key: Path(path)
-            for key, path in (
-                ("tls.authority", files.authority),
-                ("tls.certificate", files.certificate),
-                ("tls.private_key", files.private_key),
-            )
-            if path is not None
+        paths = {
+            "tls.authority": files.authority,
+            "tls.certificate": files.certificate,
+            "tls.private_key": files.private_key,
         }
+        self._paths = {option: Path(path) for option, path in paths.items() if path is not None}
         self._signatures: dict[str, _FileSignature] = {}
-        self._options: Any = None
+        self._connection_creator: Any = None
         self._checked_s = 0.0
 
     def wrap_factory(self, factory: Any) -> Any:
         """Wrap `factory` in TLS. Raises AttemptFailedError if a certificate file is unusable."""
         now_s = self._clock.seconds()
-        if self._options is None or now_s - self._checked_s >= RELOAD_CHECK_S:
+        if self._connection_creator is None or now_s - self._checked_s >= RELOAD_CHECK_S:
             self._checked_s = now_s
             self._reload_if_changed()
         clock: Any = self._clock
-        return _TLSFactory(self._options, True, factory, clock)
+        return _TLSFactory(self._connection_creator, True, factory, clock)
 
     def _reload_if_changed(self) -> None:
         """Reload changed certificate, key and CA files. On error, the old ones are not reused."""
-        signatures = {key: _file_change_fingerprint(key, path) for key, path in self._paths.items()}
-        if self._options is not None and signatures == self._signatures:
+        signatures = {option: self._file_signature(option) for option in self._paths}
+        if self._connection_creator is not None and signatures == self._signatures:
             return
-        self._options = None
+        self._connection_creator = None
         self._signatures = signatures
         authorities = self._parse_pem_file("tls.authority", read_certificates)
         chain = self._parse_pem_file("tls.certificate", read_certificates)
@@ -158,21 +156,32 @@ class ConsumerTLS:
             raise _tls_error(f"tls.private_key {path}: the key does not match tls.certificate")
         system_trust: Callable[[], Any] = platformTrust  # untyped in Twisted
         trust = {"authorities": authorities} if authorities else {"trustRoot": system_trust()}
-        try:
+        with self._attribute_errors_to("tls.certificate"):
             options = make_certificate_options(chain or (), key, **trust)
-        except ValueError as error:
-            path = self._paths["tls.certificate"]
-            raise _tls_error(f"tls.certificate {path}: {error}") from None
-        self._options = _VerifyingConnectionCreator(self._host, options)
+        self._connection_creator = _VerifyingConnectionCreator(self._host, options)
 
-    def _parse_pem_file(self, key: str, parse: Callable[[bytes], Any]) -> Any:
-        if key not in self._paths:
+    def _file_signature(self, option: str) -> _FileSignature:
+        with self._attribute_errors_to(option):
+            status = self._paths[option].stat()
+        return status.st_mtime_ns, status.st_ino, status.st_size
+
+    def _parse_pem_file(self, option: str, parse: Callable[[bytes], Any]) -> Any:
+        if option not in self._paths:
             return None
-        path = self._paths[key]
+        with self._attribute_errors_to(option), self._paths[option].open("rb") as file:
+            content = file.read(FILE_BYTES_MAX + 1)
+            if len(content) > FILE_BYTES_MAX:
+                raise ValueError(f"the file is larger than {FILE_BYTES_MAX:,} bytes")
+            return parse(content)
+
+    @contextmanager
+    def _attribute_errors_to(self, option: str) -> Iterator[None]:
+        """Turn an error into an AttemptFailedError that names a configuration option's file."""
         try:
-            return parse(_read_file(key, path))
-        except ValueError as error:
-            raise _tls_error(f"{key} {path}: {error}") from None
+            yield
+        except (OSError, ValueError) as error:
+            reason = error.strerror if isinstance(error, OSError) else error
+            raise _tls_error(f"{option} {self._paths[option]}: {reason}") from None
 
 
 def describe_tls_error(error: BaseException | None) -> str | None:
@@ -207,22 +216,3 @@ def _server_identity(host: str) -> tuple[Any, bytes | None]:
 
 def _tls_error(reason: str) -> AttemptFailedError:
     return AttemptFailedError(FailureKind.TLS, reason)
-
-
-def _file_change_fingerprint(key: str, path: Path) -> _FileSignature:
-    try:
-        status = path.stat()
-    except OSError as error:
-        raise _tls_error(f"{key} {path}: {error.strerror}") from None
-    return status.st_mtime_ns, status.st_ino, status.st_size
-
-
-def _read_file(key: str, path: Path) -> bytes:
-    try:
-        with path.open("rb") as file:
-            content = file.read(FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise _tls_error(f"{key} {path}: {error.strerror}") from None
-    if len(content) > FILE_BYTES_MAX:
-        raise _tls_error(f"{key} {path}: the file is larger than {FILE_BYTES_MAX:,} bytes")
-    return content

@@ -70,7 +70,7 @@ class DisasterCluster(Cluster):
             return open_storage(
                 DIRECTORY, cluster=CLUSTER, node=node.name, filesystem=node.system, writer=writer,
                 background=writer, letters=lambda: DeadLetterStore(FaultyBackend(node.system), writer),
-                segment_bytes=self.plan.segment_bytes, draw=self.chance.randbytes,
+                segment_bytes=self.plan.segment_bytes, random_bytes=self.chance.randbytes,
             )  # fmt: skip
 
         node.system.kill()

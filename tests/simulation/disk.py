@@ -166,7 +166,7 @@ class DurableLog:
         """Batches whose write was interrupted, and which may or may not be durable."""
 
     def append(self, batch):
-        cut = batch.cut
+        cut = batch.truncation
         if cut is not None:
             if cut.kind is RecordKind.RESET:
                 self.terms.clear()

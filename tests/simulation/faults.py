@@ -241,7 +241,7 @@ class Injector:
     def _verifiable_bytes(self, node, path):
         """Return the length of the file's prefix in which recovery can detect corruption."""
         size = len(node.system.inodes[path].disk)
-        segments = node.process.journal._entry_store._segment_table.segments
+        segments = node.process.journal._segment_table.segments
         if path.endswith(segments[-1].name):
             return min(size, node.process.journal._maintenance.last_start)
         return size
@@ -254,7 +254,7 @@ class Injector:
         journal = node.process.journal
         if not others or min(others) < node.durable.last or node.process.writer.is_busy:
             return False
-        segment = journal._entry_store._segment_table.segments[-1]
+        segment = journal._segment_table.segments[-1]
         start, end = journal._maintenance.last_start, segment.used_bytes
         if not 0 < start < end:
             return False

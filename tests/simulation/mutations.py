@@ -423,7 +423,7 @@ MUTATIONS = (
     ),
     Mutation(
         "no fsync of a new segment", "a segment's data is durable before it is renamed",
-        "crowd/storage/journal/appender.py",
+        "crowd/storage/journal/preallocation.py",
         "        file.sync()\n        self._filesystem.rename", "        self._filesystem.rename",
         profile="nodes", seeds=300,
     ),
@@ -439,15 +439,15 @@ MUTATIONS = (
     Mutation(
         "one fsync for both metadata slots", "one metadata slot is intact at all times",
         "crowd/storage/journal/metadata_file.py",
-        "            self._file.sync()\n        self.metadata",
-        "        self._file.sync()\n"
+        "            self.file.sync()\n        self.metadata",
+        "        self.file.sync()\n"
         "        self.metadata",
         profile="torn", seeds=300,
     ),
     Mutation(
         "no fsync of the metadata file", "a vote is durable",
         "crowd/storage/journal/metadata_file.py",
-        "            self._file.sync()\n        self.metadata",
+        "            self.file.sync()\n        self.metadata",
         "            pass\n        self.metadata",
     ),
     Mutation(
@@ -522,13 +522,13 @@ MUTATIONS = (
     Mutation(
         "D9 no batch checksums", "every batch is verified against its checksum",
         "crowd/storage/journal/format.py",
-        "    if crc32c(salt, data[start + _BATCH_PREFIX_BYTES : end]) != stored:", "    if False:",
+        "    if crc32c(checksum_seed, data[offset + _BATCH_PREFIX_BYTES : end]) != stored:", "    if False:",
         profile="rotten", seeds=300,
     ),
     Mutation(
         "D9 no record checksums", "every record is verified against its checksum",
         "crowd/storage/journal/format.py",
-        "    if len(data) < end or crc32c(salt, data[start + _CRC.size : end]) != stored:",
+        "    if len(data) < end or crc32c(checksum_seed, data[offset + _CRC.size : end]) != stored:",
         "    if len(data) < end:",
         profile="disk",
     ),
@@ -659,7 +659,7 @@ MUTATIONS = (
     Mutation(
         "survive an internal I/O error", "an unexpected result from the I/O thread stops the node",
         "crowd/storage/journal/stall_detector.py",
-        '            self._log.failure("internal error while handling the result of {work}", work=self._work)\n',
+        '            self._log.failure("internal error while handling the result of {work}", work=work)\n',
         "            return\n",
         profile="relapse", seeds=20,
     ),

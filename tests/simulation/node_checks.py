@@ -162,4 +162,4 @@ class Liveness(Check):
 
 
 def _last(batch):
-    return batch.entries[-1][1] if batch.entries else f"a truncation at {batch.cut}"
+    return batch.entries[-1][1] if batch.entries else f"a truncation at {batch.truncation}"

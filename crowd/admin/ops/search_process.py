@@ -127,11 +127,11 @@ def _search_log_extent(
         if accepted_us < criteria.since_us or not matcher.may_match(lowered, here, following):
             continue
         entry = decode_entry(data, extent.salt, here)
-        if entry is None or entry[0][1] != extent.index + step:
+        if entry is None or entry[1] != extent.index + step:
             result.unread += 1
             continue
         _search_log_entry(
-            entry[0][0], extent.index + step, skipped if not step else 0, matcher, result
+            entry[0], extent.index + step, skipped if not step else 0, matcher, result
         )
         if len(result.hits) >= HITS_MAX:
             break

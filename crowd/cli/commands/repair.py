@@ -35,11 +35,12 @@ from crowd.raft.membership import decode_raft_config
 from crowd.storage.checkpoints.files import FILE_NAME_PATTERN, RECEIVED_SUFFIX
 from crowd.storage.checkpoints.format import Checkpoint, CheckpointVerifier
 from crowd.storage.dead_letters.sqlite import find_corruption
-from crowd.storage.journal import DiskFileSystem, redo
+from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
-from crowd.storage.journal.metadata_file import JournalMetadata, read_both_metadata_copies
+from crowd.storage.journal.metadata_file import JournalMetadata, read_metadata
 from crowd.storage.journal.opening import LOCK_NAME
 from crowd.storage.journal.recovery import RecoveredJournal, recover
+from crowd.storage.journal.rewrite import replay_redo_file
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 from crowd.storage.repair.salvage_plan import DataLossReport, IntactCheckpoint, LogSalvage
 
@@ -230,7 +231,7 @@ class DataDirectoryRepairer:
     def scan_for_corruption(self) -> Iterator[str]:
         """Check all data, and yield a line for each corruption found. Blocks."""
         # Finish an interrupted overwrite, as at start-up; it is not corruption.
-        redo.replay_redo_file(self._filesystem, self._directory)
+        replay_redo_file(self._filesystem, self._directory)
         try:
             self._metadata = self._read_metadata(self._directory)
         except CorruptDataError as error:
@@ -355,7 +356,7 @@ class DataDirectoryRepairer:
 
     def _list_files(self) -> list[str]:
         try:
-            return self._filesystem.names(self._directory)
+            return self._filesystem.list_directory(self._directory)
         except OSError as error:
             raise DataDirectoryError(
                 f"{self._directory}: found {error.strerror}; expected a node's data directory"
@@ -376,20 +377,13 @@ class DataDirectoryRepairer:
         self._filesystem.sync_directory(self._directory)
 
     def _read_metadata(self, directory: str) -> JournalMetadata:
-        path = f"{directory}/{METADATA_FILE}"
         try:
-            file = self._filesystem.open(path)
+            return read_metadata(self._filesystem, directory)
         except FileNotFoundError:
             raise CorruptDataError(
-                "the file with the Raft term and vote is missing", place=path
+                "the file with the Raft term and vote is missing",
+                place=f"{directory}/{METADATA_FILE}",
             ) from None
-        with closing(file):
-            valid = [slot for slot in read_both_metadata_copies(file) if slot is not None]
-        if not valid:
-            raise CorruptDataError(
-                "both copies of the Raft term and vote are corrupt", place=f"{path}, offset 0"
-            )
-        return max(valid, key=lambda slot: slot[0])[1]
 
     def _verify_log_and_checkpoints(self, metadata: JournalMetadata) -> None:
         """Verify the checksums of the log and checkpoints, and add problems to `corruption`.

@@ -19,7 +19,7 @@ from crowd.model.errors import (
 )
 from crowd.storage.checkpoints.background import sync_file
 from crowd.storage.checkpoints.format import Checkpoint, CheckpointVerifier
-from crowd.storage.journal.preallocation import NO_SPACE
+from crowd.storage.journal.filesystem import NO_SPACE
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable
@@ -137,7 +137,7 @@ class CheckpointFiles:
 
     def remove(self, names: Iterable[str]) -> None:
         """Delete the named files, ignoring those that do not exist."""
-        present = set(self.filesystem.names(self.directory))
+        present = set(self.filesystem.list_directory(self.directory))
         for name in names:
             if name in present:
                 self.filesystem.remove(f"{self.directory}/{name}")

@@ -67,7 +67,7 @@ def _scan_directory(files: CheckpointFiles) -> CheckpointDirectoryScan:
     kept: dict[int, Checkpoint] = {}
     received: list[Checkpoint] = []
     leftovers = []
-    for name in files.filesystem.names(files.directory):
+    for name in files.filesystem.list_directory(files.directory):
         if name.endswith(TEMP_SUFFIX):
             leftovers.append(name)
         if (match := FILE_NAME_PATTERN.fullmatch(name)) is None:

@@ -15,7 +15,7 @@ from crowd.model.errors import MalformedError, NoSpaceError
 from crowd.storage.checkpoints.background import StepwiseBackgroundTask, sync_file
 from crowd.storage.checkpoints.files import RECEIVED_SUFFIX, SYNC_EVERY_CHUNKS, verify_received_file
 from crowd.storage.checkpoints.format import SIZE_BYTES_MIN, Checkpoint
-from crowd.storage.journal.preallocation import NO_SPACE
+from crowd.storage.journal.filesystem import NO_SPACE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator

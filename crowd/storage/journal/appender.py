@@ -8,54 +8,38 @@ the entries that replace the truncated ones, so they cannot be durable without i
 from __future__ import annotations
 
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from twisted.logger import Logger
 
 from crowd.model.errors import CorruptDataError, NoSpaceError, StorageFailedError
+from crowd.storage.journal.filesystem import NO_SPACE, TEMP_SUFFIX, translate_disk_full_error
 from crowd.storage.journal.format import (
     SEGMENT_HEADER_BYTES,
-    LogTruncation,
+    LogWriteBatch,
     RecordKind,
     SegmentHeader,
     encode_batch,
     encode_segment_header,
-    index_after_truncation,
     segment_name,
 )
 from crowd.storage.journal.metadata_file import FILE_NAME, create_metadata
-from crowd.storage.journal.preallocation import (
-    LARGE_BATCH_BYTES,
-    NO_SPACE,
-    TEMP_SUFFIX,
-    PreallocatedSegment,
-    translate_disk_full_error,
-)
+from crowd.storage.journal.preallocation import LARGE_BATCH_BYTES, PreallocatedSegment
 
 if TYPE_CHECKING:
     from array import array
     from collections.abc import Callable, Iterator
 
-    from crowd.storage.journal.format import Entry
     from crowd.storage.journal.interfaces import File
     from crowd.storage.journal.metadata_file import MetadataFile
     from crowd.storage.journal.rewrite import SegmentOverwrite
     from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 
 
+_RECREATING_FILE: Final = "{path} was deleted or moved while the node was running; recreating it"
 _log = Logger()
-
-
-class LogWriteBatch(msgspec.Struct, frozen=True):
-    """The contents of one write to the log: an optional truncation, then entries.
-
-    An empty batch is a marker: it proves to crash recovery that the previous batch was durable.
-    """
-
-    cut: LogTruncation | None
-    entries: list[Entry]
-    commit_index: int
 
 
 class AppendedBatch(msgspec.Struct, frozen=True):
@@ -83,6 +67,7 @@ class AppendPosition(msgspec.Struct):
     next_index: int
 
 
+@dataclass(eq=False)
 class Appender:
     """Log writer that appends batches to the active segment and starts a new one when it is full.
 
@@ -90,37 +75,29 @@ class Appender:
     fails too (invariant I8).
     """
 
-    def __init__(
-        self,
-        filesystem: BadSectorTolerantFileSystem,
-        directory: str,
-        metadata_file: MetadataFile,
-        tail: AppendPosition,
-        file: File | None,
-        *,
-        segment_bytes: int,
-        seconds: Callable[[], float],
-        draw: Callable[[int], bytes],
-    ) -> None:
-        self._filesystem = filesystem
-        self._directory = directory
-        self._metadata_file = metadata_file
+    _filesystem: BadSectorTolerantFileSystem
+    _directory: str
+    _metadata_file: MetadataFile
+    _tail: AppendPosition
+    _file: File | None
+    _segment_bytes: int
+    _monotonic_s: Callable[[], float]
+    _random_bytes: Callable[[int], bytes]
+
+    def __post_init__(self) -> None:
         self.recreated_count = 0
         """How often the active segment was recreated because its file was deleted or moved."""
-        self._tail = tail
-        self._file = file
-        self._segment_bytes = segment_bytes
-        self._seconds = seconds
-        self._random_bytes = draw
         self._new_segments: list[SegmentHeader] = []
         self._is_truncated = False  # a failed write was rolled back, and the rollback is not synced
-        self._preallocated = PreallocatedSegment(filesystem, directory)
+        self.next_segment = PreallocatedSegment(
+            self._filesystem, self._directory, self._segment_bytes
+        )
         self.failed = False
 
     def append(self, batch: LogWriteBatch) -> AppendedBatch:
         """Write and sync a batch. After NoSpaceError nothing has changed, and it may be retried."""
         self._raise_if_failed()
-        started_s = self._seconds()
+        started_s = self._monotonic_s()
         try:
             self._recreate_unlinked_files()
             return self._write_and_sync_batch(batch, started_s)
@@ -136,7 +113,7 @@ class Appender:
         with self._treat_io_errors_as_fatal("check the log files"):
             with suppress(NoSpaceError):
                 self._recreate_unlinked_files()
-            present = set(self._filesystem.names(self._directory))
+            present = set(self._filesystem.list_directory(self._directory))
         metadata = self._metadata_file.metadata
         for number in range(metadata.first_segment, self._tail.number):
             if segment_name(number) not in present:
@@ -149,13 +126,11 @@ class Appender:
     def _recreate_unlinked_files(self) -> None:
         """Recreate the metadata file or active segment if deleted; raise if the latter shrank."""
         path = f"{self._directory}/{FILE_NAME}"
-        if not self._metadata_file.is_still_at_path(path):
-            _log.error(
-                "{path} was deleted or moved while the node was running; recreating it", path=path
-            )
+        if not self._metadata_file.file.is_still_at_path(path):
+            _log.error(_RECREATING_FILE, path=path)
             old = self._metadata_file
             self._metadata_file = create_metadata(self._filesystem, self._directory, old.metadata)
-            old.close()
+            old.file.close()
         file, used_bytes = self._file, self._tail.used_bytes
         if file is None:
             return
@@ -168,9 +143,7 @@ class Appender:
             )
         if file.is_still_at_path(path):
             return
-        _log.error(
-            "{path} was deleted or moved while the node was running; recreating it", path=path
-        )
+        _log.error(_RECREATING_FILE, path=path)
         # The open file is the only copy. On a full disk, acknowledge nothing until a retry succeeds.
         with translate_disk_full_error(f"a new copy of {path}"):
             copy = self._filesystem.open(path + TEMP_SUFFIX, create=True)
@@ -192,20 +165,16 @@ class Appender:
     def zero_fill_next_segment(self, *, completely: bool = False) -> None:
         """Write zeros to the preallocated next segment (one chunk, or all) to speed up fsyncs."""
         with self._treat_io_errors_as_fatal("preallocate a log segment"):
-            self._preallocated.reserve(self._segment_bytes)
+            self.next_segment.allocate_disk_space()
             if self._is_segment_half_full or completely:
-                self._preallocated.zero_fill_chunk(self._segment_bytes)
-            while completely and self._preallocated.needs_zero_fill(self._segment_bytes):
-                self._preallocated.zero_fill_chunk(self._segment_bytes)
-
-    @property
-    def is_next_segment_reserved(self) -> bool:
-        return self._preallocated.is_reserved
+                self.next_segment.zero_fill_chunk()
+            while completely and self.next_segment.needs_zero_fill:
+                self.next_segment.zero_fill_chunk()
 
     def reserve_next_segment(self) -> None:
         """Reserve disk space for the next segment, if available."""
         with self._treat_io_errors_as_fatal("reserve disk space for a log segment"):
-            self._preallocated.reserve(self._segment_bytes)
+            self.next_segment.allocate_disk_space()
 
     def update_metadata(self, **changes: object) -> None:
         """Durably update the term, vote or other journal metadata. Even ENOSPC is fatal here."""
@@ -213,36 +182,37 @@ class Appender:
         with self._treat_io_errors_as_fatal("write the Raft term and vote"):
             file.write(msgspec.structs.replace(file.metadata, **changes))
 
-    def remove_segments(self, numbers: range) -> None:
+    def remove_segments(self, segment_numbers: range) -> None:
         # Record the new first segment durably first, or a missing file would count as corruption.
-        self.update_metadata(first_segment=numbers.stop)
+        self.update_metadata(first_segment=segment_numbers.stop)
         # No sync is needed: a file that reappears after a crash is deleted at startup.
         with self._treat_io_errors_as_fatal("delete compacted log segments"):
-            for number in numbers:
+            for number in segment_numbers:
                 self._filesystem.remove(f"{self._directory}/{segment_name(number)}")
 
-    def overwrite_in_place(self, rewrite: SegmentOverwrite) -> bool:
+    def try_overwrite(self, overwrite: SegmentOverwrite) -> bool:
         """Overwrite log bytes on disk, for repair or erasure; return whether that succeeded."""
         with self._treat_io_errors_as_fatal("overwrite a log record"):
-            return rewrite.execute(self._filesystem, self._directory)
+            return overwrite.try_write(self._filesystem, self._directory)
 
     def close(self) -> None:
-        self._preallocated.close()
+        self.next_segment.close()
         if self._file is not None:
             self._file.close()
-        self._metadata_file.close()
+        self._metadata_file.file.close()
 
     def _write_and_sync_batch(self, batch: LogWriteBatch, started_s: float) -> AppendedBatch:
         tail = self._tail
-        cut = batch.cut
-        if cut is not None and cut.kind is RecordKind.CUT and cut.index >= tail.next_index - 1:
-            cut = None  # the truncated entries never reached the disk
-        next_index = index_after_truncation(cut, tail.next_index)
+        truncation = batch.truncation
+        next_index = truncation.next_index if truncation else tail.next_index
+        if truncation and truncation.kind is RecordKind.CUT and next_index >= tail.next_index:
+            # The truncated entries never reached the disk.
+            batch, next_index = msgspec.structs.replace(batch, truncation=None), tail.next_index
         assert not batch.entries or batch.entries[0][1] == next_index, "a gap in the log"
-        data, offsets = self._encode_batch(batch, cut)
+        data, offsets = encode_batch(tail.salt, tail.batch, batch)
         if self._file is None or tail.used_bytes + len(data) > self._segment_bytes:
             self._start_segment(len(data))
-            data, offsets = self._encode_batch(batch, cut)  # the new segment has a new salt
+            data, offsets = encode_batch(tail.salt, tail.batch, batch)  # with the new salt
         assert self._file is not None
         start = tail.used_bytes
         try:
@@ -263,13 +233,13 @@ class Appender:
         tail.batch += 1
         tail.next_index = next_index + len(batch.entries)
         new_segments, self._new_segments = tuple(self._new_segments), []
-        took_s = self._seconds() - started_s
+        took_s = self._monotonic_s() - started_s
         # Reserve the next segment's space immediately, in case the disk fills up. Zero-fill it only
         # once this segment is half full, so that a burst of batches is not delayed.
-        needs_preallocation = self._preallocated.needs_disk_space_reservation or (
+        needs_preallocation = self.next_segment.needs_disk_space or (
             self._is_segment_half_full
             and len(data) < LARGE_BATCH_BYTES
-            and self._preallocated.needs_zero_fill(self._segment_bytes)
+            and self.next_segment.needs_zero_fill
         )
         return AppendedBatch(
             new_segments, start, tail.used_bytes, offsets, took_s, needs_preallocation
@@ -278,12 +248,6 @@ class Appender:
     @property
     def _is_segment_half_full(self) -> bool:
         return self._tail.used_bytes > self._segment_bytes // 2
-
-    def _encode_batch(
-        self, batch: LogWriteBatch, truncation: LogTruncation | None
-    ) -> tuple[bytes, array[int]]:
-        tail = self._tail
-        return encode_batch(tail.salt, tail.batch, batch.commit_index, truncation, batch.entries)
 
     def _start_segment(self, batch_bytes: int) -> None:
         if self._file is not None and self._is_truncated:
@@ -299,7 +263,7 @@ class Appender:
         path = f"{self._directory}/{segment_name(number)}"
         # A batch never spans segments, so an oversized batch gets a larger segment.
         size_bytes = max(self._segment_bytes, SEGMENT_HEADER_BYTES + batch_bytes)
-        file = self._create_segment_file(path, size_bytes, encode_segment_header(header))
+        file = self.next_segment.convert_to_segment(path, size_bytes, encode_segment_header(header))
         # Without this sync, a crash could lose the file along with acknowledged batches.
         self._filesystem.sync_directory(self._directory)
         # Durable before a batch is acknowledged, so that the file's loss is detected. A crash just
@@ -313,16 +277,6 @@ class Appender:
         self._file = file
         tail.number, tail.salt, tail.used_bytes = number, salt, SEGMENT_HEADER_BYTES
         self._new_segments.append(header)
-
-    def _create_segment_file(self, path: str, size_bytes: int, header: bytes) -> File:
-        with translate_disk_full_error(f"a log segment of {size_bytes:,} bytes"):
-            file = self._preallocated.write_header_and_get_file(size_bytes, header)
-        # Sync the header and length before the rename. Every named segment then has a header, so a
-        # bad header always means corruption and never a crash.
-        file.sync()
-        self._filesystem.rename(self._preallocated.path, path)
-        self._preallocated.reset()
-        return file
 
     @contextmanager
     def _treat_io_errors_as_fatal(self, operation: str) -> Iterator[None]:

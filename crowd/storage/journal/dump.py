@@ -10,37 +10,40 @@ from typing import TYPE_CHECKING
 
 from crowd.model.errors import CorruptDataError, StorageFailedError
 from crowd.storage.journal.filesystem import DiskFileSystem
-from crowd.storage.journal.format import SEGMENT_HEADER_BYTES, RecordKind, decode_segment_header
-from crowd.storage.journal.index_file import load_index, read_index_header
-from crowd.storage.journal.metadata_file import (
-    FILE_NAME,
-    JournalMetadata,
-    read_both_metadata_copies,
+from crowd.storage.journal.format import (
+    SEGMENT_HEADER_BYTES,
+    RecordKind,
+    decode_segment_header,
+    segment_name,
 )
+from crowd.storage.journal.index_file import load_index, read_index_header
+from crowd.storage.journal.metadata_file import JournalMetadata, read_metadata
 from crowd.storage.journal.recovery import iter_valid_batches, list_segments, recover
-from crowd.storage.journal.scrub import Scrubber, ScrubFindings, SegmentToVerify
+from crowd.storage.journal.scrub import Scrubber, ScrubFindings
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.storage.journal.format import SegmentHeader
     from crowd.storage.journal.interfaces import FileSystem
     from crowd.storage.journal.recovery import VerifiedBatch
+    from crowd.storage.journal.segment_table import SegmentSummary
 
 
 def dump_journal(directory: str, filesystem: FileSystem | None = None) -> Iterator[str]:
     """Yield lines that describe a journal. The last one begins with "good" or "damaged"."""
     filesystem = BadSectorTolerantFileSystem(filesystem or DiskFileSystem())
     try:
-        metadata = _read_metadata(filesystem, directory)
+        metadata = read_metadata(filesystem, directory)
         yield f"journal {metadata.journal_id.hex()} of node {metadata.node} of cluster {metadata.cluster}"
         yield f"term {metadata.term}, vote {metadata.vote or 'none'}"
-        names, leftovers = list_segments(filesystem, directory, metadata)
+        numbers, leftovers = list_segments(filesystem, directory, metadata)
         for name in leftovers:
             yield f"{name}: leftover file; will be deleted at the next startup"
-        for name in names:
-            yield from _describe_segment(filesystem, directory, name, is_last=name == names[-1])
+        for number in numbers:
+            yield from _describe_segment(
+                filesystem, directory, number, is_last=number == numbers[-1]
+            )
         yield from _describe_recovery_result(filesystem, directory, metadata)
     except CorruptDataError as error:
         yield f"damaged: {error}"
@@ -48,79 +51,58 @@ def dump_journal(directory: str, filesystem: FileSystem | None = None) -> Iterat
         raise StorageFailedError(f"{directory}: could not read the journal: {error}") from error
 
 
-def _read_metadata(filesystem: FileSystem, directory: str) -> JournalMetadata:
-    path = f"{directory}/{FILE_NAME}"
-    with closing(filesystem.open(path)) as file:
-        intact = [slot for slot in read_both_metadata_copies(file) if slot is not None]
-    if not intact:
-        raise CorruptDataError(
-            "both copies of the Raft term and vote are corrupt", place=f"{path}, offset 0"
-        )
-    return max(intact, key=lambda slot: slot[0])[1]
-
-
 def _describe_segment(
-    filesystem: FileSystem, directory: str, name: str, *, is_last: bool
+    filesystem: FileSystem, directory: str, segment_number: int, *, is_last: bool
 ) -> Iterator[str]:
+    name = segment_name(segment_number)
     with closing(filesystem.open(f"{directory}/{name}")) as file:
         header = decode_segment_header(file.read(SEGMENT_HEADER_BYTES, 0))
         if isinstance(header, str):
             yield f"{name}: {header}"
-            indexed = read_index_header(filesystem, directory, int(name[:16]))
+            indexed = read_index_header(filesystem, directory, segment_number)
             if is_last or indexed is None:
                 return
             yield f"{name}: the header will be restored from the index file at the next startup"
             header = indexed.header
-        index_state = _describe_index_file(filesystem, directory, header, is_last=is_last)
+        summary = None if is_last else load_index(filesystem, directory, header)
+        if is_last:
+            index_state = "active segment"
+        elif summary is not None:
+            index_state = "index file is valid"
+        else:
+            index_state = "index file is missing or corrupt and will be rebuilt at the next startup"
         yield f"{name}: {file.size()} bytes, from batch {header.first_batch}; {index_state}"
-        for batch in iter_valid_batches(file, header.salt, header.first_batch):
+        for batch in iter_valid_batches(file, header):
             yield f"  {_describe_batch(batch)}"
-    if not is_last:
-        yield from _describe_corruptions(filesystem, directory, name, header)
+    if summary is not None:  # otherwise the final status line reports the first corruption
+        yield from _describe_corruptions(Scrubber(filesystem, directory), summary)
 
 
-def _describe_index_file(
-    filesystem: FileSystem, directory: str, header: SegmentHeader, *, is_last: bool
-) -> str:
-    if is_last:
-        return "active segment"
-    if load_index(filesystem, directory, header) is not None:
-        return "index file is valid"
-    return "index file is missing or corrupt and will be rebuilt at the next startup"
-
-
-def _describe_corruptions(
-    filesystem: FileSystem, directory: str, name: str, header: SegmentHeader
-) -> Iterator[str]:
-    """Yield a line for each corruption in a segment that has a valid index file."""
-    summary = load_index(filesystem, directory, header)
-    if summary is None:
-        return  # the final status line reports the first corruption
-    scrubber = Scrubber(filesystem, directory)
+def _describe_corruptions(scrubber: Scrubber, summary: SegmentSummary) -> Iterator[str]:
     result = ScrubFindings()
     with closing(scrubber):
-        while not result.finished:
-            result = scrubber.scrub_next_chunk(SegmentToVerify(name, header, summary))
+        while not result.is_segment_finished:
+            result = scrubber.scrub_next_chunk(summary.header, summary)
             for corruption in result.corrupt_ranges:
                 entries = range(corruption.first_index, corruption.last_index + 1)
                 what = f"entry {entries[0]}" if entries else "data outside any log entry"
                 yield f"  corrupt: {what} at {corruption.place}; a running node repairs it from its peers"
-            for rewrite in result.rewrites:
+            for rewrite in result.header_repairs:
                 yield f"  corrupt: header at offset {rewrite.start}; a running node repairs it"
 
 
 def _describe_batch(batch: VerifiedBatch) -> str:
     parts = []
-    entries = [record for record in batch.records if record[0] == RecordKind.ENTRY]
-    for kind, index, _, _ in batch.records[:1]:
-        if kind == RecordKind.CUT:
-            parts.append(f"log truncated after entry {index}")
-        elif kind == RecordKind.RESET:
-            parts.append(f"log reset to index {index}")
+    entries = [record for record in batch.records if record.kind == RecordKind.ENTRY]
+    for record in batch.records[:1]:
+        if record.kind == RecordKind.CUT:
+            parts.append(f"log truncated after entry {record.index}")
+        elif record.kind == RecordKind.RESET:
+            parts.append(f"log reset to index {record.index}")
     if entries:
-        (_, first, first_term, _), (_, last, last_term, _) = entries[0], entries[-1]
-        terms = f"term {first_term}" + (f" to {last_term}" if last_term != first_term else "")
-        parts.append(f"entries {first} to {last}, {terms}")
+        first, last = entries[0], entries[-1]
+        terms = f"term {first.term}" + (f" to {last.term}" if last.term != first.term else "")
+        parts.append(f"entries {first.index} to {last.index}, {terms}")
     return (
         f"batch {batch.header.number} at {batch.start}, {batch.end - batch.start} bytes: "
         f"{', '.join(parts) or 'confirmation'}; committed {batch.header.commit_index}"

@@ -11,14 +11,41 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from crowd.model.errors import DataDirectoryError
+from crowd.model.errors import DataDirectoryError, NoSpaceError
 
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from crowd.storage.journal.interfaces import FileSystem, Lock
+
+NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+TEMP_SUFFIX: Final = ".new"
+"""Suffix of temporary files. Any that a crash leaves behind are deleted at startup."""
 _NO_PREALLOCATION: Final = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
 """Errors from a file system without preallocation. There, a file grows as it is written."""
+
+
+@contextmanager
+def translate_disk_full_error(operation: str) -> Iterator[None]:
+    """Translate the OSError of a full disk into a NoSpaceError that names `operation`.
+
+    Never sync within this block: a failed sync is always fatal (invariant I8).
+    """
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+        raise NoSpaceError(f"no disk space for {operation}") from error
+
+
+def remove_if_exists(filesystem: FileSystem, path: str) -> None:
+    with suppress(FileNotFoundError):
+        filesystem.remove(path)
 
 
 class DiskFile:
@@ -48,15 +75,15 @@ class DiskFile:
                 )
             written += count
 
-    def allocate(self, size_bytes: int) -> None:
+    def allocate(self, total_bytes: int) -> None:
         try:
-            os.posix_fallocate(self._descriptor, 0, size_bytes)
+            os.posix_fallocate(self._descriptor, 0, total_bytes)
         except OSError as error:
             if error.errno not in _NO_PREALLOCATION:
                 raise
 
-    def truncate(self, size_bytes: int) -> None:
-        os.ftruncate(self._descriptor, size_bytes)
+    def truncate(self, total_bytes: int) -> None:
+        os.ftruncate(self._descriptor, total_bytes)
 
     def sync(self) -> None:
         os.fdatasync(self._descriptor)
@@ -82,17 +109,6 @@ class DiskFile:
         os.close(self._descriptor)
 
 
-class DiskLock:
-    """An exclusive ``flock``, which the kernel releases however the process exits."""
-
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-
-    def close(self) -> None:
-        """Release the lock. The file is kept, since deleting it would race with another locker."""
-        os.close(self._descriptor)
-
-
 class DiskFileSystem:
     def make_directory(self, path: str) -> None:
         if Path(path).is_dir():
@@ -103,7 +119,7 @@ class DiskFileSystem:
         # Sync the parent, or a crash could lose the new directory with everything in it.
         self.sync_directory(parent)
 
-    def names(self, path: str) -> list[str]:
+    def list_directory(self, path: str) -> list[str]:
         return sorted(entry.name for entry in Path(path).iterdir())
 
     def open(self, path: str, *, create: bool = False) -> DiskFile:
@@ -123,7 +139,11 @@ class DiskFileSystem:
         finally:
             os.close(descriptor)
 
-    def lock(self, path: str) -> DiskLock:
+    def lock(self, path: str) -> Lock:
+        """Take an exclusive ``flock``, which the kernel releases however the process exits.
+
+        The file is never deleted, since that would race with another locker.
+        """
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -137,8 +157,4 @@ class DiskFileSystem:
         # The PID is informational. Its fixed width means that rewriting it needs no new space.
         with suppress(OSError):
             os.pwrite(descriptor, b"%-20d\n" % os.getpid(), 0)
-        return DiskLock(descriptor)
-
-    def free_bytes(self, path: str) -> int:
-        state = os.statvfs(path)
-        return state.f_bavail * state.f_frsize
+        return DiskFile(descriptor)

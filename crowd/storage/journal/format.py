@@ -13,16 +13,15 @@ from __future__ import annotations
 import enum
 import struct
 from array import array
-from typing import TYPE_CHECKING, Final
+from typing import Final, TypeAlias
 
 import msgspec
 from google_crc32c import extend as crc32c
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 Entry = tuple[bytes, int, int]
 """A Raft log entry: (command, index, term), as in pysyncobj."""
+ErrorMessage = str
+RecordOffsets: TypeAlias = "array[int]"
 
 SEGMENT_MAGIC: Final = b"\x89crowdJ\n"
 """File signature. Like PNG's, it reveals a copy that altered line endings or the high bit."""
@@ -63,6 +62,22 @@ class LogTruncation(msgspec.Struct, frozen=True, gc=False):
     kind: RecordKind
     index: int
 
+    @property
+    def next_index(self) -> int:
+        """The log index of the first entry that is appended after this truncation."""
+        return self.index if self.kind is RecordKind.RESET else self.index + 1
+
+
+class LogWriteBatch(msgspec.Struct, frozen=True):
+    """The contents of one write to the log: an optional truncation, then entries.
+
+    An empty batch is a marker: it proves to crash recovery that the previous batch was durable.
+    """
+
+    truncation: LogTruncation | None
+    entries: list[Entry]
+    commit_index: int
+
 
 class SegmentHeader(msgspec.Struct, frozen=True, gc=False):
     """The header of a segment file.
@@ -88,15 +103,18 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     records: int
 
 
-def segment_name(number: int) -> str:
-    return f"{number:016d}{SEGMENT_SUFFIX}"
+class VerifiedRecord(msgspec.Struct, frozen=True, gc=False):
+    """A log record with a valid checksum, and its byte range in the buffer that was verified."""
+
+    kind: int
+    index: int
+    term: int
+    start: int
+    end: int
 
 
-def index_after_truncation(truncation: LogTruncation | None, next_index: int) -> int:
-    """Return the index of the next entry after applying an optional truncation or reset."""
-    if truncation is None:
-        return next_index
-    return truncation.index if truncation.kind is RecordKind.RESET else truncation.index + 1
+def segment_name(segment_number: int) -> str:
+    return f"{segment_number:016d}{SEGMENT_SUFFIX}"
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
@@ -107,7 +125,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
     return data + _CRC.pack(crc32c(0, data))
 
 
-def decode_segment_header(data: bytes) -> SegmentHeader | str:
+def decode_segment_header(data: bytes) -> SegmentHeader | ErrorMessage:
     """Decode the segment header at the start of `data`, or return an error message."""
     if len(data) < SEGMENT_HEADER_BYTES:
         return f"truncated log segment: found {len(data)} bytes; expected at least {SEGMENT_HEADER_BYTES}"
@@ -122,79 +140,74 @@ def decode_segment_header(data: bytes) -> SegmentHeader | str:
 
 
 def encode_batch(
-    salt: int,
-    number: int,
-    commit_index: int,
-    truncation: LogTruncation | None,
-    entries: Sequence[Entry],
-) -> tuple[bytes, array[int]]:
-    """Encode a batch, and return it with the offset of each entry's record.
+    checksum_seed: int, batch_number: int, batch: LogWriteBatch
+) -> tuple[bytes, RecordOffsets]:
+    """Encode one log write, and return it with the offset of each entry's record in it.
 
     Takes about 1.5 µs per entry plus 0.05 µs per KiB. It runs in the writer thread but competes
     with the reactor for the GIL.
     """
+    truncation, entries = batch.truncation, batch.entries
     parts: list[bytes] = [b""]
     offset = BATCH_HEADER_BYTES
     offsets = array("I")
     if truncation is not None:
         head = _RECORD.pack(0, truncation.index, 0, truncation.kind)
-        parts += (_CRC.pack(crc32c(salt, head)), head)
+        parts += (_CRC.pack(crc32c(checksum_seed, head)), head)
         offset += RECORD_HEADER_BYTES
     pack, pack_crc, kind = _RECORD.pack, _CRC.pack, int(RecordKind.ENTRY)
     for command, index, term in entries:
         head = pack(len(command), index, term, kind)
-        parts += (pack_crc(crc32c(crc32c(salt, head), command)), head, command)
+        parts += (pack_crc(crc32c(crc32c(checksum_seed, head), command)), head, command)
         offsets.append(offset)
         offset += RECORD_HEADER_BYTES + len(command)
     records = len(entries) + (truncation is not None)
-    parts[0] = encode_batch_header(
-        salt, BatchHeader(number, commit_index, offset - BATCH_HEADER_BYTES, records)
-    )
+    header = BatchHeader(batch_number, batch.commit_index, offset - BATCH_HEADER_BYTES, records)
+    parts[0] = encode_batch_header(checksum_seed, header)
     return b"".join(parts), offsets
 
 
-def encode_batch_header(salt: int, header: BatchHeader) -> bytes:
+def encode_batch_header(checksum_seed: int, header: BatchHeader) -> bytes:
     head = _BATCH.pack(header.number, header.commit_index, header.body_bytes, header.records)
-    return BATCH_MAGIC + _CRC.pack(crc32c(salt, head)) + head
+    return BATCH_MAGIC + _CRC.pack(crc32c(checksum_seed, head)) + head
 
 
-def encode_record(salt: int, entry: Entry) -> bytes:
-    """Encode a log entry as an on-disk record, with a checksum seeded by the segment's `salt`."""
+def encode_record(checksum_seed: int, entry: Entry) -> bytes:
+    """Encode a log entry as an on-disk record. `checksum_seed` is the segment's salt."""
     command, index, term = entry
     head = _RECORD.pack(len(command), index, term, RecordKind.ENTRY)
-    return _CRC.pack(crc32c(crc32c(salt, head), command)) + head + command
+    return _CRC.pack(crc32c(crc32c(checksum_seed, head), command)) + head + command
 
 
-def decode_batch_header(data: bytes, salt: int, start: int = 0) -> BatchHeader | None:
-    """Decode the batch header at `start`, or return None if it is absent or corrupt."""
-    end = start + BATCH_HEADER_BYTES
-    if data[start : start + 4] != BATCH_MAGIC or len(data) < end:
+def decode_batch_header(data: bytes, checksum_seed: int, offset: int = 0) -> BatchHeader | None:
+    """Decode the batch header at `offset`, or return None if it is absent or corrupt."""
+    end = offset + BATCH_HEADER_BYTES
+    if data[offset : offset + 4] != BATCH_MAGIC or len(data) < end:
         return None
-    (stored,) = _CRC.unpack_from(data, start + 4)
-    if crc32c(salt, data[start + _BATCH_PREFIX_BYTES : end]) != stored:
+    (stored,) = _CRC.unpack_from(data, offset + 4)
+    if crc32c(checksum_seed, data[offset + _BATCH_PREFIX_BYTES : end]) != stored:
         return None
-    return BatchHeader(*_BATCH.unpack_from(data, start + _BATCH_PREFIX_BYTES))
+    return BatchHeader(*_BATCH.unpack_from(data, offset + _BATCH_PREFIX_BYTES))
 
 
-def verify_record(data: bytes, salt: int, start: int) -> tuple[int, int, int, int] | None:
-    """Return (kind, index, term, end) of the record at `start`; None if incomplete or corrupt."""
-    body = start + RECORD_HEADER_BYTES
+def verify_record(data: bytes, checksum_seed: int, offset: int) -> VerifiedRecord | None:
+    """Verify the log record at `offset` of `data`; return None if incomplete or corrupt."""
+    body = offset + RECORD_HEADER_BYTES
     if len(data) < body:
         return None
-    stored, size, index, term, kind = _RECORD_ALL.unpack_from(data, start)
+    stored, size, index, term, kind = _RECORD_ALL.unpack_from(data, offset)
     end = body + size
-    if len(data) < end or crc32c(salt, data[start + _CRC.size : end]) != stored:
+    if len(data) < end or crc32c(checksum_seed, data[offset + _CRC.size : end]) != stored:
         return None
-    return kind, index, term, end
+    return VerifiedRecord(kind, index, term, offset, end)
 
 
-def decode_entry(data: bytes, salt: int, start: int) -> tuple[Entry, int] | None:
-    """Return the entry at `start` and its end offset, or None if no valid entry is there."""
-    found = verify_record(data, salt, start)
-    if found is None or found[0] != RecordKind.ENTRY:
+def decode_entry(data: bytes, checksum_seed: int, offset: int) -> Entry | None:
+    """Return the log entry in the record at `offset` of `data`, or None if it is invalid."""
+    record = verify_record(data, checksum_seed, offset)
+    if record is None or record.kind != RecordKind.ENTRY:
         return None
-    _, index, term, end = found
-    return (data[start + RECORD_HEADER_BYTES : end], index, term), end
+    return data[offset + RECORD_HEADER_BYTES : record.end], record.index, record.term
 
 
 def declared_record_size(header: bytes) -> int:

@@ -6,6 +6,7 @@ At most one write is in flight.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     SubmitJob = Callable[[Callable[[], None], Callable[[], object]], None]
 
 
+@dataclass(eq=False)
 class HardState:
     """A node's Raft term and vote. ``stored`` is the (term, vote) that is durable.
 
@@ -28,16 +30,14 @@ class HardState:
     synchronously and never after a failure. `on_stored` is called after each write.
     """
 
-    def __init__(
-        self,
-        metadata: JournalMetadata,
-        appender: Appender,
-        submit: SubmitJob,
-        on_stored: Callable[[], object],
-    ) -> None:
-        self.term, self.vote = self.stored = (metadata.term, metadata.vote)
-        self.bootstrap_record = metadata.bootstrap_record
-        self._appender, self._submit, self._on_stored = appender, submit, on_stored
+    _initial: JournalMetadata
+    _appender: Appender
+    _submit: SubmitJob
+    _on_stored: Callable[[], object]
+
+    def __post_init__(self) -> None:
+        self.term, self.vote = self.stored = (self._initial.term, self._initial.vote)
+        self.bootstrap_record = self._initial.bootstrap_record
         self._pending_record: _PendingRecord | None = None
         self._writing = False
 
@@ -46,15 +46,14 @@ class HardState:
         return self.stored != (self.term, self.vote)
 
     def set_term_and_vote(self, term: int, vote: str | None) -> None:
-        """Set the term and vote, and start persisting them."""
         self.term, self.vote = term, vote
         self._write_if_changed()
 
-    def save_bootstrap_record(self, record: bytes, done: Callable[[], object]) -> None:
-        """Start persisting the node's cluster configuration, and call `done` once it is durable."""
-        assert len(record) <= BOOTSTRAP_BYTES_MAX
+    def save_bootstrap_record(self, encoded: bytes, on_durable: Callable[[], object]) -> None:
+        """Start persisting the encoded Raft configuration (the cluster membership)."""
+        assert len(encoded) <= BOOTSTRAP_BYTES_MAX
         assert self._pending_record is None, "only one bootstrap record can be saved at a time"
-        self._pending_record = (record, done)
+        self._pending_record = (encoded, on_durable)
         self._write_if_changed()
 
     def _write_if_changed(self) -> None:

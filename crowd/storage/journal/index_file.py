@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Final
 from google_crc32c import extend as crc32c
 
 from crowd.model.errors import NoSpaceError
-from crowd.storage.journal.format import SegmentHeader
-from crowd.storage.journal.preallocation import (
+from crowd.storage.journal.filesystem import (
     TEMP_SUFFIX,
     remove_if_exists,
     translate_disk_full_error,
 )
+from crowd.storage.journal.format import SegmentHeader
 from crowd.storage.journal.segment_table import SegmentSummary
 
 if TYPE_CHECKING:
@@ -41,13 +41,12 @@ HEAD_BYTES: Final = _PREFIX.size + _HEAD.size
 _OFFSET_BYTES: Final = 4
 
 
-def index_name(number: int) -> str:
-    return f"{number:016d}{INDEX_SUFFIX}"
+def index_file_name(segment_number: int) -> str:
+    return f"{segment_number:016d}{INDEX_SUFFIX}"
 
 
 def encode_index(summary: SegmentSummary) -> bytes:
     """Encode a log segment's summary and record offsets as its index file (0.2 ms for 190,000)."""
-    assert summary.offsets is not None
     assert len(summary.offsets) == summary.count
     header, runs = summary.header, summary.terms.runs
     offsets = _to_little_endian(summary.offsets).tobytes()
@@ -59,14 +58,15 @@ def encode_index(summary: SegmentSummary) -> bytes:
     return _PREFIX.pack(_MAGIC, crc32c(0, rest)) + rest + offsets
 
 
-def read_index_header(filesystem: FileSystem, directory: str, number: int) -> SegmentSummary | None:
+def read_index_header(
+    filesystem: FileSystem, directory: str, segment_number: int
+) -> SegmentSummary | None:
     """Return a segment's summary without the offsets; None if its index file is missing or invalid."""
     try:
-        with closing(filesystem.open(f"{directory}/{index_name(number)}")) as file:
-            found = _parse_index_header(file)
+        with closing(filesystem.open(f"{directory}/{index_file_name(segment_number)}")) as file:
+            return _parse_index_file(file, with_offsets=False)
     except FileNotFoundError:
         return None
-    return found[0] if found is not None else None
 
 
 def load_index(
@@ -78,20 +78,13 @@ def load_index(
     bypasses the page cache, which could hide corruption on disk.
     """
     try:
-        file = filesystem.open(f"{directory}/{index_name(header.number)}")
+        with closing(filesystem.open(f"{directory}/{index_file_name(header.number)}")) as file:
+            if uncached:
+                file.drop_page_cache()
+            summary = _parse_index_file(file, with_offsets=True)
     except FileNotFoundError:
         return None
-    with closing(file):
-        if uncached:
-            file.drop_page_cache()
-        if (found := _parse_index_header(file)) is None:
-            return None
-        summary, start, checksum = found
-        data = file.read(_OFFSET_BYTES * summary.count, start)
-    if crc32c(0, data) != checksum or summary.header != header:
-        return None
-    summary.offsets = _to_little_endian(array("I", data))
-    return summary
+    return summary if summary is not None and summary.header == header else None
 
 
 def write_index(filesystem: FileSystem, directory: str, summary: SegmentSummary) -> None:
@@ -99,7 +92,7 @@ def write_index(filesystem: FileSystem, directory: str, summary: SegmentSummary)
 
     Raises NoSpaceError, with nothing changed, if the disk is full, and OSError otherwise.
     """
-    path = f"{directory}/{index_name(summary.header.number)}"
+    path = f"{directory}/{index_file_name(summary.header.number)}"
     with translate_disk_full_error(path):
         file = filesystem.open(path + TEMP_SUFFIX, create=True)
     with closing(file):
@@ -116,8 +109,7 @@ def write_index(filesystem: FileSystem, directory: str, summary: SegmentSummary)
     filesystem.rename(path + TEMP_SUFFIX, path)
 
 
-def _parse_index_header(file: File) -> tuple[SegmentSummary, int, int] | None:
-    """Return (segment summary, start of the offset table, the table's CRC), or None if invalid."""
+def _parse_index_file(file: File, *, with_offsets: bool) -> SegmentSummary | None:
     data = file.read(HEAD_BYTES, 0)
     if len(data) < HEAD_BYTES:
         return None
@@ -133,14 +125,16 @@ def _parse_index_header(file: File) -> tuple[SegmentSummary, int, int] | None:
     data += file.read(start - HEAD_BYTES, HEAD_BYTES)
     if crc32c(0, data[_PREFIX.size :]) != stored or version != _FORMAT:
         return None
-    summary = SegmentSummary(
-        SegmentHeader(salt, number, first_batch, next_index, journal_id), used_bytes
-    )
+    summary = SegmentSummary(SegmentHeader(salt, number, first_batch, next_index, journal_id))
     summary.end_batch, summary.base, summary.commit_index = end_batch, base, commit_index
-    summary.reset, summary.count, summary.offsets = bool(reset), count, None
-    for offset in range(HEAD_BYTES, start, _RUN.size):
-        summary.terms.add(*_RUN.unpack_from(data, offset))
-    return summary, start, offsets_crc
+    summary.reset, summary.count, summary.used_bytes = bool(reset), count, used_bytes
+    summary.terms.runs += _RUN.iter_unpack(data[HEAD_BYTES:])
+    if with_offsets:
+        offsets = file.read(_OFFSET_BYTES * count, start)
+        if crc32c(0, offsets) != offsets_crc:
+            return None
+        summary.offsets = _to_little_endian(array("I", offsets))
+    return summary
 
 
 def _to_little_endian(offsets: array[int]) -> array[int]:

@@ -32,10 +32,10 @@ class File(Protocol):
     def write(self, data: bytes, offset: int) -> None:
         """Write all of `data` without syncing. After an error, any part of it may be written."""
 
-    def allocate(self, size_bytes: int) -> None:
+    def allocate(self, total_bytes: int) -> None:
         """Extend the file with zeros to at least this length, and reserve the disk space."""
 
-    def truncate(self, size_bytes: int) -> None:
+    def truncate(self, total_bytes: int) -> None:
         """Truncate the file to this length. Does not sync."""
 
     def sync(self) -> None:
@@ -60,7 +60,7 @@ class FileSystem(Protocol):
     def make_directory(self, path: str) -> None:
         """Durably create the directory and any missing parents, unless it already exists."""
 
-    def names(self, path: str) -> list[str]:
+    def list_directory(self, path: str) -> list[str]:
         """Return the names of a directory's files, sorted."""
 
     def open(self, path: str, *, create: bool = False) -> File:
@@ -77,9 +77,6 @@ class FileSystem(Protocol):
 
     def lock(self, path: str) -> Lock:
         """Lock a file and write the PID to it. Raises DataDirectoryError if it is already locked."""
-
-    def free_bytes(self, path: str) -> int:
-        """Return the space available to this process on the file system that holds `path`."""
 
 
 class IoExecutor(Protocol):

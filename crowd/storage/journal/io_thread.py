@@ -7,22 +7,12 @@ from __future__ import annotations
 
 import threading
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 T = TypeVar("T")
-
-
-class Reactor(Protocol):
-    """The subset of Twisted's reactor that `IoThread` uses."""
-
-    def callLater(self, delay: float, call: Callable[..., Any], /, *args: object) -> object:  # noqa: N802
-        """Schedule `call` in the reactor after `delay` seconds."""
-
-    def callFromThread(self, call: Callable[..., Any], /, *args: object) -> object:  # noqa: N802
-        """Schedule `call` in the reactor. Safe to call from any thread."""
 
 
 class IoThread:
@@ -33,7 +23,7 @@ class IoThread:
     metadata update and one deletion in flight.
     """
 
-    def __init__(self, reactor: Reactor, name: str = "crowd-journal") -> None:
+    def __init__(self, reactor: Any, name: str = "crowd-journal") -> None:
         self._reactor = reactor
         self._name = name
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]

@@ -16,12 +16,13 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final, overload
 
+import msgspec
 from twisted.logger import Logger
 
 from crowd.model.errors import FatalError, NoSpaceError, StorageFailedError
-from crowd.storage.journal.appender import AppendedBatch, LogWriteBatch
+from crowd.model.histogram import LatencyHistogram
 from crowd.storage.journal.entry_store import ENTRY_OVERHEAD_BYTES, EntryStore, LazyLogSlice
-from crowd.storage.journal.format import COMMAND_BYTES_MAX
+from crowd.storage.journal.format import COMMAND_BYTES_MAX, LogWriteBatch
 from crowd.storage.journal.hard_state import HardState
 from crowd.storage.journal.maintenance import SegmentMaintenance
 from crowd.storage.journal.reader import SegmentReader
@@ -31,7 +32,7 @@ from crowd.storage.journal.write_buffer import JournalWriteBuffer
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.storage.journal.appender import Appender
+    from crowd.storage.journal.appender import AppendedBatch, Appender
     from crowd.storage.journal.format import Entry
     from crowd.storage.journal.interfaces import FileSystem, IoExecutor, Lock
     from crowd.storage.journal.maintenance import ScrubResult
@@ -40,6 +41,23 @@ if TYPE_CHECKING:
     from crowd.storage.journal.recovery import RecoveredJournal
 
 _NO_LIMIT: Final = 1 << 63
+
+
+class JournalCounters(msgspec.Struct):
+    """Log write metrics since startup. Write times include the fdatasync."""
+
+    batches: int = 0
+    entries: int = 0
+    written_bytes: int = 0
+    write_s: float = 0.0
+    writes: LatencyHistogram = msgspec.field(default_factory=LatencyHistogram)
+
+    def count_batch(self, batch: LogWriteBatch, appended: AppendedBatch) -> None:
+        self.batches += 1
+        self.entries += len(batch.entries)
+        self.written_bytes += appended.end - appended.start
+        self.write_s += appended.took_s
+        self.writes.observe(appended.took_s)
 
 
 class Journal:
@@ -53,7 +71,7 @@ class Journal:
 
     The engine sets two callbacks, neither of which is invoked from within a call to the journal:
 
-    - `on_durable()`: `durable_index` advanced, or a term, vote or bootstrap record became durable.
+    - `on_durable()`: `durable_index` advanced, or a term, vote or configuration became durable.
     - `on_fatal(error)`: a write or fsync failed. Nothing more becomes durable and the process must
       exit (invariant I8). Called once.
     """
@@ -80,15 +98,14 @@ class Journal:
         self._appender, self._writer, self._lock = appender, writer, lock
         self._segment_table = recovered.segment_table
         self._reader = reader = SegmentReader(filesystem, directory, recovered.segment_table)
-        self._entry_store = EntryStore(recovered.segment_table, reader, cache_bytes)
+        self._entry_store = EntryStore(reader, cache_bytes)
         self._maintenance = SegmentMaintenance(
             filesystem, directory, recovered.segment_table, reader, appender, writer, background,
-            self._on_fatal_error,
+            self._on_fatal_error, recovered.last_start,
         )  # fmt: skip
-        self._maintenance.last_start = recovered.last_start
         self.maintenance_counters = self._maintenance.counters
-        self._tail_cache, self._terms = self._entry_store.tail_cache, recovered.terms
-        self.counters = self._entry_store.counters
+        self._terms = recovered.terms
+        self.counters = JournalCounters()
         self.journal_id = metadata.journal_id
         self.first_index = recovered.segment_table.first_index
         self.last_index = self.durable_index = recovered.segment_table.last_index
@@ -108,11 +125,10 @@ class Journal:
         self._hard_state = HardState(
             metadata, appender, self._submit_writer_job, self._on_metadata_updated
         )
-        self.vote_pending = False
-        self.full = False
+        self.vote_pending = self.full = False
         self.on_durable: Callable[[], None] = lambda: None
         self.on_fatal: Callable[[FatalError], None] = lambda _: None
-        self._failed = self._closed = False
+        self._failed = self._closed = self._stopped = False  # stopped: failed or closed
         self._maintenance.write_missing_index_files()
 
     @property
@@ -128,7 +144,7 @@ class Journal:
     @property
     def is_next_segment_reserved(self) -> bool:
         """Whether disk space is reserved for the next log segment, as headroom for a full disk."""
-        return self._appender.is_next_segment_reserved
+        return self._appender.next_segment.has_disk_space
 
     @property
     def bootstrap_record(self) -> bytes:
@@ -155,9 +171,7 @@ class Journal:
         if offset == 0 and self._first_entry is not None:
             return self._first_entry
         if isinstance(offset, slice):
-            start, stop, step = offset.indices(len(self))
-            assert step == 1, "a step is not supported"
-            return LazyLogSlice(self.entry, self.first_index + start, max(0, stop - start))
+            return LazyLogSlice(self.entry, range(self.first_index, self.last_index + 1))[offset]
         size = len(self)
         if not -size <= offset < size:
             raise IndexError(f"offset {offset} is outside a log of {size} entries")
@@ -175,9 +189,7 @@ class Journal:
         do not match their checksum, StorageFailedError if they cannot be read.
         """
         if not self.first_index <= index <= self.last_index:
-            raise IndexError(
-                f"entry {index} is outside the log ({self.first_index}..{self.last_index})"
-            )
+            raise self._outside_log_error(index)
         return self._entry_store.entry(index)
 
     def entries(self, from_index: int, bytes_max: int) -> list[Entry]:
@@ -189,9 +201,7 @@ class Journal:
         if from_index == self.last_index + 1:
             return []
         if not self.first_index <= from_index <= self.last_index:
-            raise IndexError(
-                f"entry {from_index} is outside the log ({self.first_index}..{self.last_index})"
-            )
+            raise self._outside_log_error(from_index)
         return self._entry_store.entries(from_index, self.last_index, bytes_max)
 
     def locate_entries(self, index: int, last_index: int, bytes_max: int) -> EntryFileRange:
@@ -204,9 +214,7 @@ class Journal:
 
     def term_at(self, index: int) -> int:
         if not self.first_index <= index <= self.last_index:
-            raise IndexError(
-                f"entry {index} is outside the log ({self.first_index}..{self.last_index})"
-            )
+            raise self._outside_log_error(index)
         return self._terms.term_at(index)
 
     # --- Changing the log ---------------------------------------------------------------------
@@ -231,11 +239,11 @@ class Journal:
         entry = (command, idx, term)
         self.last_index = idx
         self._last_entry = entry
-        buffered, cache = self._write_buffer, self._tail_cache
+        buffered, store = self._write_buffer, self._entry_store
         buffered.entries.append(entry)
         buffered.size_bytes += size_bytes
-        cache.entries.append(entry)
-        cache.size_bytes += size_bytes + ENTRY_OVERHEAD_BYTES
+        store.cached.append(entry)
+        store.cached_bytes += size_bytes + ENTRY_OVERHEAD_BYTES
         if self._in_flight is None and not self._scheduled:
             self._schedule_flush()
 
@@ -267,22 +275,20 @@ class Journal:
         self._flight_limit = min(self._flight_limit, last_kept)
         self._schedule_flush()
 
-    def deleteEntriesTo(  # noqa: N802
-        self,
-        entryTo: int,  # noqa: N803
-        *,
-        segments_max: int = 1 << 30,
-    ) -> None:
+    def deleteEntriesTo(self, entryTo: int, *, segments_max: int = 1 << 30) -> None:  # noqa: N802, N803
         """Compact the log by deleting entries before offset `entryTo` (the first entry is 0).
 
         Only whole segments are deleted, at most `segments_max`, so the log may keep more than
         requested; see `first_index`. Entries that are not yet durable are always kept.
         """
         keep_from = min(self.first_index + entryTo, self.durable_index)
-        numbers = self._entry_store.drop_segments_below(keep_from, segments_max)
-        if not numbers:
+        dropped = self._segment_table.pop_segments_below(keep_from, segments_max)
+        if not dropped:
             return
+        numbers = range(dropped[0].number, dropped[-1].number + 1)
         self.first_index = self._segment_table.first_index
+        self._reader.close_segments(dropped)
+        self._entry_store.uncache_below(self.first_index)
         self._terms.drop_below(self.first_index)
         self._first_entry = None
         self._submit_writer_job(
@@ -313,56 +319,54 @@ class Journal:
         """Return the latest vote, even if it is not yet durable."""
         return self._hard_state.vote
 
-    def is_vote_durable(self, term: int, vote: str | None) -> bool:
-        return self._hard_state.stored == (term, vote)
-
-    def save_bootstrap_record(self, data: bytes, done: Callable[[], object]) -> None:
-        """Persist the encoded Raft configuration, then call `done`. One call at a time."""
-        self._hard_state.save_bootstrap_record(data, done)
+    def save_bootstrap_record(self, encoded: bytes, on_durable: Callable[[], object]) -> None:
+        """Persist the encoded Raft configuration (the cluster membership). One call at a time."""
+        self._hard_state.save_bootstrap_record(encoded, on_durable)
 
     # --- Scrubbing and repair -----------------------------------------------------------------
 
-    def scrub_next_chunk(self, done: Callable[[ScrubResult], object]) -> None:
+    def scrub_next_chunk(self, on_scrubbed: Callable[[ScrubResult], object]) -> None:
         """Verify the checksums of the next chunk of the older log segments. One call at a time.
 
         Corrupt headers and index files are rewritten automatically; corrupt entries need
         `repair_entry`.
         """
-        self._maintenance.scrub_next_chunk(done)
+        self._maintenance.scrub_next_chunk(on_scrubbed)
 
     def drop_page_cache(self, index: int) -> None:
         """Drop cached pages and read errors of entry `index`, so that it is reread from disk."""
         self._reader.drop_page_cache(index)
 
-    def repair_entry(self, entry: Entry, done: Callable[[bool], object]) -> None:
+    def repair_entry(self, entry: Entry, report_success: Callable[[bool], object]) -> None:
         """Overwrite a corrupt record with a copy of its entry fetched from a peer.
 
-        Calls `done(True)` once the record is durable and reads back correctly. Calls `done(False)`
-        if the entry is not in the durable log with this term, does not fit, or is in the last
-        batch. In the last case, retry later: even an idle log gets another batch within a second.
-        Raises StorageFailedError if the segment cannot be read.
+        Reports True once the record is durable and reads back correctly. Reports False if the entry
+        is not in the durable log with this term, does not fit, or is in the last batch. In the last
+        case, retry later: even an idle log gets another batch within a second. Raises
+        StorageFailedError if the segment cannot be read.
         """
         index = entry[1]
-        if not self.first_index <= index <= self.durable_index or self._failed or self._closed:
-            self._writer.call_soon(partial(done, False))
+        if not self.first_index <= index <= self.durable_index or self._stopped:
+            self._writer.call_soon(partial(report_success, False))
             return
-        self._maintenance.overwrite_record(entry, self._terms.term_at(index), done)
+        self._maintenance.overwrite_record(entry, self._terms.term_at(index), report_success)
 
-    def overwrite_entry(self, entry: Entry, done: Callable[[bool], object]) -> None:
+    def overwrite_entry(self, entry: Entry, report_success: Callable[[bool], object]) -> None:
         """Replace an intact entry with another of the same length, to erase its content.
 
-        Readers see the new entry immediately. `done` is called as in `repair_entry`.
+        Readers see the new entry immediately. The result is reported as by `repair_entry`.
         """
         index = entry[1]
-        if not self.first_index <= index <= self.durable_index or self._failed or self._closed:
-            self._writer.call_soon(partial(done, False))
+        if not self.first_index <= index <= self.durable_index or self._stopped:
+            self._writer.call_soon(partial(report_success, False))
             return
-        self._entry_store.begin_entry_overwrite(entry)
+        self._entry_store.replacement = entry
 
         def replaced(succeeded: bool) -> None:  # noqa: FBT001  writer callback
-            self._first_entry = self._last_entry = None
-            self._entry_store.finish_entry_overwrite(entry, succeeded=succeeded)
-            done(succeeded)
+            self._first_entry = self._last_entry = self._entry_store.replacement = None
+            if succeeded:
+                self._entry_store.replace_if_cached(entry)
+            report_success(succeeded)
 
         self._maintenance.overwrite_record(
             entry, self._terms.term_at(index), replaced, is_intact=True
@@ -376,11 +380,13 @@ class Journal:
         self._background.check_disk_health()
         if not self._checking_files:
             self._checking_files = True
-            self._submit_writer_job(self._appender.check_files_exist, self._on_log_files_checked)
+            self._submit_writer_job(
+                self._appender.check_files_exist, self._on_file_existence_checked
+            )
 
     def flush(self) -> None:
         """Start writing the buffered changes to disk now, unless a write is already in flight."""
-        if self._in_flight is not None or self.full or self._failed or self._closed:
+        if self._in_flight is not None or self.full or self._stopped:
             return
         if self._write_buffer:
             self._submit_batch(self._write_buffer.pop_batch(self._commit_index))
@@ -399,14 +405,9 @@ class Journal:
         self.retry_after_disk_full()
         self.flush()
         self._maintenance.write_missing_index_files(retry=True)
-        if not (
-            self.is_next_segment_reserved or self._preallocating or self._failed or self._closed
-        ):
-            self._preallocating = True
-            self._submit_writer_job(
-                self._appender.reserve_next_segment, self._on_segment_preallocated
-            )
-        idle = self._in_flight is None and not (self.full or self._failed or self._closed)
+        if not (self.is_next_segment_reserved or self._stopped):
+            self._start_preallocation(self._appender.reserve_next_segment)
+        idle = self._in_flight is None and not (self.full or self._stopped)
         if idle and not (self._confirmed and self._written_commit_index == self._commit_index):
             self._submit_batch(LogWriteBatch(None, [], self._commit_index))
 
@@ -420,7 +421,7 @@ class Journal:
         if self._closed:
             return
         self.flush()
-        self._closed = True
+        self._closed = self._stopped = True
         # The commit index refers to the log in memory. If part of that log is unwritten, the disk
         # may hold different, uncommitted entries at the same indices.
         is_flushed = self._in_flight is None and not self._write_buffer
@@ -445,6 +446,11 @@ class Journal:
 
     # --- Internals ----------------------------------------------------------------------------
 
+    def _outside_log_error(self, index: int) -> IndexError:
+        return IndexError(
+            f"entry {index} is outside the log ({self.first_index}..{self.last_index})"
+        )
+
     def _validate_nonsequential_append(self, size_bytes: int, index: int, term: int) -> None:
         if size_bytes > COMMAND_BYTES_MAX:
             raise ValueError(
@@ -461,7 +467,7 @@ class Journal:
         self._write_buffer.restart_log_at(index)
 
     def _truncate_caches_above(self, last_kept: int) -> None:
-        self._tail_cache.truncate_above(last_kept)
+        self._entry_store.uncache_above(last_kept)
         self._terms.truncate_above(last_kept)
         self.last_term = self._terms.last_term
         self._first_entry = self._last_entry = None
@@ -496,27 +502,25 @@ class Journal:
             self._on_fatal_error(result)
             return
         self._reopen_recreated_segment_files()
-        self._entry_store.record_durable_batch(batch, result)
+        self._segment_table.add_batch(batch, result)
+        self.counters.count_batch(batch, result)
         self._maintenance.last_start = result.start
         before = self.durable_index
         if batch.entries:
             # Entries truncated during the write are on disk but no longer in the log.
             self.durable_index = max(before, min(batch.entries[-1][1], self._flight_limit))
-        self._confirmed = batch.cut is None and not batch.entries
+        self._confirmed = batch.truncation is None and not batch.entries
         self._written_commit_index = batch.commit_index
-        self._tail_cache.evict(self.durable_index)
+        self._entry_store.evict(self.durable_index)
         self.flush()  # first, so that the next write overlaps with the engine's callback
-        if result.needs_preallocation and not self._preallocating:
-            self._preallocating = True
-            self._submit_writer_job(
-                self._appender.zero_fill_next_segment, self._on_segment_preallocated
-            )
+        if result.needs_preallocation:
+            self._start_preallocation(self._appender.zero_fill_next_segment)
         if result.new_segments:
             self._maintenance.write_missing_index_files()
         if self.durable_index > before:
             self.on_durable()
 
-    def _on_log_files_checked(self) -> None:
+    def _on_file_existence_checked(self) -> None:
         self._checking_files = False
         self._reopen_recreated_segment_files()
 
@@ -524,6 +528,11 @@ class Journal:
         if self._recreated_count != self._appender.recreated_count:
             self._recreated_count = self._appender.recreated_count
             self._reader.close()  # the old file is stale; the next read opens the new one
+
+    def _start_preallocation(self, job: Callable[[], None]) -> None:
+        if not self._preallocating:
+            self._preallocating = True
+            self._submit_writer_job(job, self._on_segment_preallocated)
 
     def _on_segment_preallocated(self) -> None:
         self._preallocating = False
@@ -534,7 +543,7 @@ class Journal:
 
     def _submit_writer_job(self, job: Callable[[], None], on_done: Callable[[], object]) -> None:
         """Run `job` in the writer thread and, if it succeeds, `on_done` in the reactor."""
-        if self._failed or self._closed:
+        if self._stopped:
             return
 
         def done(result: BaseException | None) -> None:
@@ -550,7 +559,7 @@ class Journal:
     def _on_fatal_error(self, error: BaseException) -> None:
         if self._failed:
             return
-        self._failed = True
+        self._failed = self._stopped = True
         self._maintenance.stop()
         if not isinstance(error, FatalError):
             fatal = StorageFailedError(f"the log writer thread failed: {error!r}")

@@ -6,6 +6,7 @@ the writer thread, the only thread that modifies segments.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -13,11 +14,11 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.model.errors import CorruptDataError, NoSpaceError
+from crowd.storage.journal.filesystem import remove_if_exists
 from crowd.storage.journal.format import encode_record
-from crowd.storage.journal.index_file import index_name, write_index
-from crowd.storage.journal.preallocation import remove_if_exists
+from crowd.storage.journal.index_file import index_file_name, write_index
 from crowd.storage.journal.rewrite import SegmentOverwrite
-from crowd.storage.journal.scrub import CorruptRange, Scrubber, ScrubFindings, SegmentToVerify
+from crowd.storage.journal.scrub import CorruptRange, Scrubber, ScrubFindings
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,7 +38,10 @@ class ScrubResult(msgspec.Struct, frozen=True):
 
 
 class MaintenanceCounters(msgspec.Struct):
-    """Metrics of background log verification and repair. A pass covers each sealed segment once."""
+    """Metrics of background log verification and repair.
+
+    A pass covers each log segment file once, except the one being appended to.
+    """
 
     scrubbed_bytes: int = 0
     passes: int = 0
@@ -45,33 +49,32 @@ class MaintenanceCounters(msgspec.Struct):
     repairs: int = msgspec.field(default=0, name="mended")
 
 
+@dataclass(eq=False)
 class SegmentMaintenance:
-    """Scheduler of log segments' index writes, checksum scans and repairs; `fail` gets errors."""
+    """Scheduler of the log's background work: index files, checksum verification and repair.
+
+    An I/O error is passed to `on_fatal`, which stops the node.
+    """
 
     _log = Logger()
 
-    def __init__(
-        self,
-        filesystem: FileSystem,
-        directory: str,
-        segment_table: SegmentTable,
-        reader: SegmentReader,
-        appender: Appender,
-        writer: IoExecutor,
-        background: IoExecutor,
-        fail: Callable[[BaseException], None],
-    ) -> None:
-        self._filesystem, self._directory = filesystem, directory
-        self._segment_table, self._reader = segment_table, reader
-        self._appender, self._writer, self._background = appender, writer, background
-        self._fail = fail
-        self._scrubber = Scrubber(filesystem, directory)
+    _filesystem: FileSystem
+    _directory: str
+    _segment_table: SegmentTable
+    _reader: SegmentReader
+    _appender: Appender
+    _writer: IoExecutor
+    _background: IoExecutor
+    _on_fatal: Callable[[BaseException], None]
+    last_start: int
+    """Offset of the log's last batch. Nothing at or after it may be overwritten."""
+
+    def __post_init__(self) -> None:
+        self._scrubber = Scrubber(self._filesystem, self._directory)
         self._scrub_number = 0
         self._scrubbing = self._indexing = self._is_disk_full = self._closed = False
-        self.last_start = 0
-        """Offset of the log's last batch. Nothing at or after it may be overwritten."""
         self.counters = MaintenanceCounters()
-        reader.offsets.on_rebuilt = self.write_missing_index_files
+        self._reader.on_offsets_rebuilt = self.write_missing_index_files
 
     def write_missing_index_files(self, *, retry: bool = False) -> None:
         """Start writing a log segment's missing index file; after a full disk, only on `retry`."""
@@ -85,24 +88,24 @@ class SegmentMaintenance:
                 self._background.submit(job, partial(self._on_index_file_written, segment))
                 return
 
-    def on_segments_deleted(self, numbers: range) -> None:
+    def on_segments_deleted(self, segment_numbers: range) -> None:
         """Delete the index files of deleted segments, and stop scrubbing those segments.
 
         This runs in the background thread, so it is ordered after any index write in flight.
         """
         if not self._closed:
             self._background.submit(
-                partial(self._remove_index_files, numbers), self._on_index_files_removed
+                partial(self._remove_index_files, segment_numbers), self._on_index_files_removed
             )
 
-    def _remove_index_files(self, numbers: range) -> None:
-        self._scrubber.on_segments_deleted(numbers)
-        for number in numbers:
-            remove_if_exists(self._filesystem, f"{self._directory}/{index_name(number)}")
+    def _remove_index_files(self, segment_numbers: range) -> None:
+        self._scrubber.on_segments_deleted(segment_numbers)
+        for number in segment_numbers:
+            remove_if_exists(self._filesystem, f"{self._directory}/{index_file_name(number)}")
 
     def _on_index_files_removed(self, result: BaseException | None) -> None:
         if result is not None:
-            self._fail(result)
+            self._on_fatal(result)
 
     def _on_index_file_written(self, segment: Segment, result: BaseException | None) -> None:
         self._indexing = False
@@ -114,19 +117,19 @@ class SegmentMaintenance:
             )
             return
         if result is not None:
-            self._fail(result)
+            self._on_fatal(result)
             return
         summary, segment.summary = segment.summary, None
-        if summary is not None and summary.offsets is not None:
-            self._reader.offsets.put(segment.number, summary.offsets)
+        if summary is not None:
+            self._reader.cache_offsets(segment.number, summary.offsets)
         self.write_missing_index_files()
 
-    def scrub_next_chunk(self, done: Callable[[ScrubResult], object]) -> None:
-        """Verify the checksums of the log's next chunk, then call `done`, never synchronously."""
+    def scrub_next_chunk(self, on_scrubbed: Callable[[ScrubResult], object]) -> None:
+        """Verify the checksums of the log's next chunk. The callback is never synchronous."""
         sealed = self._segment_table.segments[:-1]
         assert not self._scrubbing, "one chunk at a time"
         if not sealed or self._closed:
-            self._writer.call_soon(partial(done, ScrubResult(0, ())))
+            self._writer.call_soon(partial(on_scrubbed, ScrubResult(0, ())))
             return
         segment = next((each for each in sealed if each.number >= self._scrub_number), None)
         if segment is None:
@@ -134,25 +137,24 @@ class SegmentMaintenance:
             segment = sealed[0]
         self._scrubbing = True
         self._scrub_number = segment.number
-        target = SegmentToVerify(segment.name, segment.header, segment.summary)
         self._background.submit(
-            partial(self._scrubber.scrub_next_chunk, target),
-            partial(self._on_segment_chunk_scrubbed, segment, done),
+            partial(self._scrubber.scrub_next_chunk, segment.header, segment.summary),
+            partial(self._on_segment_chunk_scrubbed, segment, on_scrubbed),
         )
 
     def _on_segment_chunk_scrubbed(
         self,
         segment: Segment,
-        done: Callable[[ScrubResult], object],
+        on_scrubbed: Callable[[ScrubResult], object],
         result: ScrubFindings | BaseException,
     ) -> None:
         self._scrubbing = False
         if self._closed:
             return
         if isinstance(result, BaseException):
-            self._fail(result)
+            self._on_fatal(result)
             return
-        if result.finished:
+        if result.is_segment_finished:
             self._scrub_number = segment.number + 1
         corrupt_ranges = tuple(
             self._clamp_corruption_to_live_entries(segment, corruption)
@@ -162,7 +164,9 @@ class SegmentMaintenance:
             corrupt_ranges = ()
         counters = self.counters
         counters.scrubbed_bytes += result.read_bytes
-        counters.corruptions += len(corrupt_ranges) + len(result.rewrites) + result.index_repaired
+        counters.corruptions += (
+            len(corrupt_ranges) + len(result.header_repairs) + result.index_repaired
+        )
         counters.repairs += result.index_repaired
         for corruption in corrupt_ranges:
             self._log.error(
@@ -170,14 +174,20 @@ class SegmentMaintenance:
                 place=corruption.place, first=corruption.first_index, last=corruption.last_index,
             )  # fmt: skip
         report = ScrubResult(result.read_bytes, corrupt_ranges)
-        if not result.rewrites:
-            done(report)
-            return
-        for rewrite in result.rewrites:
-            is_last = rewrite is result.rewrites[-1]
-            self._submit_overwrite(
-                rewrite, partial(self._on_header_repaired, done if is_last else None, report)
-            )
+
+        def on_header_written(repair: SegmentOverwrite, succeeded: bool) -> None:  # noqa: FBT001
+            if not succeeded:
+                self._log.warn(
+                    "{directory}: could not repair a corrupt header in the log; the next scrub will retry",
+                    directory=self._directory,
+                )
+            if repair is result.header_repairs[-1]:
+                on_scrubbed(report)
+
+        for repair in result.header_repairs:
+            self._overwrite_in_writer_thread(repair, partial(on_header_written, repair))
+        if not result.header_repairs:
+            on_scrubbed(report)
 
     def _clamp_corruption_to_live_entries(
         self, segment: Segment, corruption: CorruptRange
@@ -187,39 +197,29 @@ class SegmentMaintenance:
         last = max(first - 1, min(corruption.last_index, segment.last_index))
         return CorruptRange(corruption.place, first, last)
 
-    def _on_header_repaired(
-        self,
-        done: Callable[[ScrubResult], object] | None,
-        report: ScrubResult,
-        succeeded: bool,  # noqa: FBT001
-    ) -> None:
-        if not succeeded:
-            self._log.warn(
-                "{directory}: could not repair a corrupt header in the log; the next scrub will retry",
-                directory=self._directory,
-            )
-        if done is not None:
-            done(report)
-
     def overwrite_record(
-        self, entry: Entry, term: int, done: Callable[[bool], object], *, is_intact: bool = False
+        self,
+        entry: Entry,
+        expected_term: int,
+        report_success: Callable[[bool], object],
+        *,
+        is_intact: bool = False,
     ) -> None:
-        """Overwrite an entry's record in place, and call `done` with whether that succeeded.
+        """Overwrite a log entry's record on disk, and report whether that succeeded.
 
-        `term` is the log's term at that index, which the entry must match. An intact record needs
-        the redo file.
+        The entry must have `expected_term`, the log's term at its index. With `is_intact`, the old
+        record is valid, so the write is made atomic: a crash must not tear it.
         """
-        index = entry[1]
         try:
-            segment, start, next_start = self._reader.locate_record(index)
+            segment, start, next_start = self._reader.locate_record(entry[1])
         except (CorruptDataError, IndexError):
             segment = None
         is_last = segment is not None and segment is self._segment_table.segments[-1]
-        if segment is None or entry[2] != term or (is_last and start >= self.last_start):
-            self._writer.call_soon(partial(done, False))
+        if segment is None or entry[2] != expected_term or (is_last and start >= self.last_start):
+            self._writer.call_soon(partial(report_success, False))
             return
         data = encode_record(segment.salt, entry)
-        rewrite = SegmentOverwrite(
+        overwrite = SegmentOverwrite(
             segment.name,
             segment.salt,
             start,
@@ -228,25 +228,27 @@ class SegmentMaintenance:
             has_replica=True,
             uses_redo=is_intact,
         )
-        self._submit_overwrite(rewrite, done)
+        self._overwrite_in_writer_thread(overwrite, report_success)
 
-    def _submit_overwrite(self, rewrite: SegmentOverwrite, done: Callable[[bool], object]) -> None:
+    def _overwrite_in_writer_thread(
+        self, overwrite: SegmentOverwrite, report_success: Callable[[bool], object]
+    ) -> None:
         def written(result: bool | BaseException) -> None:  # noqa: FBT001  writer callback
             if self._closed:
                 return
             if isinstance(result, BaseException):
-                self._fail(result)
+                self._on_fatal(result)
                 return
-            if result and not rewrite.uses_redo:
+            if result and not overwrite.uses_redo:
                 self.counters.repairs += 1
                 self._log.info(
                     "repaired log segment {name} at offset {offset}",
-                    name=rewrite.name,
-                    offset=rewrite.start,
+                    name=overwrite.name,
+                    offset=overwrite.start,
                 )
-            done(result)
+            report_success(result)
 
-        self._writer.submit(partial(self._appender.overwrite_in_place, rewrite), written)
+        self._writer.submit(partial(self._appender.try_overwrite, overwrite), written)
 
     def stop(self) -> None:
         """Start no more jobs and report no more results, as after a failure (invariant I8)."""

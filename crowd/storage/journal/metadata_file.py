@@ -9,13 +9,17 @@ figure 2: a server votes at most once per term; pysyncobj defect D8).
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final
+from contextlib import closing
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from google_crc32c import value as crc32c
+from twisted.logger import Logger
 
 from crowd.model.codec import pack, unpack
 from crowd.model.errors import CorruptDataError, MalformedError
+from crowd.storage.journal.filesystem import TEMP_SUFFIX
 
 if TYPE_CHECKING:
     from crowd.storage.journal.interfaces import File, FileSystem
@@ -29,6 +33,8 @@ BOOTSTRAP_BYTES_MAX: Final = 7 << 10
 _MAGIC: Final = b"\x89crowdM\n"
 _FORMAT: Final = 1
 _HEADER: Final = struct.Struct("<8sIIQI")  # magic, checksum of what follows, format, sequence, size
+
+_log = Logger()
 
 
 class JournalMetadata(msgspec.Struct, frozen=True, array_like=True):
@@ -49,6 +55,13 @@ class JournalMetadata(msgspec.Struct, frozen=True, array_like=True):
     bootstrap_record: bytes = b""
 
 
+class MetadataCopy(NamedTuple):
+    """One of the metadata file's two redundant copies. ``sequence`` counts the updates."""
+
+    sequence: int
+    metadata: JournalMetadata
+
+
 def _encode_metadata_with_checksum(metadata: JournalMetadata, sequence: int) -> bytes:
     body = pack(msgspec.structs.astuple(metadata))
     rest = struct.pack("<IQI", _FORMAT, sequence, len(body)) + body
@@ -57,7 +70,7 @@ def _encode_metadata_with_checksum(metadata: JournalMetadata, sequence: int) -> 
     return data.ljust(SLOT_BYTES, b"\0")
 
 
-def _verify_and_decode_metadata(slot: bytes) -> tuple[int, JournalMetadata] | None:
+def _verify_and_decode_metadata(slot: bytes) -> MetadataCopy | None:
     if len(slot) < _HEADER.size:
         return None
     magic, stored, version, sequence, size = _HEADER.unpack_from(slot)
@@ -67,37 +80,29 @@ def _verify_and_decode_metadata(slot: bytes) -> tuple[int, JournalMetadata] | No
     if crc32c(slot[12:end]) != stored or slot[end:].strip(b"\0"):
         return None
     try:
-        return sequence, JournalMetadata(*unpack(slot[_HEADER.size : end]))
+        return MetadataCopy(sequence, JournalMetadata(*unpack(slot[_HEADER.size : end])))
     except (MalformedError, TypeError):
         return None
 
 
+@dataclass(eq=False)
 class MetadataFile:
     """The open file that stores the node's identity, Raft term and vote. Writer thread only."""
 
-    def __init__(
-        self, file: File, metadata: JournalMetadata, sequence: int, newest_slot: int
-    ) -> None:
-        self._file = file
-        self._sequence = sequence
-        self._newest_slot = newest_slot
-        self.metadata = metadata
+    file: File
+    metadata: JournalMetadata
+    _sequence: int
+    _newest_slot: int
 
     def write(self, metadata: JournalMetadata) -> None:
         """Persist `metadata`. On OSError, either the old or the new value is durable."""
         self._sequence += 1
         data = _encode_metadata_with_checksum(metadata, self._sequence)
         for slot in (1 - self._newest_slot, self._newest_slot):
-            self._file.write(data, slot * SLOT_BYTES)
+            self.file.write(data, slot * SLOT_BYTES)
             # Sync each slot before touching the other, so that a crash tears at most one.
-            self._file.sync()
+            self.file.sync()
         self.metadata = metadata
-
-    def is_still_at_path(self, path: str) -> bool:
-        return self._file.is_still_at_path(path)
-
-    def close(self) -> None:
-        self._file.close()
 
 
 def create_metadata(
@@ -105,28 +110,35 @@ def create_metadata(
 ) -> MetadataFile:
     """Durably create the metadata file with both redundant copies written. Raises OSError."""
     path = f"{directory}/{FILE_NAME}"
-    file = filesystem.open(f"{path}.new", create=True)
+    file = filesystem.open(path + TEMP_SUFFIX, create=True)
     file.write(_encode_metadata_with_checksum(metadata, 1) * 2, 0)
     # Sync before the rename, so that a file with the final name is always complete.
     file.sync()
-    filesystem.rename(f"{path}.new", path)
+    filesystem.rename(path + TEMP_SUFFIX, path)
     # Make the name durable before anything depends on this journal's ID.
     filesystem.sync_directory(directory)
     return MetadataFile(file, metadata, 1, 0)
 
 
-def read_both_metadata_copies(file: File) -> list[tuple[int, JournalMetadata] | None]:
-    """Return (update counter, metadata) for each of the file's two copies; None if corrupt."""
+def read_both_metadata_copies(file: File) -> list[MetadataCopy | None]:
+    """Return the metadata file's two redundant copies, with None in place of a corrupt one."""
     return [
         _verify_and_decode_metadata(file.read(SLOT_BYTES, slot * SLOT_BYTES)) for slot in (0, 1)
     ]
 
 
-def open_metadata(filesystem: FileSystem, directory: str) -> tuple[MetadataFile, bool]:
-    """Open the metadata file; also return whether a corrupt or stale copy in it was rewritten.
+def read_metadata(filesystem: FileSystem, directory: str) -> JournalMetadata:
+    """Read the metadata file without changing it. Raises the same errors as `open_metadata`."""
+    path = f"{directory}/{FILE_NAME}"
+    with closing(filesystem.open(path)) as file:
+        return _newest_intact_copy(read_both_metadata_copies(file), path).metadata
 
-    Raises FileNotFoundError if the file is missing, CorruptDataError if both slots are corrupt, and
-    OSError.
+
+def open_metadata(filesystem: FileSystem, directory: str) -> MetadataFile:
+    """Open the metadata file for updates, and rewrite a corrupt or stale copy in it.
+
+    Raises FileNotFoundError if the file is missing, CorruptDataError if both copies are corrupt,
+    and OSError.
     """
     path = f"{directory}/{FILE_NAME}"
     file = filesystem.open(path)
@@ -134,16 +146,23 @@ def open_metadata(filesystem: FileSystem, directory: str) -> tuple[MetadataFile,
     # that only data that is on disk is trusted.
     file.sync()
     file.drop_page_cache()
-    slots = read_both_metadata_copies(file)
-    intact = [(*found, slot) for slot, found in enumerate(slots) if found is not None]
-    if not intact:
+    copies = read_both_metadata_copies(file)
+    if not any(copies):
         file.close()
+    newest = _newest_intact_copy(copies, path)
+    opened = MetadataFile(file, newest.metadata, newest.sequence, copies.index(newest))
+    if copies[0] != copies[1]:
+        opened.write(newest.metadata)
+        _log.warn(
+            "{directory}: repaired one of the two copies of the Raft term and vote",
+            directory=directory,
+        )
+    return opened
+
+
+def _newest_intact_copy(copies: list[MetadataCopy | None], path: str) -> MetadataCopy:
+    if not any(copies):
         raise CorruptDataError(
             "both copies of the Raft term and vote are corrupt", place=f"{path}, offset 0"
         )
-    sequence, metadata, newest = max(intact, key=lambda found: found[0])
-    opened = MetadataFile(file, metadata, sequence, newest)
-    repaired = slots[0] != slots[1]
-    if repaired:
-        opened.write(metadata)
-    return opened, repaired
+    return max(filter(None, copies), key=lambda copy: copy.sequence)

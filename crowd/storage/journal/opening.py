@@ -15,11 +15,12 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.model.errors import CorruptDataError, DataDirectoryError, StorageFailedError
-from crowd.storage.journal import redo
-from crowd.storage.journal.appender import Appender, LogWriteBatch
+from crowd.storage.journal.appender import Appender
+from crowd.storage.journal.filesystem import NO_SPACE
 from crowd.storage.journal.format import (
     SEGMENT_HEADER_BYTES,
     SEGMENT_SUFFIX,
+    LogWriteBatch,
     SegmentHeader,
     encode_segment_header,
     segment_name,
@@ -32,8 +33,8 @@ from crowd.storage.journal.metadata_file import (
     create_metadata,
     open_metadata,
 )
-from crowd.storage.journal.preallocation import NO_SPACE
 from crowd.storage.journal.recovery import RecoveredJournal, recover
+from crowd.storage.journal.rewrite import replay_redo_file
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 
 if TYPE_CHECKING:
@@ -64,8 +65,8 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
     checkpoint_index: Callable[[], int] = lambda: 0,
     segment_bytes: int = SEGMENT_BYTES,
     cache_bytes: int = CACHE_BYTES,
-    seconds: Callable[[], float] = time.perf_counter,
-    draw: Callable[[int], bytes] = secrets.token_bytes,
+    monotonic_s: Callable[[], float] = time.perf_counter,
+    random_bytes: Callable[[int], bytes] = secrets.token_bytes,
 ) -> Journal:
     """Open the journal in `directory`, creating it if necessary. Blocks.
 
@@ -74,8 +75,8 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
     there is no checkpoint. Every entry of the returned journal is durable, including any that a
     killed process left unsynced.
 
-    `background` runs scrubbing and index file writes, and defaults to `writer`. The journal closes
-    both. `seconds` is a monotonic clock for metrics, and `draw` returns random bytes.
+    `writer` is the thread that appends. `background` verifies checksums and writes index files,
+    and defaults to `writer`. The journal closes both. `monotonic_s` is a clock for metrics.
 
     Raises DataDirectoryError if the directory is in use or belongs to another node or cluster, and
     StorageFailedError on an I/O error. Any corruption other than a torn last batch raises
@@ -93,15 +94,15 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
     except OSError as error:
         raise DataDirectoryError(f"{directory}: cannot use the data directory: {error}") from error
     try:
-        metadata_file = _open_or_create_metadata(filesystem, directory, cluster, node, draw)
-        if name := redo.replay_redo_file(filesystem, directory):
+        metadata_file = _open_or_create_metadata(filesystem, directory, cluster, node, random_bytes)
+        if name := replay_redo_file(filesystem, directory):
             _log.info(
                 "{directory}: completed an interrupted erasure in {name}",
                 directory=directory,
                 name=name,
             )
         found = recover(filesystem, directory, metadata_file.metadata, checkpoint_index())
-        file = _clean_up_after_crash(filesystem, directory, found)
+        file = _clean_up_and_open_last_segment(filesystem, directory, found)
         if found.terms.last_term > metadata_file.metadata.term:
             # An entry became durable before its term did. No vote was sent in that term, because a
             # vote is sent only once it is durable.
@@ -109,7 +110,7 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
             metadata_file.write(msgspec.structs.replace(metadata_file.metadata, **later))
         appender = Appender(
             filesystem, directory, metadata_file, found.tail, file,
-            segment_bytes=segment_bytes, seconds=seconds, draw=draw,
+            segment_bytes, monotonic_s, random_bytes,
         )  # fmt: skip
         if found.tail.batch == 1:
             _write_first_entry(found, appender)
@@ -135,24 +136,19 @@ def _open_or_create_metadata(
     random_bytes: Callable[[int], bytes],
 ) -> MetadataFile:
     try:
-        metadata_file, repaired = open_metadata(filesystem, directory)
+        metadata_file = open_metadata(filesystem, directory)
     except FileNotFoundError:
         # The metadata file is created before any segment.
-        if any(name.endswith(SEGMENT_SUFFIX) for name in filesystem.names(directory)):
+        if any(name.endswith(SEGMENT_SUFFIX) for name in filesystem.list_directory(directory)):
             raise CorruptDataError(
                 "the log exists, but the file with its Raft term and vote is missing",
                 place=f"{directory}/{FILE_NAME}, offset 0",
             ) from None
         metadata = JournalMetadata(random_bytes(JOURNAL_ID_BYTES), cluster, node)
         return create_metadata(filesystem, directory, metadata)
-    if repaired:
-        _log.warn(
-            "{directory}: repaired one of the two copies of the Raft term and vote",
-            directory=directory,
-        )
     metadata = metadata_file.metadata
     if (metadata.cluster, metadata.node) != (cluster, node):
-        metadata_file.close()
+        metadata_file.file.close()
         raise DataDirectoryError(
             f"{directory}: found the journal of node {metadata.node!r} of cluster "
             f"{metadata.cluster!r}; expected node {node!r} of cluster {cluster!r}"
@@ -160,7 +156,7 @@ def _open_or_create_metadata(
     return metadata_file
 
 
-def _clean_up_after_crash(
+def _clean_up_and_open_last_segment(
     filesystem: BadSectorTolerantFileSystem, directory: str, recovered: RecoveredJournal
 ) -> File | None:
     """Remove leftover files and any torn write, and return the last segment, open for appending."""

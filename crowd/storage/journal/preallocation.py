@@ -13,20 +13,13 @@ write the entries that allow space to be freed.
 
 from __future__ import annotations
 
-import errno
-from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from crowd.model.errors import NoSpaceError
+from crowd.storage.journal.filesystem import NO_SPACE, TEMP_SUFFIX, translate_disk_full_error
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from crowd.storage.journal.interfaces import File, FileSystem
 
-NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
-TEMP_SUFFIX: Final = ".new"
-"""Suffix of temporary files. Any that a crash leaves behind are deleted at startup."""
 CHUNK_BYTES: Final = 512 << 10
 """Chunk size for zero-filling: about a millisecond of disk time."""
 _ZEROS: Final = bytes(CHUNK_BYTES)
@@ -34,107 +27,73 @@ LARGE_BATCH_BYTES: Final = 256 << 10
 """Log writes of this size skip zero-filling the next segment, which costs more than it saves."""
 
 
-@contextmanager
-def translate_disk_full_error(operation: str) -> Iterator[None]:
-    """Translate the OSError of a full disk into a NoSpaceError that names `operation`.
-
-    Never sync within this block: a failed sync is always fatal (invariant I8).
-    """
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in NO_SPACE:
-            raise
-        raise NoSpaceError(f"no disk space for {operation}") from error
-
-
-def remove_if_exists(filesystem: FileSystem, path: str) -> None:
-    with suppress(FileNotFoundError):
-        filesystem.remove(path)
-
-
 class PreallocatedSegment:
-    """A file preallocated for the next log segment.
+    """The file that becomes the next log segment, with its disk space allocated in advance.
 
-    It is deleted when the disk is full, unless its space was already reserved.
+    If the disk fills up before the space is allocated, the file is deleted.
     """
 
-    def __init__(self, filesystem: FileSystem, directory: str) -> None:
+    def __init__(self, filesystem: FileSystem, directory: str, segment_bytes: int) -> None:
         self._filesystem = filesystem
-        self.path = f"{directory}/spare{TEMP_SUFFIX}"
+        self._path = f"{directory}/spare{TEMP_SUFFIX}"
+        self._segment_bytes = segment_bytes
         self._file: File | None = None
-        self._written_bytes = 0
-        self._is_disk_full = False
-        self._reserved_bytes = 0
+        self._zeroed_bytes = 0
+        self._is_disk_full = self.has_disk_space = False
 
     @property
-    def is_reserved(self) -> bool:
-        return self._reserved_bytes > 0
+    def needs_disk_space(self) -> bool:
+        return not (self.has_disk_space or self._is_disk_full)
 
     @property
-    def needs_disk_space_reservation(self) -> bool:
-        return not (self.is_reserved or self._is_disk_full)
+    def needs_zero_fill(self) -> bool:
+        return self._zeroed_bytes < self._segment_bytes and not self._is_disk_full
 
-    def needs_zero_fill(self, size_bytes: int) -> bool:
-        return self._written_bytes < size_bytes and not self._is_disk_full
-
-    def reserve(self, size_bytes: int) -> None:
-        """Reserve disk space, if available. Not synced: only this process relies on it."""
-        if self.is_reserved:
+    def allocate_disk_space(self) -> None:
+        """Allocate the segment's space, if available. Not synced: only this process relies on it."""
+        if self.has_disk_space:
             return
         try:
-            self._ensure_open().allocate(size_bytes)
+            self._ensure_open().allocate(self._segment_bytes)
         except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            self.discard()
-            self._is_disk_full = True
+            self._tolerate_disk_full(error)
             return
-        self._reserved_bytes, self._is_disk_full = size_bytes, False
+        self.has_disk_space, self._is_disk_full = True, False
 
-    def zero_fill_chunk(self, size_bytes: int) -> None:
-        """Write and sync more zeros, up to `size_bytes`, so later appends fsync faster."""
-        if not self.needs_zero_fill(size_bytes):
+    def zero_fill_chunk(self) -> None:
+        """Write and sync the next chunk of zeros, so that later appends fsync faster."""
+        if not self.needs_zero_fill:
             return
+        zeros = _ZEROS[: self._segment_bytes - self._zeroed_bytes]
         try:
             file = self._ensure_open()
-            chunk_bytes = min(CHUNK_BYTES, size_bytes - self._written_bytes)
-            file.write(_ZEROS[:chunk_bytes], self._written_bytes)
+            file.write(zeros, self._zeroed_bytes)
         except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            if not self.is_reserved:
-                self.discard()
-            self._is_disk_full = True
+            self._tolerate_disk_full(error)
             return
-        self._written_bytes += chunk_bytes
+        self._zeroed_bytes += len(zeros)
         # Sync each chunk, because one large sync at the end would delay the next batch.
         file.sync()
 
-    def write_header_and_get_file(self, size_bytes: int, header: bytes) -> File:
-        """Write `header` to the preallocated file and return it. Call `reset` after renaming it."""
-        try:
-            file = self._ensure_open()
-            if size_bytes > self._reserved_bytes:
-                file.allocate(size_bytes)
-            file.write(header, 0)
-        except OSError as error:
-            # Keep an existing reservation, even if it is too small for this segment.
-            if error.errno in NO_SPACE and not self.is_reserved:
-                self.discard()
-            raise
+    def convert_to_segment(self, path: str, size_bytes: int, header: bytes) -> File:
+        """Write `header`, rename the file to `path` and return it, open. Raises NoSpaceError."""
+        with translate_disk_full_error(f"a log segment of {size_bytes:,} bytes"):
+            try:
+                file = self._ensure_open()
+                if size_bytes > self._segment_bytes or not self.has_disk_space:
+                    file.allocate(size_bytes)
+                file.write(header, 0)
+            except OSError as error:
+                # Keep an existing reservation, even if it is too small for this segment.
+                if error.errno in NO_SPACE and not self.has_disk_space:
+                    self._delete_file()
+                raise
+        # Sync the header and length before the rename. Every named segment then has a header, so a
+        # bad header always means corruption and never a crash.
+        file.sync()
+        self._filesystem.rename(self._path, path)
+        self._forget_file()
         return file
-
-    def reset(self) -> None:
-        self._file, self._written_bytes, self._reserved_bytes = None, 0, 0
-        self._is_disk_full = False
-
-    def discard(self) -> None:
-        file = self._file
-        self.reset()
-        if file is not None:
-            file.close()
-            self._filesystem.remove(self.path)
 
     def close(self) -> None:
         """Close the file. The next startup deletes it."""
@@ -144,5 +103,23 @@ class PreallocatedSegment:
 
     def _ensure_open(self) -> File:
         if self._file is None:
-            self._file = self._filesystem.open(self.path, create=True)
+            self._file = self._filesystem.open(self._path, create=True)
         return self._file
+
+    def _tolerate_disk_full(self, error: OSError) -> None:
+        if error.errno not in NO_SPACE:
+            raise error
+        if not self.has_disk_space:
+            self._delete_file()
+        self._is_disk_full = True
+
+    def _forget_file(self) -> None:
+        self._file, self._zeroed_bytes = None, 0
+        self._is_disk_full = self.has_disk_space = False
+
+    def _delete_file(self) -> None:
+        file = self._file
+        self._forget_file()
+        if file is not None:
+            file.close()
+            self._filesystem.remove(self._path)

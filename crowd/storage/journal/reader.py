@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from twisted.logger import Logger
@@ -48,73 +49,29 @@ class EntryFileRange(msgspec.Struct, frozen=True, array_like=True):
     end: int
 
 
-class RecordOffsetCache:
-    """LRU cache of the file offsets of log entries, per segment, loaded from the index files."""
+class RecordLocation(NamedTuple):
+    """A log entry's segment, its file offset, and the offset at which the next entry starts."""
+
+    segment: Segment
+    start: int
+    next_start: int
+
+
+@dataclass(eq=False)
+class SegmentReader:
+    """Reader of log entries from disk, with LRU caches of open files and of record offsets."""
 
     _log = Logger()
 
-    def __init__(self, filesystem: FileSystem, directory: str) -> None:
-        self._filesystem = filesystem
-        self._directory = directory
-        self._loaded: OrderedDict[int, array[int]] = OrderedDict()
-        self.on_rebuilt: Callable[[], object] = lambda: None
-        """Called after a segment's summary was rebuilt, so that its index file can be rewritten."""
+    _filesystem: FileSystem
+    _directory: str
+    _segment_table: SegmentTable
 
-    def record_offsets(self, segment: Segment, index: int) -> array[int]:
-        """Return the file offsets of a segment's log entries, in index order.
-
-        If the index file is invalid, the whole segment is scanned to rebuild it, which takes half a
-        second for 64 MiB. Raises CorruptEntryError for the requested `index` if the segment is
-        corrupt too, and StorageFailedError on an I/O error.
-        """
-        if segment.summary is not None:
-            assert segment.summary.offsets is not None
-            return segment.summary.offsets
-        found = self._loaded.get(segment.number)
-        if found is not None:
-            self._loaded.move_to_end(segment.number)
-            return found
-        try:
-            return self._load_or_rebuild_offsets(segment)
-        except CorruptDataError as error:
-            raise CorruptEntryError(error.what, place=error.place, index=index) from error
-        except OSError as error:
-            raise _read_error(self._directory, segment, error) from error
-
-    def put(self, number: int, offsets: array[int]) -> None:
-        self._loaded[number] = offsets
-        self._loaded.move_to_end(number)
-        if len(self._loaded) > CACHED_SEGMENTS_MAX:
-            self._loaded.popitem(last=False)
-
-    def evict(self, number: int) -> None:
-        self._loaded.pop(number, None)
-
-    def _load_or_rebuild_offsets(self, segment: Segment) -> array[int]:
-        summary = load_index(self._filesystem, self._directory, segment.header)
-        if summary is None:
-            self._log.warn(
-                "{directory}: the index file of {name} is missing or corrupt; rebuilding it",
-                directory=self._directory,
-                name=segment.name,
-            )
-            summary = scan_segment(self._filesystem, self._directory, segment.header)
-            segment.summary = summary
-            self.on_rebuilt()
-        else:
-            assert summary.offsets is not None
-            self.put(segment.number, summary.offsets)
-        assert summary.offsets is not None
-        return summary.offsets
-
-
-class SegmentReader:
-    def __init__(self, filesystem: FileSystem, directory: str, segment_table: SegmentTable) -> None:
-        self._filesystem = filesystem
-        self._directory = directory
-        self._segment_table = segment_table
-        self.offsets = RecordOffsetCache(filesystem, directory)
+    def __post_init__(self) -> None:
+        self._offsets: OrderedDict[int, array[int]] = OrderedDict()  # by segment number
         self._files: OrderedDict[int, File] = OrderedDict()
+        self.on_offsets_rebuilt: Callable[[], object] = lambda: None
+        """Called after a segment was scanned, so that its index file can be rewritten."""
 
     def read_entries(self, index: int, last_index: int, bytes_max: int) -> list[Entry]:
         """Return at least one consecutive entry from `index` onwards, all from one segment.
@@ -123,14 +80,14 @@ class SegmentReader:
         corrupt entry. Raises CorruptEntryError if the first entry is corrupt, IndexError if it is
         not on disk, and StorageFailedError on an I/O error.
         """
-        segment, slot = self._segment_table.find_segment(index)
-        offsets = self.offsets.record_offsets(segment, index)
+        segment = self._segment_table.find_segment(index)
+        slot, offsets = index - segment.base, self._get_offsets(segment, index)
         stop = min(segment.count, slot + last_index - index + 1)
-        start, end = offsets[slot], self._record_end_offset(segment, offsets, slot)
+        start, end = offsets[slot], self._end_offset_of_record(segment, offsets, slot)
         end_max = end + bytes_max
         count = 1
         while slot + count < stop:
-            next_end = self._record_end_offset(segment, offsets, slot + count)
+            next_end = self._end_offset_of_record(segment, offsets, slot + count)
             if next_end > end_max:
                 break
             end = next_end
@@ -139,9 +96,9 @@ class SegmentReader:
         found: list[Entry] = []
         for step in range(count):
             entry = decode_entry(data, segment.salt, offsets[slot + step] - start)
-            if entry is None or entry[0][1] != index + step:
+            if entry is None or entry[1] != index + step:
                 break
-            found.append(entry[0])
+            found.append(entry)
         if not found:
             raise CorruptEntryError(
                 "log entry checksum mismatch",
@@ -152,28 +109,27 @@ class SegmentReader:
 
     def locate_entries(self, index: int, last_index: int, bytes_max: int) -> EntryFileRange:
         """Return the file and byte range of entries from `index`, up to about `bytes_max`."""
-        segment, slot = self._segment_table.find_segment(index)
-        offsets = self.offsets.record_offsets(segment, index)
+        segment = self._segment_table.find_segment(index)
+        slot, offsets = index - segment.base, self._get_offsets(segment, index)
         stop = min(segment.count, slot + last_index - index + 1)
         stop = max(slot + 1, bisect_right(offsets, offsets[slot] + bytes_max, slot + 1, stop) - 1)
         return EntryFileRange(
             f"{self._directory}/{segment.name}", segment.salt, index,
-            offsets[slot:stop].tobytes(), self._record_end_offset(segment, offsets, stop - 1),
+            offsets[slot:stop].tobytes(), self._end_offset_of_record(segment, offsets, stop - 1),
         )  # fmt: skip
 
-    def locate_record(self, index: int) -> tuple[Segment, int, int]:
-        """Return an entry's segment, its file offset, and the offset at which the next one starts."""
-        segment, slot = self._segment_table.find_segment(index)
-        offsets = self.offsets.record_offsets(segment, index)
+    def locate_record(self, index: int) -> RecordLocation:
+        segment = self._segment_table.find_segment(index)
+        slot, offsets = index - segment.base, self._get_offsets(segment, index)
         following = offsets[slot + 1] if slot + 1 < len(offsets) else segment.used_bytes
-        return segment, offsets[slot], following
+        return RecordLocation(segment, offsets[slot], following)
 
     def drop_page_cache(self, index: int) -> None:
-        self._open_segment(self._segment_table.find_segment(index)[0]).drop_page_cache()
+        self._open_segment(self._segment_table.find_segment(index)).drop_page_cache()
 
     def close_segments(self, segments: list[Segment]) -> None:
         for segment in segments:
-            self.offsets.evict(segment.number)
+            self._offsets.pop(segment.number, None)
             file = self._files.pop(segment.number, None)
             if file is not None:
                 file.close()
@@ -182,13 +138,52 @@ class SegmentReader:
         while self._files:
             self._files.popitem()[1].close()
 
-    def _record_end_offset(self, segment: Segment, offsets: array[int], slot: int) -> int:
+    def cache_offsets(self, segment_number: int, offsets: array[int]) -> None:
+        self._offsets[segment_number] = offsets
+        self._offsets.move_to_end(segment_number)
+        if len(self._offsets) > CACHED_SEGMENTS_MAX:
+            self._offsets.popitem(last=False)
+
+    def _get_offsets(self, segment: Segment, requested_index: int) -> array[int]:
+        """Return the file offsets of a segment's log entries, in index order.
+
+        If the index file is invalid, the whole segment is scanned to rebuild it, which takes half a
+        second for 64 MiB. Raises CorruptEntryError for `requested_index` if the segment is corrupt
+        too, and StorageFailedError on an I/O error.
+        """
+        if segment.summary is not None:
+            return segment.summary.offsets
+        if segment.number in self._offsets:
+            self._offsets.move_to_end(segment.number)
+            return self._offsets[segment.number]
+        try:
+            if summary := load_index(self._filesystem, self._directory, segment.header):
+                self.cache_offsets(segment.number, summary.offsets)
+                return summary.offsets
+            self._log.warn(
+                "{directory}: the index file of {name} is missing or corrupt; rebuilding it",
+                directory=self._directory,
+                name=segment.name,
+            )
+            segment.summary = summary = scan_segment(
+                self._filesystem, self._directory, segment.header
+            )
+        except CorruptDataError as error:
+            raise CorruptEntryError(error.what, place=error.place, index=requested_index) from error
+        except OSError as error:
+            raise self._read_error(segment, error) from error
+        self.on_offsets_rebuilt()
+        return summary.offsets
+
+    def _end_offset_of_record(
+        self, segment: Segment, offsets: array[int], index_in_segment: int
+    ) -> int:
         """Return an upper bound for a record's end. It may include the next batch's header."""
-        if slot + 1 < len(offsets):
-            return offsets[slot + 1]
+        if index_in_segment + 1 < len(offsets):
+            return offsets[index_in_segment + 1]
         # Use the length in the last record's own header, because megabytes of truncated entries may
         # follow it. That length is not verified yet, so clamp it.
-        start = offsets[slot]
+        start = offsets[index_in_segment]
         size_bytes = declared_record_size(self._read(segment, start, RECORD_HEADER_BYTES))
         return min(start + size_bytes, segment.used_bytes)
 
@@ -196,7 +191,7 @@ class SegmentReader:
         try:
             return self._open_segment(segment).read(size_bytes, start)
         except OSError as error:
-            raise _read_error(self._directory, segment, error) from error
+            raise self._read_error(segment, error) from error
 
     def _open_segment(self, segment: Segment) -> File:
         file = self._files.get(segment.number)
@@ -206,12 +201,11 @@ class SegmentReader:
         try:
             file = self._filesystem.open(f"{self._directory}/{segment.name}")
         except OSError as error:
-            raise _read_error(self._directory, segment, error) from error
+            raise self._read_error(segment, error) from error
         self._files[segment.number] = file
         if len(self._files) > _OPEN_FILES_MAX:
             self._files.popitem(last=False)[1].close()
         return file
 
-
-def _read_error(directory: str, segment: Segment, error: OSError) -> StorageFailedError:
-    return StorageFailedError(f"could not read {directory}/{segment.name}: {error}")
+    def _read_error(self, segment: Segment, error: OSError) -> StorageFailedError:
+        return StorageFailedError(f"could not read {self._directory}/{segment.name}: {error}")

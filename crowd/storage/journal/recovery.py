@@ -14,14 +14,15 @@ Corruption in the last batch is indistinguishable from a torn write. For that re
 from __future__ import annotations
 
 import re
-from array import array
 from contextlib import closing
-from typing import TYPE_CHECKING, Final
+from itertools import count
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from crowd.model.errors import CorruptDataError
 from crowd.storage.journal.appender import AppendPosition
+from crowd.storage.journal.filesystem import TEMP_SUFFIX
 from crowd.storage.journal.format import (
     BATCH_HEADER_BYTES,
     BATCH_MAGIC,
@@ -29,11 +30,12 @@ from crowd.storage.journal.format import (
     SEGMENT_SUFFIX,
     BatchHeader,
     LogTruncation,
+    LogWriteBatch,
     RecordKind,
     SegmentHeader,
+    VerifiedRecord,
     decode_batch_header,
     decode_segment_header,
-    index_after_truncation,
     segment_name,
     verify_record,
 )
@@ -43,7 +45,6 @@ from crowd.storage.journal.index_file import (
     load_index,
     read_index_header,
 )
-from crowd.storage.journal.preallocation import TEMP_SUFFIX
 from crowd.storage.journal.segment_table import (
     RunLengthEncodedTerms,
     Segment,
@@ -72,25 +73,71 @@ class RecoveredJournal(msgspec.Struct):
     back. ``last_start`` is the offset of the last segment's last batch.
     """
 
-    segment_table: SegmentTable
-    terms: RunLengthEncodedTerms
-    tail: AppendPosition
+    leftovers: list[str]
+    segment_table: SegmentTable = msgspec.field(default_factory=SegmentTable)
+    terms: RunLengthEncodedTerms = msgspec.field(default_factory=RunLengthEncodedTerms)
+    tail: AppendPosition = msgspec.field(default_factory=lambda: AppendPosition(0, 0, 0, 1, 1))
     commit_index: int = 0
     confirmed: bool = False
     last_start: int = 0
     torn_bytes: int = 0
-    leftovers: tuple[str, ...] = ()
     bad_headers: list[SegmentHeader] = []
     skipped_segments: int = 0
 
+    def check_continuity(self, path: str, header: SegmentHeader) -> None:
+        """Raise CorruptDataError unless a segment continues the log that was recovered so far."""
+        tail = self.tail
+        if (header.first_batch, header.next_index) != (tail.batch, tail.next_index):
+            what = f"batches {tail.batch} to {header.first_batch - 1}, up to index {header.next_index - 1},"
+            raise self.corruption_error(path, f"{what} are missing before the log segment")
+
+    def add_segment(self, path: str, summary: SegmentSummary, *, has_index_file: bool) -> None:
+        """Add a segment's entries to the log, and apply its truncations to earlier segments."""
+        terms, header = self.terms, summary.header
+        segment = Segment(header, None if has_index_file else summary)
+        self.segment_table.add_segment(segment)
+        if summary.reset:
+            self.segment_table.reset(summary.base)
+            terms.truncate_above(-1)
+        elif summary.base < header.next_index:
+            self.segment_table.truncate_above(summary.base - 1)
+            terms.truncate_above(summary.base - 1)
+        for first, term in summary.terms.runs:
+            if term < terms.last_term:
+                problem = f"log entry {first} of term {term} is out of order"
+                raise self.corruption_error(path, problem)
+            terms.add(first, term)
+        segment.count, segment.used_bytes = summary.count, summary.used_bytes
+        self.tail = AppendPosition(
+            header.number,
+            header.salt,
+            summary.used_bytes,
+            summary.end_batch,
+            summary.last_index + 1,
+        )
+        self.commit_index = max(self.commit_index, summary.commit_index)
+
+    def corruption_error(self, path: str, problem: str) -> CorruptDataError:
+        return CorruptDataError(problem, place=f"{path}, offset 0, index {self.tail.next_index}")
+
+
+class SegmentListing(NamedTuple):
+    """The numbers of a log's segment files, and the names of obsolete files to delete."""
+
+    numbers: range
+    leftovers: list[str]
+
 
 class VerifiedBatch(msgspec.Struct, frozen=True):
-    """A log write with valid checksums: its byte range and (kind, index, term, offset) records."""
+    """One log write with valid checksums, and its byte range in the segment file.
+
+    The records' offsets count from ``start``.
+    """
 
     start: int
     end: int
     header: BatchHeader
-    records: list[tuple[int, int, int, int]]
+    records: list[VerifiedRecord]
 
 
 def recover(
@@ -101,12 +148,10 @@ def recover(
     A segment is skipped if it has a valid index file and no entry above `checkpoint_index`. Startup
     does not need those entries; the scrubber verifies them later, as does every read.
     """
-    names, leftovers = list_segments(filesystem, directory, metadata)
-    found = RecoveredJournal(
-        SegmentTable(), RunLengthEncodedTerms(), AppendPosition(0, 0, 0, 1, 1), leftovers=leftovers
-    )
-    for number, name in enumerate(names, metadata.first_segment):
-        path, is_last = f"{directory}/{name}", name == names[-1]
+    numbers, leftovers = list_segments(filesystem, directory, metadata)
+    found = RecoveredJournal(leftovers)
+    for number in numbers:
+        path, is_last = f"{directory}/{segment_name(number)}", number == numbers[-1]
         indexed = None if is_last else read_index_header(filesystem, directory, number)
         with closing(filesystem.open(path)) as file:
             if is_last:
@@ -115,28 +160,39 @@ def recover(
                 # so evict the cache before reading.
                 file.sync()
                 file.drop_page_cache()
-            header = _read_segment_header(found, file, path, indexed)
-            _check_segment_sequence(found, path, header, (number, metadata.journal_id))
+            header = decode_segment_header(file.read(SEGMENT_HEADER_BYTES, 0))
+            if isinstance(header, str):
+                if indexed is None:
+                    raise found.corruption_error(path, header)
+                header = indexed.header
+                found.bad_headers.append(header)
+            if number == numbers[0]:
+                found.tail.batch, found.tail.next_index = header.first_batch, header.next_index
+            if (header.number, header.journal_id) != (number, metadata.journal_id):
+                problem = "a log segment was renamed or belongs to another log"
+                raise found.corruption_error(path, problem)
+            found.check_continuity(path, header)
             if indexed and indexed.header == header and indexed.last_index <= checkpoint_index:
                 found.skipped_segments += 1
                 found.confirmed = False
-                _add_segment_to_recovered_log(found, path, indexed, is_indexed=True)
+                found.add_segment(path, indexed, has_index_file=True)
                 continue
             scan = SegmentScan(path, header)
-            found.torn_bytes = scan.scan_batches(file, is_last=is_last)
+            scan.verify_batches(file, is_last=is_last)
+        found.torn_bytes = scan.torn_bytes
         found.confirmed, found.last_start = scan.confirmed, scan.last_start
         stored = indexed and load_index(filesystem, directory, header)
         is_indexed = stored is not None and encode_index(stored) == encode_index(scan.summary)
-        _add_segment_to_recovered_log(found, path, scan.summary, is_indexed=is_indexed)
+        found.add_segment(path, scan.summary, has_index_file=is_indexed)
     found.commit_index = min(found.commit_index, found.tail.next_index - 1)
     return found
 
 
 def list_segments(
     filesystem: FileSystem, directory: str, metadata: JournalMetadata
-) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return (segment file names, obsolete files to delete). Raises if a segment is missing."""
-    names = filesystem.names(directory)
+) -> SegmentListing:
+    """List the log's segments and obsolete files. Raises CorruptDataError for a gap."""
+    names = filesystem.list_directory(directory)
     present = {int(name[:16]) for name in names if _SEGMENT_NAME.fullmatch(name)}
     # One unrecorded segment may exist if it was created just before a crash.
     expected = range(metadata.first_segment, max(metadata.last_segment, *present, 0) + 1)
@@ -153,79 +209,15 @@ def list_segments(
         # The active segment must not have an index file, since it is still growing.
         or (_INDEX_NAME.fullmatch(name) and int(name[:16]) not in expected[:-1])
     ]
-    return tuple(segment_name(number) for number in expected), tuple(leftovers)
-
-
-def _read_segment_header(
-    recovered: RecoveredJournal, file: File, path: str, index_summary: SegmentSummary | None
-) -> SegmentHeader:
-    """Return a segment's header or, if it is corrupt, the copy from its index file."""
-    header = decode_segment_header(file.read(SEGMENT_HEADER_BYTES, 0))
-    if not isinstance(header, str):
-        return header
-    if index_summary is None:
-        raise _corrupt_segment_error(recovered, path, header)
-    recovered.bad_headers.append(index_summary.header)
-    return index_summary.header
-
-
-def _check_segment_sequence(
-    recovered: RecoveredJournal, path: str, header: SegmentHeader, number_and_id: tuple[int, bytes]
-) -> None:
-    """Raise CorruptDataError unless a segment continues the log that was recovered so far."""
-    tail = recovered.tail
-    if not recovered.segment_table.segments:
-        tail.batch, tail.next_index = header.first_batch, header.next_index
-    if (header.number, header.journal_id) != number_and_id:
-        raise _corrupt_segment_error(
-            recovered, path, "a log segment was renamed or belongs to another log"
-        )
-    if (header.first_batch, header.next_index) != (tail.batch, tail.next_index):
-        what = f"batches {tail.batch} to {header.first_batch - 1}, up to index {header.next_index - 1},"
-        raise _corrupt_segment_error(recovered, path, f"{what} are missing before the log segment")
-
-
-def _add_segment_to_recovered_log(
-    recovered: RecoveredJournal, path: str, summary: SegmentSummary, *, is_indexed: bool
-) -> None:
-    """Add a segment's entries to the recovered log, and apply its truncations to earlier ones."""
-    segment_table, terms, tail, header = (
-        recovered.segment_table,
-        recovered.terms,
-        recovered.tail,
-        summary.header,
-    )
-    segment = Segment(header, None if is_indexed else summary)
-    segment_table.add_segment(segment)
-    if summary.reset:
-        segment_table.reset(summary.base)
-        terms.truncate_above(-1)
-    elif summary.base < header.next_index:
-        segment_table.truncate_above(summary.base - 1)
-        terms.truncate_above(summary.base - 1)
-    for first, term in summary.terms.runs:
-        if term < terms.last_term:
-            raise _corrupt_segment_error(
-                recovered, path, f"log entry {first} of term {term} is out of order"
-            )
-        terms.add(first, term)
-    segment.count, segment.used_bytes = summary.count, summary.used_bytes
-    tail.number, tail.salt, tail.used_bytes = header.number, header.salt, summary.used_bytes
-    tail.batch, tail.next_index = summary.end_batch, summary.last_index + 1
-    recovered.commit_index = max(recovered.commit_index, summary.commit_index)
-
-
-def _corrupt_segment_error(
-    recovered: RecoveredJournal, path: str, problem: str
-) -> CorruptDataError:
-    return CorruptDataError(problem, place=f"{path}, offset 0, index {recovered.tail.next_index}")
+    return SegmentListing(expected, leftovers)
 
 
 class SegmentScan:
     """A scan of one log segment that verifies its batches and summarizes their entries.
 
     ``confirmed`` is true if the last batch is empty, which proves that the previous one was
-    durable. ``last_start`` is the offset of the last batch.
+    durable. ``last_start`` is the offset of the last batch, and ``torn_bytes`` the length of an
+    incomplete write after it.
     """
 
     def __init__(self, path: str, header: SegmentHeader) -> None:
@@ -233,52 +225,45 @@ class SegmentScan:
         self._offset = SEGMENT_HEADER_BYTES
         self.summary = SegmentSummary(header)
         self.confirmed = False
-        self.last_start = 0
+        self.last_start = self.torn_bytes = 0
 
-    def scan_batches(self, file: File, *, is_last: bool) -> int:
-        """Verify the segment; return the bytes of an incomplete last write. Raises if corrupt."""
+    def verify_batches(self, file: File, *, is_last: bool) -> None:
+        """Scan the file, or raise CorruptDataError. Only the last segment may end in a torn write."""
         summary = self.summary
-        salt = summary.header.salt
-        for batch in iter_valid_batches(file, salt, summary.end_batch):
+        for batch in iter_valid_batches(file, summary.header):
             self._offset = self.last_start = batch.start
             self._add_batch_to_summary(batch)
             self._offset = batch.end
-        torn_bytes = measure_incomplete_last_write(
-            file, salt, summary.used_bytes, summary.end_batch
-        )
+        torn_bytes = _torn_tail_bytes(file, summary)
         if torn_bytes is None:
             raise self._corruption_error("checksum mismatch in the middle of the log")
         if torn_bytes and not is_last:
             raise self._corruption_error("checksum mismatch in a sealed log segment")
-        return torn_bytes
+        self.torn_bytes = torn_bytes
 
     def _add_batch_to_summary(self, batch: VerifiedBatch) -> None:
-        summary = self.summary
-        records = batch.records
-        cut = None
-        if records and records[0][0] != RecordKind.ENTRY:
-            kind, index, _, _ = records[0]
-            if kind not in (RecordKind.CUT, RecordKind.RESET) or (
-                kind == RecordKind.CUT and index > summary.last_index
+        summary, records, truncation = self.summary, batch.records, None
+        next_index, last_term = summary.last_index + 1, summary.terms.last_term
+        if records and records[0].kind != RecordKind.ENTRY:
+            first, *records = records
+            if first.kind not in (RecordKind.CUT, RecordKind.RESET) or (
+                first.kind == RecordKind.CUT and first.index > summary.last_index
             ):
-                raise self._corruption_error(f"unexpected log record of type {kind}")
-            cut = LogTruncation(RecordKind(kind), index)
-            records = records[1:]
-        offsets = array("I")
-        next_index = index_after_truncation(cut, summary.last_index + 1)
-        # After a truncation, the preceding term is only known once the summaries are merged.
-        last_term = summary.terms.last_term if cut is None else 0
-        for kind, index, term, start in records:
-            if kind != RecordKind.ENTRY:
-                raise self._corruption_error(f"unexpected log record of type {kind}")
+                raise self._corruption_error(f"unexpected log record of type {first.kind}")
+            truncation = LogTruncation(RecordKind(first.kind), first.index)
+            # The preceding term is only known once the summaries are merged.
+            next_index, last_term = truncation.next_index, 0
+        entries = []
+        for record in records:
+            index, term = record.index, record.term
+            if record.kind != RecordKind.ENTRY:
+                raise self._corruption_error(f"unexpected log record of type {record.kind}")
             if index != next_index or term < last_term:
                 raise self._corruption_error(f"log entry {index} of term {term} is out of order")
-            offsets.append(start - batch.start)
+            entries.append((b"", index, term))  # a summary does not need the command
             next_index, last_term = index + 1, term
-        summary.add_batch(
-            batch.start, batch.end, batch.header.commit_index, cut, offsets,
-            [(None, index, term) for _, index, term, _ in records],
-        )  # fmt: skip
+        written = LogWriteBatch(truncation, entries, batch.header.commit_index)
+        summary.add_batch(written, batch.start, batch.end, [record.start for record in records])
         self.confirmed = not batch.records
 
     def _corruption_error(self, problem: str) -> CorruptDataError:
@@ -291,51 +276,38 @@ def scan_segment(filesystem: FileSystem, directory: str, header: SegmentHeader) 
     path = f"{directory}/{segment_name(header.number)}"
     scan = SegmentScan(path, header)
     with closing(filesystem.open(path)) as file:
-        scan.scan_batches(file, is_last=False)
+        scan.verify_batches(file, is_last=False)
     return scan.summary
 
 
-def iter_valid_batches(file: File, salt: int, number: int) -> Iterator[VerifiedBatch]:
-    """Yield a segment's batches, numbered from `number`, and stop at the first invalid one."""
-    start = SEGMENT_HEADER_BYTES
-    while True:
+def iter_valid_batches(file: File, segment_header: SegmentHeader) -> Iterator[VerifiedBatch]:
+    """Yield the log writes in a segment file, up to the first that is corrupt or out of sequence."""
+    start, salt = SEGMENT_HEADER_BYTES, segment_header.salt
+    for number in count(segment_header.first_batch):
         data = file.read(BATCH_HEADER_BYTES, start)
         header = decode_batch_header(data, salt)
         if header is None or header.number != number:
             return
-        body_start = start + BATCH_HEADER_BYTES
-        body = file.read(header.body_bytes, body_start)
-        records = _parse_records(body, header, salt, body_start)
-        if records is None:
+        data += file.read(header.body_bytes, start + BATCH_HEADER_BYTES)
+        records, end = [], BATCH_HEADER_BYTES
+        for _ in range(header.records):
+            if (record := verify_record(data, salt, end)) is None:
+                return
+            records.append(record)
+            end = record.end
+        if not end == len(data) == BATCH_HEADER_BYTES + header.body_bytes:
             return
-        yield VerifiedBatch(start, body_start + len(body), header, records)
-        start = body_start + len(body)
-        number += 1
+        yield VerifiedBatch(start, start + end, header, records)
+        start += end
 
 
-def _parse_records(
-    body: bytes, header: BatchHeader, salt: int, body_start: int
-) -> list[tuple[int, int, int, int]] | None:
-    """Return a batch's records, or None if any is corrupt or they do not fill the body exactly."""
-    records = []
-    end = 0
-    for _ in range(header.records):
-        start = end
-        found = verify_record(body, salt, start)
-        if found is None:
-            return None
-        kind, index, term, end = found
-        records.append((kind, index, term, body_start + start))
-    return records if end == len(body) == header.body_bytes else None
+def _torn_tail_bytes(file: File, valid_part: SegmentSummary) -> int | None:
+    """Return the size of the incomplete write after a segment's last valid batch.
 
-
-def measure_incomplete_last_write(file: File, salt: int, start: int, number: int) -> int | None:
-    """Return the size of the incomplete write at `start`, after a segment's last valid batch.
-
-    `number` is the batch number expected at `start`. Returns 0 if all bytes are zero, and None if
-    they contain the header of a later batch, which proves that batch `number` was durable and is
-    corrupt. Otherwise the bytes are a torn tail, and their length is returned.
+    Returns 0 if only zeros follow. Returns None if the header of a later batch follows, which
+    proves that the invalid batch was durable and is corrupt.
     """
+    start, salt, number = valid_part.used_bytes, valid_part.header.salt, valid_part.end_batch
     overlap = BATCH_HEADER_BYTES - 1  # to find a header that spans two chunks
     is_all_zeros = True
     offset = start

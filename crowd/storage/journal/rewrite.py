@@ -2,12 +2,16 @@
 
 A repair restores the original bytes. A record is determined by its entry and the segment's salt,
 and a header by the surrounding data. The only exception is the commit index of a repaired batch
-header, which is a lower bound anyway. Erasure replaces an intact entry with one of the same length,
-after saving the new bytes in a redo file (``crowd.storage.journal.redo``).
+header, which is a lower bound anyway. Erasure replaces an intact entry with one of the same length.
 
 The order is: write, fdatasync, evict from the page cache, read back. A crash during a repair leaves
 a mixture of corrupt and correct bytes. The checksum covers the whole record, so the result is
-either corrupt or correct, never a different entry. An interrupted erasure is completed at startup.
+either corrupt or correct, never a different entry.
+
+A torn erasure would destroy an intact record, permanently in a single-node cluster. So the new bytes
+are first saved in a redo file, which startup replays before it reads the log. The order is: write
+and sync the redo file, rename it, sync the directory, overwrite the segment, delete the redo file. If
+it reappears after a crash, replaying it is harmless: the segment has only been appended to since.
 
 Bytes outside the range are not changed. The log's last batch is never overwritten, because a tear
 there would look like a torn append and be truncated.
@@ -15,12 +19,14 @@ there would look like a torn append and be truncated.
 
 from __future__ import annotations
 
+import struct
 from contextlib import closing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
+from google_crc32c import extend as crc32c
 
-from crowd.storage.journal import redo
+from crowd.storage.journal.filesystem import NO_SPACE, TEMP_SUFFIX, remove_if_exists
 from crowd.storage.journal.format import (
     BATCH_HEADER_BYTES,
     RECORD_HEADER_BYTES,
@@ -28,23 +34,25 @@ from crowd.storage.journal.format import (
     decode_batch_header,
     verify_record,
 )
-from crowd.storage.journal.preallocation import NO_SPACE
 
 if TYPE_CHECKING:
     from crowd.storage.journal.sectors import BadSectorTolerantFile, BadSectorTolerantFileSystem
 
+REDO_FILE_NAME: Final = "redo"
+_REDO_MAGIC: Final = b"\x89crowdR\n"
+_REDO_HEAD: Final = struct.Struct("<8sIHQ")  # magic, checksum of the rest, name length, offset
+_CRC_END: Final = 12
+
 
 class SegmentOverwrite(msgspec.Struct, frozen=True):
-    """An overwrite of bytes in a log segment file, to repair corruption or erase a message.
+    """A request to write `data` at offset `start` of log segment file `name`.
 
-    ``next_start`` is the offset of the next known record, or the segment's `used_bytes` if there is
-    none. The data fits if it ends there, if it is followed by a valid batch header or record (of a
-    truncated entry), or if the gap is the size of a batch header. That header may be corrupt too,
-    since both can share a sector.
+    It repairs corruption or erases a message. ``next_start`` is the offset of the next known
+    record, or of the end of the segment's data.
 
     With `has_replica`, a peer has this entry and its neighbours, so an unreadable block may be
     overwritten entirely. Otherwise such a block is left alone, as it may become readable again.
-    `uses_redo` means that the existing record is intact and must be protected from tearing.
+    With `uses_redo`, the existing record is intact, so a redo file protects it from a torn write.
     """
 
     name: str
@@ -55,7 +63,7 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
     has_replica: bool = False
     uses_redo: bool = False
 
-    def execute(self, filesystem: BadSectorTolerantFileSystem, directory: str) -> bool:
+    def try_write(self, filesystem: BadSectorTolerantFileSystem, directory: str) -> bool:
         """Overwrite the bytes in the segment, sync, and return whether they read back correctly."""
         try:
             file = filesystem.open(f"{directory}/{self.name}")
@@ -65,15 +73,18 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
             if not self._fits_before_next_record(file):
                 return False
             # Proceed even without space for the redo file: the erased data may fill the disk.
-            uses_redo = self.uses_redo and redo.write_redo_file(
-                filesystem, directory, self.name, self.start, self.data
-            )
-            succeeded = self._write_and_read_back(file)
+            uses_redo = self.uses_redo and self._try_save_redo_file(filesystem, directory)
+            succeeded = self._try_write_and_read_back(file)
             if uses_redo and succeeded:
-                redo.remove_redo_file(filesystem, directory)
+                filesystem.remove(f"{directory}/{REDO_FILE_NAME}")
             return succeeded
 
     def _fits_before_next_record(self, file: BadSectorTolerantFile) -> bool:
+        """Return whether the new bytes end where a record or batch header begins.
+
+        The record may be that of a truncated entry. A gap of the size of a batch header is accepted
+        unverified: the header may share the corrupt sector.
+        """
         end = self.start + len(self.data)
         gap_bytes = self.next_start - end
         if gap_bytes in (0, BATCH_HEADER_BYTES, BATCH_HEADER_BYTES + RECORD_HEADER_BYTES):
@@ -86,7 +97,7 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         size_bytes = min(declared_record_size(head[:RECORD_HEADER_BYTES]), gap_bytes)
         return verify_record(file.read(size_bytes, end), self.salt, 0) is not None
 
-    def _write_and_read_back(self, file: BadSectorTolerantFile) -> bool:
+    def _try_write_and_read_back(self, file: BadSectorTolerantFile) -> bool:
         file.drop_page_cache()  # the page cache may hide corruption on disk
         if file.read(len(self.data), self.start) == self.data:
             return True
@@ -102,3 +113,41 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         file.sync()
         file.drop_page_cache()
         return file.read(len(self.data), self.start) == self.data
+
+    def _try_save_redo_file(self, filesystem: BadSectorTolerantFileSystem, directory: str) -> bool:
+        """Durably save this overwrite, to be replayed after a crash; False if the disk is full."""
+        path, name = f"{directory}/{REDO_FILE_NAME}", self.name.encode()
+        rest = _REDO_HEAD.pack(_REDO_MAGIC, 0, len(name), self.start)[_CRC_END:] + name + self.data
+        try:
+            with closing(filesystem.open(path + TEMP_SUFFIX, create=True)) as file:
+                file.write(_REDO_MAGIC + crc32c(0, rest).to_bytes(4, "little") + rest, 0)
+                file.sync()
+            filesystem.rename(path + TEMP_SUFFIX, path)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            remove_if_exists(filesystem, path + TEMP_SUFFIX)
+            return False
+        filesystem.sync_directory(directory)
+        return True
+
+
+def replay_redo_file(filesystem: BadSectorTolerantFileSystem, directory: str) -> str | None:
+    """Finish a segment overwrite that a crash interrupted; return that segment's name, or None."""
+    path, names = f"{directory}/{REDO_FILE_NAME}", filesystem.list_directory(directory)
+    if REDO_FILE_NAME not in names:
+        return None
+    with closing(filesystem.open(path)) as file:
+        stored = file.read(file.size(), 0)
+    replayed = None
+    if len(stored) > _REDO_HEAD.size:
+        _, checksum, name_bytes, start = _REDO_HEAD.unpack_from(stored)
+        body = stored[_REDO_HEAD.size :]
+        is_intact = crc32c(0, stored[_CRC_END:]) == checksum
+        if is_intact and (name := body[:name_bytes].decode()) in names:
+            with closing(filesystem.open(f"{directory}/{name}")) as file:
+                file.write(body[name_bytes:], start)
+                file.sync()
+            replayed = name
+    filesystem.remove(path)
+    return replayed

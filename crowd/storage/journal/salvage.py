@@ -14,10 +14,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.model.errors import CorruptDataError
+from crowd.storage.journal.filesystem import TEMP_SUFFIX, remove_if_exists
 from crowd.storage.journal.format import (
     BATCH_HEADER_BYTES,
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
+    LogWriteBatch,
     RecordKind,
     SegmentHeader,
     decode_batch_header,
@@ -27,11 +29,7 @@ from crowd.storage.journal.format import (
     segment_name,
     verify_record,
 )
-from crowd.storage.journal.index_file import (
-    index_name,
-    read_index_header,
-)
-from crowd.storage.journal.preallocation import TEMP_SUFFIX, remove_if_exists
+from crowd.storage.journal.index_file import index_file_name, read_index_header
 from crowd.storage.journal.recovery import SegmentScan, list_segments
 
 if TYPE_CHECKING:
@@ -50,7 +48,7 @@ _RECORD: Final = re.compile(rb".{13}\0{3}.{4}\0{4}[\1-\3]", re.DOTALL)
 class SalvagedSegment(msgspec.Struct, frozen=True):
     """The entries recovered from a corrupt log segment, with `LOST_COMMAND` for each lost one.
 
-    It covers the batches before `end_batch`.
+    ``end_batch`` is the sequence number of the first log write (batch) after this segment.
     """
 
     header: SegmentHeader
@@ -67,25 +65,29 @@ def salvage_segments(
     Raises CorruptDataError if a segment is missing, if both copies of its header are corrupt, or if the
     log contains a truncation. Raises OSError on an I/O error.
     """
-    names, _ = list_segments(filesystem, directory, metadata)
-    headers = [_read_segment_header(filesystem, directory, int(name[:16])) for name in names]
+    numbers = list_segments(filesystem, directory, metadata).numbers
+    headers = [_read_segment_header(filesystem, directory, number) for number in numbers]
+    names = map(segment_name, numbers)
     for name, header, following in zip_longest(names, headers, headers[1:]):
         path, is_last, is_corrupt = f"{directory}/{name}", following is None, False
         scan = SegmentScan(path, header)
         with closing(filesystem.open(path)) as file:
             data = file.read(file.size(), 0)
             try:
-                scan.scan_batches(file, is_last=is_last)
+                scan.verify_batches(file, is_last=is_last)
                 data = data[: scan.summary.used_bytes]  # drop any torn tail
             except CorruptDataError:
                 is_corrupt = True
         end_index = last_index + 1 if is_last else following.next_index
-        entries, has_more = _salvage_entries(
-            path, data, header, end_index, is_first=header is headers[0]
+        entries = _salvage_entries(
+            path,
+            data,
+            header,
+            end_index,
+            is_first_segment=header is headers[0],
+            is_last_segment=is_last,
         )
         first_index = entries[0][1] if entries else header.next_index
-        if is_last and has_more:  # an unknown number of trailing entries is lost
-            entries.append((LOST_COMMAND, first_index + len(entries), 0))
         yield SalvagedSegment(
             msgspec.structs.replace(header, next_index=first_index),
             header.first_batch + 2 if is_last else following.first_batch,
@@ -94,22 +96,34 @@ def salvage_segments(
         )
 
 
-def _read_segment_header(filesystem: FileSystem, directory: str, number: int) -> SegmentHeader:
+def _read_segment_header(
+    filesystem: FileSystem, directory: str, segment_number: int
+) -> SegmentHeader:
     """Return a segment's header, falling back to the copy in its index file."""
-    path = f"{directory}/{segment_name(number)}"
+    path = f"{directory}/{segment_name(segment_number)}"
     with closing(filesystem.open(path)) as file:
         header = decode_segment_header(file.read(SEGMENT_HEADER_BYTES, 0))
     if isinstance(header, SegmentHeader):
         return header
-    if indexed := read_index_header(filesystem, directory, number):
+    if indexed := read_index_header(filesystem, directory, segment_number):
         return indexed.header
     raise CorruptDataError(header, place=f"{path}, offset 0")
 
 
 def _salvage_entries(
-    path: str, data: bytes, header: SegmentHeader, end_index: int, *, is_first: bool
-) -> tuple[list[Entry], bool]:
-    """Return (entries below `end_index`, with placeholders if lost; whether garbage follows)."""
+    path: str,
+    data: bytes,
+    header: SegmentHeader,
+    end_index: int,
+    *,
+    is_first_segment: bool,
+    is_last_segment: bool,
+) -> list[Entry]:
+    """Return the log entries in a segment file's `data`, with `LOST_COMMAND` for each corrupt one.
+
+    The segment is known to have held the entries below `end_index`. Unreadable data at the end of
+    the log, which held an unknown number of entries, counts as one more lost entry.
+    """
     entries: list[Entry] = []
     next_index, at, end = header.next_index, SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES
     used = len(data.rstrip(b"\0"))  # a record header ends with its non-zero kind
@@ -119,9 +133,9 @@ def _salvage_entries(
         if record is None:
             at = start + 1
             continue
-        kind, index, term, end = record
-        at = end
-        if kind == RecordKind.RESET and is_first:  # a restored node's log starts this way
+        kind, index, term = record.kind, record.index, record.term
+        at = end = record.end
+        if kind == RecordKind.RESET and is_first_segment:  # a restored node's log starts this way
             entries, next_index = [], index
             continue
         if kind != RecordKind.ENTRY or not next_index <= index <= next_index + len(data):
@@ -135,7 +149,10 @@ def _salvage_entries(
     while (batch := decode_batch_header(data, header.salt, end)) and not batch.records:
         end += BATCH_HEADER_BYTES
     entries += [(LOST_COMMAND, lost, 0) for lost in range(next_index, end_index)]
-    return entries, end < used
+    if is_last_segment and end < used:
+        first_index = entries[0][1] if entries else header.next_index
+        entries.append((LOST_COMMAND, first_index + len(entries), 0))
+    return entries
 
 
 def rewrite_segment(
@@ -157,14 +174,15 @@ def rewrite_segment(
     # Pad with empty batches up to the batch number in the next segment's header. The last segment
     # also gets an empty batch, so that corruption is not mistaken for a torn write.
     for number in range(header.first_batch, segment.end_batch):
-        data += encode_batch(header.salt, number, header.next_index - 1, None, entries)[0]
+        batch = LogWriteBatch(None, entries, header.next_index - 1)
+        data += encode_batch(header.salt, number, batch)[0]
         entries = []
     with closing(filesystem.open(f"{directory}/{name}{TEMP_SUFFIX}", create=True)) as file:
         file.write(bytes(data), 0)
         file.allocate(max(len(old), len(data)))  # the last segment needs space for appends
         file.sync()
     # Delete the stale index file first, or startup would trust it.
-    remove_if_exists(filesystem, f"{directory}/{index_name(header.number)}")
+    remove_if_exists(filesystem, f"{directory}/{index_file_name(header.number)}")
     filesystem.sync_directory(directory)
     filesystem.rename(f"{directory}/{name}{TEMP_SUFFIX}", f"{directory}/{name}")
     filesystem.sync_directory(directory)

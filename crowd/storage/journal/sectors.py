@@ -36,14 +36,13 @@ class BadSectorTolerantFileSystem:
         self._filesystem = filesystem
         self._bad_blocks: dict[str, set[int]] = {}
         self.make_directory = filesystem.make_directory
-        self.names = filesystem.names
+        self.list_directory = filesystem.list_directory
         self.lock = filesystem.lock
         self.sync_directory = filesystem.sync_directory
-        self.free_bytes = filesystem.free_bytes
 
     def open(self, path: str, *, create: bool = False) -> BadSectorTolerantFile:
         if create:
-            self._bad_blocks.pop(path, None)
+            self.clear_bad_blocks(path)
         return BadSectorTolerantFile(self, self._filesystem.open(path, create=create), path)
 
     def rename(self, old: str, new: str) -> None:
@@ -58,17 +57,20 @@ class BadSectorTolerantFileSystem:
     def bad_blocks(self, path: str) -> frozenset[int]:
         return frozenset(self._bad_blocks.get(path, ()))
 
-    def record_bad_block(self, path: str, block: int, error: OSError) -> None:
-        """Remember an unreadable block: each retry could take seconds. Raises beyond `BLOCKS_MAX`."""
+    def record_bad_block(self, path: str, block_number: int, error: OSError) -> None:
+        """Remember that a 4 KiB block of a file is unreadable, since each retry could take seconds.
+
+        Raises `error`, the failure of the read, once `BLOCKS_MAX` blocks are unreadable.
+        """
         blocks = self._bad_blocks.setdefault(path, set())
-        if block in blocks:
+        if block_number in blocks:
             return
         if sum(map(len, list(self._bad_blocks.values()))) >= BLOCKS_MAX:
             raise error
-        blocks.add(block)
+        blocks.add(block_number)
         self._log.error(
             "could not read {path} at offset {offset}: {error}; treating the block as corrupt",
-            path=path, offset=block * BLOCK_BYTES, error=error,
+            path=path, offset=block_number * BLOCK_BYTES, error=error,
         )  # fmt: skip
 
     def clear_bad_blocks(self, path: str) -> None:
@@ -76,7 +78,7 @@ class BadSectorTolerantFileSystem:
 
 
 class BadSectorTolerantFile:
-    """File wrapper that returns filler bytes for unreadable disk blocks."""
+    """File wrapper that returns fixed filler bytes for unreadable disk blocks."""
 
     def __init__(self, system: BadSectorTolerantFileSystem, file: File, path: str) -> None:
         self._system, self._file, self._path = system, file, path
@@ -99,7 +101,10 @@ class BadSectorTolerantFile:
         return self._system.bad_blocks(self._path).isdisjoint(blocks)
 
     def overwrite(self, data: bytes, offset: int) -> None:
-        """Write `data` at `offset`, padded with filler to cover any unreadable block entirely."""
+        """Write `data` at `offset`, replacing a whole disk block if it is unreadable.
+
+        The rest of such a block is filled with bytes that fail every checksum.
+        """
         start, end = offset - offset % BLOCK_BYTES, offset + len(data)
         before = self._read_blocks(offset - start, start)
         after = self._read_blocks(-end % BLOCK_BYTES, end)

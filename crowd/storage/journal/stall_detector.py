@@ -8,6 +8,7 @@ node would keep running without working storage.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -30,19 +31,21 @@ milliseconds, and even the largest write (8 MiB) is that slow only on a failing 
 """
 
 
+@dataclass(eq=False)
 class DiskStallDetector:
-    """I/O executor wrapper that detects stalled disk jobs, and passes callback errors to `fail`."""
+    """Wrapper of an I/O thread that reports a disk job which has run for over a second.
+
+    An exception in a completion callback is passed to `on_fatal`, which stops the node.
+    """
 
     _log = Logger()
 
-    def __init__(
-        self, writer: IoExecutor, thread_purpose: str, fail: Callable[[FatalError], object]
-    ) -> None:
-        self._writer = writer
-        self._fail = fail
-        self._work = thread_purpose
-        self._in_flight = 0
-        self._checks = 0
+    _executor: IoExecutor
+    _purpose: str
+    _on_fatal: Callable[[FatalError], object]
+
+    def __post_init__(self) -> None:
+        self._jobs_in_flight = self._checks = 0
 
     @property
     def is_stalled(self) -> bool:
@@ -52,29 +55,26 @@ class DiskStallDetector:
     @property
     def stall_description(self) -> str:
         """A description of the stall for `/readyz`, or an empty string if there is none."""
-        return (
-            f"the disk has not responded for {self._checks * POLL_INTERVAL_S:.0f} s"
-            if self.is_stalled
-            else ""
-        )
+        stalled_s = self._checks * POLL_INTERVAL_S
+        return f"the disk has not responded for {stalled_s:.0f} s" if self.is_stalled else ""
 
     def check_disk_health(self) -> None:
         """Log an error if the current disk job has become stalled. Call every `POLL_INTERVAL_S`."""
-        if not self._in_flight:
+        if not self._jobs_in_flight:
             return
         self._checks += 1
         if self._checks == STALLED_CHECKS_MAX:
             self._log.error(
                 "{words} and {work} is blocked; check or replace the disk",
-                words=self.stall_description, work=self._work,
+                words=self.stall_description, work=self._purpose,
             )  # fmt: skip
 
     def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
-        self._in_flight += 1
-        self._writer.submit(job, partial(self._on_job_done, done))
+        self._jobs_in_flight += 1
+        self._executor.submit(job, partial(self._on_job_done, done))
 
     def call_soon(self, call: Callable[[], object]) -> None:
-        self._writer.call_soon(partial(self._call_and_treat_errors_as_fatal, call))
+        self._executor.call_soon(partial(self._call_and_treat_errors_as_fatal, call))
 
     def close(self) -> None:
         """Stop the thread. If it is stalled, raise StorageFailedError instead of waiting forever."""
@@ -82,14 +82,14 @@ class DiskStallDetector:
             raise StorageFailedError(
                 f"{self.stall_description}; exiting without waiting for the disk"
             )
-        self._writer.close()
+        self._executor.close()
 
     def _on_job_done(
         self, done: Callable[[T | BaseException], None], result: T | BaseException
     ) -> None:
-        self._in_flight -= 1
+        self._jobs_in_flight -= 1
         if self.is_stalled:
-            self._log.warn("the disk is responding again; {work} has resumed", work=self._work)
+            self._log.warn("the disk is responding again; {work} has resumed", work=self._purpose)
         self._checks = 0
         self._call_and_treat_errors_as_fatal(partial(done, result))
 
@@ -97,9 +97,10 @@ class DiskStallDetector:
         try:
             call()
         except FatalError as error:
-            self._fail(error)
+            self._on_fatal(error)
         except Exception as error:  # noqa: BLE001  any error leaves the state unreliable
-            self._log.failure("internal error while handling the result of {work}", work=self._work)
-            self._fail(
-                FatalError(f"internal error while handling the result of {self._work}: {error!r}")
+            work = self._purpose
+            self._log.failure("internal error while handling the result of {work}", work=work)
+            self._on_fatal(
+                FatalError(f"internal error while handling the result of {work}: {error!r}")
             )

@@ -229,7 +229,7 @@ class Cluster:
                     FaultyBackend(disk), writers[2], pending_bytes_max=self.pending_bytes_max
                 ),
                 segment_bytes=self.segment_bytes,
-                cache_bytes=self.cache_bytes, seconds=self.clock.seconds, draw=self.chance.randbytes,
+                cache_bytes=self.cache_bytes, monotonic_s=self.clock.seconds, random_bytes=self.chance.randbytes,
             )  # fmt: skip
 
         alone = list(peers) == [name]

@@ -244,7 +244,7 @@ def test_i7_log_and_ledger_size_are_independent_of_message_count(cluster):
     for name, engine in cluster.engines.items():
         assert len(engine.journal) < 80
         assert engine.ledger.position_index.run_count < 5000
-        files = cluster.disks[name].names(f"/{name}")
+        files = cluster.disks[name].list_directory(f"/{name}")
         assert sum(file.endswith(".segment") for file in files) <= 4
         assert sum(file.endswith((".floor", ".checkpoint")) for file in files) <= 3
 

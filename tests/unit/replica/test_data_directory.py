@@ -15,7 +15,7 @@ def cluster():
 def files(cluster, name, *suffixes):
     """Return the paths of a member's files with these suffixes, in index order."""
     folder = f"/{name}"
-    names = cluster.disks[name].names(folder)
+    names = cluster.disks[name].list_directory(folder)
     return [f"{folder}/{file}" for file in names if file.endswith(suffixes)]
 
 

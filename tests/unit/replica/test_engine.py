@@ -117,7 +117,7 @@ def test_votes_are_sent_only_after_term_and_vote_are_durable(cluster):
     def watched(one, two, message):
         if isinstance(message, (RequestVote, VoteGranted)):
             vote = one if isinstance(message, RequestVote) else two
-            early.append(not cluster.journals[one].is_vote_durable(message.term, vote))
+            early.append(cluster.journals[one]._hard_state.stored != (message.term, vote))
         return send(one, two, message)
 
     cluster.wires.send = watched

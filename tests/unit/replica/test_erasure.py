@@ -242,7 +242,7 @@ def test_entry_repaired_from_a_copy_that_predates_its_erasure_is_erased_again():
     assert files_containing(cluster) == []
 
     cluster.wires.partition(name)  # so that the only response is the unerased copy
-    segment, start, _ = engine.journal._entry_store._reader.locate_record(index)
+    segment, start, _ = engine.journal._reader.locate_record(index)
     cluster.disks[name].damage(f"/{name}/{segment.name}", start + 30, b"????")
     engine.journal.drop_page_cache(index)
     with pytest.raises(CorruptEntryError) as caught:
@@ -261,7 +261,7 @@ def test_corrupt_entry_is_skipped_by_erasure_after_timeout():
     engine = cluster.engines["a"]
     cluster.run(1.5)
     index = engine.ledger.locate_message(2).index
-    segment, start, _ = engine.journal._entry_store._reader.locate_record(index)
+    segment, start, _ = engine.journal._reader.locate_record(index)
     cluster.disks["a"].damage(f"/a/{segment.name}", start + 30, b"????")
     engine.propose(EraseMessages((1, 2, 3)))
     cluster.run(5)

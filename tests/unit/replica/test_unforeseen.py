@@ -7,8 +7,8 @@ import pytest
 from crowd.model.errors import FatalError, StorageFailedError
 from crowd.storage.checkpoints.writer import CheckpointWriter
 from crowd.storage.dead_letters.store import DeadLetterStore
-from crowd.storage.journal.entry_store import EntryStore
 from crowd.storage.journal.hard_state import HardState
+from crowd.storage.journal.journal import JournalCounters
 from crowd.storage.journal.maintenance import SegmentMaintenance
 from tests.unit.replica.cluster import BRISK, Cluster
 
@@ -30,7 +30,7 @@ def make_letters(cluster):
 @pytest.mark.parametrize(
     ("kind", "name", "trigger"),
     [
-        (EntryStore, "record_durable_batch", post),
+        (JournalCounters, "count_batch", post),
         (HardState, "_on_term_and_vote_written", depose),
         (DeadLetterStore, "_mark_write_durable", make_letters),
         (CheckpointWriter, "_on_file_written", post),

@@ -38,7 +38,7 @@ class Log:
         self.writer = ManualWriter()
         self.journal = open_journal(
             self.directory, cluster="leads", node="a", filesystem=self.disk, writer=self.writer,
-            segment_bytes=SEGMENT_BYTES, seconds=lambda: 0.0,
+            segment_bytes=SEGMENT_BYTES, monotonic_s=lambda: 0.0,
         )  # fmt: skip
         seat = ConfiguredMember("a", "", self.journal.journal_id, 0)
         self.journal.save_bootstrap_record(
@@ -138,7 +138,7 @@ class Log:
         """Replay the whole log and return the ledger and the messages by position."""
         journal = open_journal(
             self.directory, cluster="leads", node="a", filesystem=self.disk, writer=ManualWriter(),
-            segment_bytes=SEGMENT_BYTES, seconds=lambda: 0.0,
+            segment_bytes=SEGMENT_BYTES, monotonic_s=lambda: 0.0,
         )  # fmt: skip
         ledger, messages = Ledger(), {}
         for index in range(1, journal.last_index + 1):
@@ -161,13 +161,15 @@ class Log:
         return ledger, messages
 
     def segments(self):
-        return [name for name in self.disk.names(self.directory) if name.endswith(".segment")]
+        return [
+            name for name in self.disk.list_directory(self.directory) if name.endswith(".segment")
+        ]
 
     def started(self, newest):
         """Replay from checkpoint `newest`; return the ledger and pending messages by position."""
         journal = open_journal(
             self.directory, cluster="leads", node="a", filesystem=self.disk, writer=ManualWriter(),
-            segment_bytes=SEGMENT_BYTES, seconds=lambda: 0.0, checkpoint_index=lambda: newest.index,
+            segment_bytes=SEGMENT_BYTES, monotonic_s=lambda: 0.0, checkpoint_index=lambda: newest.index,
         )  # fmt: skip
         assert journal.term_at(newest.index) == newest.term
         ledger = Ledger()

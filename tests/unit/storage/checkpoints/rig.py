@@ -89,7 +89,7 @@ class Rig:
 
     @property
     def names(self) -> list[str]:
-        return self.system.names(DIRECTORY)
+        return self.system.list_directory(DIRECTORY)
 
     def inode(self, name: str):
         return self.system.inodes[f"{DIRECTORY}/{name}"]

@@ -166,4 +166,4 @@ def test_process_kill_at_each_step_loses_nothing():
         found = scenario.rig.indices
         scenario.rig.open()
         assert scenario.rig.indices == found
-        assert scenario.rig.store.newest is None or system.names(DIRECTORY)
+        assert scenario.rig.store.newest is None or system.list_directory(DIRECTORY)

@@ -181,7 +181,7 @@ class FaultyFileSystem:
     def make_directory(self, path: str) -> None:
         self.directories.add(path)
 
-    def names(self, path: str) -> list[str]:
+    def list_directory(self, path: str) -> list[str]:
         prefix = path + "/"
         names = (name.removeprefix(prefix) for name in self.inodes if name.startswith(prefix))
         return sorted(name for name in names if "/" not in name)

@@ -62,8 +62,8 @@ class Run:
 
 def main() -> None:
     if "--reserved" in sys.argv:
-        PreallocatedSegment.needs_zero_fill = lambda self, size_bytes: False
-        PreallocatedSegment.zero_fill_chunk = lambda self, size_bytes: None
+        PreallocatedSegment.needs_zero_fill = False
+        PreallocatedSegment.zero_fill_chunk = lambda self: None
     with tempfile.TemporaryDirectory() as directory:
         run = Run(f"{directory}/node")
         reactor.callWhenRunning(run.more)

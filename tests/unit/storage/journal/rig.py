@@ -44,8 +44,8 @@ class Rig:
             checkpoint_index=lambda: checkpoint_index,
             segment_bytes=self.segment_bytes,
             cache_bytes=self.cache_bytes,
-            seconds=lambda: 0.0,
-            draw=lambda size: next(self._numbers).to_bytes(size, "big"),
+            monotonic_s=lambda: 0.0,
+            random_bytes=lambda size: next(self._numbers).to_bytes(size, "big"),
         )
         self.journal.on_durable = lambda: self.reported.append(self.journal.durable_index)
         self.journal.on_fatal = self.fatal.append
@@ -78,10 +78,10 @@ class Rig:
         return list(self.journal[:])
 
     def segments(self) -> list[str]:
-        return [name for name in self.system.names(DIRECTORY) if name.endswith(".segment")]
+        return [name for name in self.system.list_directory(DIRECTORY) if name.endswith(".segment")]
 
     def indexes(self) -> list[str]:
-        return [name for name in self.system.names(DIRECTORY) if name.endswith(".index")]
+        return [name for name in self.system.list_directory(DIRECTORY) if name.endswith(".index")]
 
     def inode(self, name: str):
         return self.system.inodes[f"{DIRECTORY}/{name}"]

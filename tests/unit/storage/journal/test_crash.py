@@ -102,7 +102,7 @@ class History:
         journal = self.rig.journal
         assert list(journal[:]) == self.log
         self.durable = self.log[: max(0, journal.durable_index - journal.first_index + 1)]
-        if journal.is_vote_durable(*self.vote):
+        if journal._hard_state.stored == self.vote:
             self.durable_vote = self.vote
 
     def scrubbed(self, result) -> None:
@@ -172,7 +172,7 @@ def test_i1_durable_state_survives_crash_at_any_point(first, cut, second, cut_2,
             rig.system.crash(rng)
         rig.open()
         history.check(settled=settled)
-        left = [name for name in rig.system.names(DIRECTORY) if name.endswith(".new")]
+        left = [name for name in rig.system.list_directory(DIRECTORY) if name.endswith(".new")]
         assert left == ["spare.new"], "the preallocated segment is recreated"
         history.adopt()
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.model.errors import CorruptDataError, CorruptEntryError
-from crowd.storage.journal.index_file import index_name
+from crowd.storage.journal.index_file import index_file_name
 from crowd.storage.journal.metadata_file import open_metadata
 from crowd.storage.journal.reader import CACHED_SEGMENTS_MAX
 from crowd.storage.journal.recovery import recover
@@ -31,7 +31,7 @@ def long_log(*, segments: int = 12) -> Rig:
 
 
 def found_with(rig: Rig, checkpoint_index: int):
-    metadata_file, _ = open_metadata(rig.system, DIRECTORY)
+    metadata_file = open_metadata(rig.system, DIRECTORY)
     return recover(rig.system, DIRECTORY, metadata_file.metadata, checkpoint_index)
 
 
@@ -68,8 +68,8 @@ def test_recovery_from_index_files_matches_full_scan(operations, checkpoint_inde
 def test_every_sealed_segment_has_index_file():
     rig = long_log()
     numbers = range(1, len(rig.segments()))
-    assert rig.indexes() == [index_name(number) for number in numbers]
-    assert all(one.summary is None for one in rig.journal._entry_store._segment_table.segments[:-1])
+    assert rig.indexes() == [index_file_name(number) for number in numbers]
+    assert all(one.summary is None for one in rig.journal._segment_table.segments[:-1])
 
 
 def test_startup_scans_only_segments_above_checkpoint():
@@ -139,7 +139,7 @@ def test_index_file_corrupted_after_startup_is_rebuilt_on_use():
     rig.kill_and_open(checkpoint_index=model[-1][1])
     rig.flip(name, 8 * (len(whole) - 1))
     rig.flip(rig.segments()[1], 8 * 150)
-    index = rig.journal._entry_store._segment_table.segments[1].base
+    index = rig.journal._segment_table.segments[1].base
     with pytest.raises(CorruptEntryError, match=rig.segments()[1]) as raised:
         rig.journal.entry(index)
     assert raised.value.index == index
@@ -171,7 +171,7 @@ def test_truncated_segment_below_checkpoint_can_be_repaired():
     """The node starts, and the corruption is detected when the entries are read."""
     rig = long_log(segments=4)
     model = rig.log
-    name, segment = rig.segments()[1], rig.journal._entry_store._segment_table.segments[1]
+    name, segment = rig.segments()[1], rig.journal._segment_table.segments[1]
     inode = rig.inode(name)
     del inode.seen[200:], inode.disk[200:]
     rig.kill_and_open(checkpoint_index=model[-1][1])
@@ -214,11 +214,11 @@ def test_index_files_are_removed_with_their_segments():
     rig.journal.deleteEntriesTo(4)
     rig.settle()
     numbers = [int(name[:16]) for name in rig.segments()]
-    assert rig.indexes() == [index_name(number) for number in numbers[:-1]]
+    assert rig.indexes() == [index_file_name(number) for number in numbers[:-1]]
     for number in (1, numbers[-1], numbers[-1] + 1):
-        rig.system.open(f"{DIRECTORY}/{index_name(number)}", create=True)
+        rig.system.open(f"{DIRECTORY}/{index_file_name(number)}", create=True)
     rig.kill_and_open()
-    assert rig.indexes() == [index_name(number) for number in numbers[:-1]]
+    assert rig.indexes() == [index_file_name(number) for number in numbers[:-1]]
 
 
 def test_index_file_write_is_retried_after_full_disk():
@@ -234,7 +234,7 @@ def test_index_file_write_is_retried_after_full_disk():
     rig.journal.onOneSecondTimer()
     rig.settle()
     assert len(rig.indexes()) == 1
-    assert not [name for name in rig.system.names(DIRECTORY) if name.endswith("index.new")]
+    assert not [name for name in rig.system.list_directory(DIRECTORY) if name.endswith("index.new")]
     assert [len(entry[0]) for entry in rig.log] == [1, 200, 200]
 
 
@@ -280,7 +280,7 @@ def test_i7_offsets_of_sealed_segments_are_loaded_on_demand_and_evicted():
     assert (
         size - (disk() - before)
     ) / 60_000 < 3  # includes the limited cache; keeping all offsets would cost 4
-    assert len(rig.journal._entry_store._reader.offsets._loaded) == CACHED_SEGMENTS_MAX
+    assert len(rig.journal._reader._offsets) == CACHED_SEGMENTS_MAX
 
 
 @pytest.mark.parametrize("cut", range(0, 90, 3))

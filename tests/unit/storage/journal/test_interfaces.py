@@ -65,9 +65,9 @@ def test_list_rename_and_remove(system):
         filesystem.open(f"{directory}/{name}", create=True).close()
     filesystem.rename(f"{directory}/c", f"{directory}/a")
     filesystem.sync_directory(directory)
-    assert filesystem.names(directory) == ["a", "b"]
+    assert filesystem.list_directory(directory) == ["a", "b"]
     filesystem.remove(f"{directory}/a")
-    assert filesystem.names(directory) == ["b"]
+    assert filesystem.list_directory(directory) == ["b"]
     with pytest.raises(FileNotFoundError):
         filesystem.open(f"{directory}/a")
     with pytest.raises(FileNotFoundError):
@@ -76,9 +76,8 @@ def test_list_rename_and_remove(system):
         filesystem.rename(f"{directory}/a", f"{directory}/b")
     filesystem.make_directory(f"{directory}/below")
     filesystem.open(f"{directory}/below/d", create=True).close()
-    assert "d" not in filesystem.names(directory)
-    assert filesystem.names(f"{directory}/below") == ["d"]
-    assert filesystem.free_bytes(directory) > 0
+    assert "d" not in filesystem.list_directory(directory)
+    assert filesystem.list_directory(f"{directory}/below") == ["d"]
 
 
 def test_lock_is_exclusive_and_error_names_holder(system):

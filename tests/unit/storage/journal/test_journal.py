@@ -91,8 +91,8 @@ def test_extents_locate_only_durable_untruncated_entries():
         data = rig.system.open(stretch.path).read(stretch.end - starts[0], starts[0])
         assert len(data) <= 1_000 or len(starts) == 1
         for start in starts:
-            entry, end = decode_entry(data, stretch.salt, start - starts[0])
-            assert end <= len(data)
+            entry = decode_entry(data, stretch.salt, start - starts[0])
+            assert entry is not None
             found.append(entry)
         assert found[-1][1] == index + len(starts) - 1
         index += len(starts)
@@ -281,7 +281,7 @@ def test_vote_is_pending_until_both_copies_are_synced():
     rig = Rig()
     rig.journal.setCurrentTerm(4, "b")
     assert rig.journal.vote_pending
-    assert not rig.journal.is_vote_durable(4, "b")
+    assert rig.journal._hard_state.stored != (4, "b")
     assert (rig.journal.getCurrentTerm(), rig.journal.getVotedForNodeId()) == (4, "b")
     at = len(rig.system.log)
     report = rig.writer.do()
@@ -289,7 +289,7 @@ def test_vote_is_pending_until_both_copies_are_synced():
     assert rig.journal.vote_pending
     rig.writer.report(*report)
     assert not rig.journal.vote_pending
-    assert rig.journal.is_vote_durable(4, "b")
+    assert rig.journal._hard_state.stored == (4, "b")
     assert rig.reported == [1]
     rig.kill_and_open()
     assert (rig.journal.getCurrentTerm(), rig.journal.getVotedForNodeId()) == (4, "b")
@@ -302,10 +302,10 @@ def test_term_updates_during_write_are_coalesced():
         rig.journal.setCurrentTerm(term, None)
     rig.journal.setCurrentTerm(50, "c")
     rig.writer.work()
-    assert rig.journal.is_vote_durable(4, None)
+    assert rig.journal._hard_state.stored == (4, None)
     assert rig.journal.vote_pending
     rig.writer.work()
-    assert rig.journal.is_vote_durable(50, "c")
+    assert rig.journal._hard_state.stored == (50, "c")
     assert rig.writer.waiting == 0
 
 
@@ -332,7 +332,7 @@ def test_bootstrap_record_is_visible_once_durable_and_after_restart():
     rig.kill_and_open()
     assert (rig.journal.bootstrap_record, rig.journal.journal_id) == (b"config", journal_id)
     assert len(journal_id) == 16
-    assert rig.journal.is_vote_durable(1, "a")
+    assert rig.journal._hard_state.stored == (1, "a")
 
 
 def test_commit_index_is_persisted_with_next_batch_or_within_one_second():
@@ -595,7 +595,7 @@ def test_startup_removes_partial_and_compacted_segments():
     rig.kill_and_open()
     assert rig.journal.first_index == first > 1
     assert old not in rig.segments()
-    assert "0000000000000009.segment.new" not in rig.system.names(DIRECTORY)
+    assert "0000000000000009.segment.new" not in rig.system.list_directory(DIRECTORY)
 
 
 def test_startup_on_full_disk_truncates_torn_tail():

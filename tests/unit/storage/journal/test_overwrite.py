@@ -46,9 +46,9 @@ def test_replaced_entry_leaves_no_trace_and_other_entries_are_unchanged(cache_by
     assert rig.journal.maintenance_counters.repairs == 0, "nothing was bad"
     rig.kill_and_open()
     assert rig.log == model
-    for name in rig.system.names(DIRECTORY):
+    for name in rig.system.list_directory(DIRECTORY):
         assert SECRET not in bytes(rig.inode(name).seen), name
-    assert "redo" not in rig.system.names(DIRECTORY)
+    assert "redo" not in rig.system.list_directory(DIRECTORY)
 
 
 def test_read_during_replacement_returns_new_entry():
@@ -105,4 +105,4 @@ def test_entry_is_erased_without_redo_file_on_full_disk(step):
     rig.system.fail(step, errno.ENOSPC)
     assert erase(rig, index) == [True]
     assert rig.journal.entry(index)[0] == bytes(30)
-    assert not [name for name in rig.system.names(DIRECTORY) if name.startswith("redo")]
+    assert not [name for name in rig.system.list_directory(DIRECTORY) if name.startswith("redo")]

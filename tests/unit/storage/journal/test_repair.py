@@ -59,17 +59,15 @@ def repair(rig: Rig, entry: tuple) -> bool:
 
 def layout(rig: Rig, name: str) -> list:
     file = rig.system.open(f"{DIRECTORY}/{name}")
-    header = next(
-        s for s in rig.journal._entry_store._segment_table.segments if s.name == name
-    ).header
-    return list(iter_valid_batches(file, header.salt, header.first_batch))
+    header = next(s for s in rig.journal._segment_table.segments if s.name == name).header
+    return list(iter_valid_batches(file, header))
 
 
 def test_scrub_of_intact_log_finds_nothing_and_repeats():
     rig, model = old_log()
     assert scrub(rig, passes=2) == []
     counters = rig.journal.maintenance_counters
-    finished = rig.journal._entry_store._segment_table.segments[:-1]
+    finished = rig.journal._segment_table.segments[:-1]
     size_bytes = sum(one.used_bytes - SEGMENT_HEADER_BYTES for one in finished)
     assert 2 * size_bytes <= counters.scrubbed_bytes < 3 * size_bytes
     assert (counters.corruptions, counters.repairs) == (0, 0)
@@ -122,11 +120,13 @@ def test_every_flipped_bit_in_sealed_segment_is_detected_and_repaired():
     rig, model = old_log()
     by_index = {entry[1]: entry for entry in model}
     name = rig.segments()[1]
-    segment = rig.journal._entry_store._segment_table.segments[1]
+    segment = rig.journal._segment_table.segments[1]
     whole = bytes(rig.inode(name).seen)
     dead = set()
     for batch in layout(rig, name):
-        for kind, index, term, start in batch.records:
+        for record in batch.records:
+            kind, index, term = record.kind, record.index, record.term
+            start = batch.start + record.start
             if kind != 1 or by_index.get(index, (b"", 0, -1))[2] != term:
                 dead.add(start)
     for bit in random.Random(1).sample(range(8 * segment.used_bytes), 700):
@@ -162,7 +162,7 @@ def test_corrupt_header_and_entry_in_different_batches_are_both_repaired():
     name = rig.segments()[1]
     whole = bytes(rig.inode(name).seen)
     first, second, third = layout(rig, name)[:3]
-    entry_start, index = first.records[0][3], first.records[0][1]
+    entry_start, index = first.start + first.records[0].start, first.records[0].index
     rig.flip(name, 8 * (entry_start + 30))
     rig.flip(name, 8 * (third.start + 20))
     (corruption,) = scrub(rig)
@@ -209,7 +209,7 @@ def test_scrub_of_fuzzed_segments_terminates_and_reports_all_corrupt_entries(pla
 def test_truncated_segment_is_detected_and_repaired():
     rig, model = old_log()
     name = rig.segments()[0]
-    segment = rig.journal._entry_store._segment_table.segments[0]
+    segment = rig.journal._segment_table.segments[0]
     del rig.inode(name).seen[300:], rig.inode(name).disk[300:]
     corrupt_ranges = scrub(rig)
     named = [
@@ -231,7 +231,7 @@ def test_corruption_spanning_records_and_headers_is_repaired(size_bytes):
         rig.settle()
     model = rig.log
     name = rig.segments()[1]
-    segment = rig.journal._entry_store._segment_table.segments[1]
+    segment = rig.journal._segment_table.segments[1]
     whole = bytes(rig.inode(name).seen)
     for start in range(0, segment.used_bytes - size_bytes, 41):
         rig.damage(name, start, b"\xee" * size_bytes)
@@ -252,9 +252,9 @@ def test_corruption_spanning_records_and_headers_is_repaired(size_bytes):
 def test_range_read_stops_before_corrupt_entry():
     """A read that starts at the corrupt entry raises an error with its index."""
     rig, model = old_log()
-    name, segment = rig.segments()[1], rig.journal._entry_store._segment_table.segments[1]
+    name, segment = rig.segments()[1], rig.journal._segment_table.segments[1]
     index = segment.base + 4
-    rig.flip(name, 8 * rig.journal._entry_store._reader.locate_record(index)[1] + 8 * 30)
+    rig.flip(name, 8 * rig.journal._reader.locate_record(index)[1] + 8 * 30)
     assert rig.journal.entries(2, 10**6) == model[1 : index - 1]
     assert rig.journal.entries(index - 1, 10**6) == [model[index - 2]]
     with pytest.raises(CorruptEntryError) as raised:
@@ -363,7 +363,7 @@ def test_crash_during_repair_affects_only_repaired_range(part, cut):
         rig, model = old_log()
         name = rig.segments()[1]
         batch = layout(rig, name)[1]
-        at = batch.start if part == "header" else batch.records[-1][3]
+        at = batch.start if part == "header" else batch.start + batch.records[-1].start
         whole = bytes(rig.inode(name).seen)
         rig.flip(name, 8 * at + 9 * 8)
         rig.system.steps_left = cut
@@ -373,10 +373,10 @@ def test_crash_during_repair_affects_only_repaired_range(part, cut):
                 scrub(rig)
                 repaired = rig.journal.maintenance_counters.repairs == 1
             else:
-                repaired = repair(rig, model[batch.records[-1][1] - 1])
+                repaired = repair(rig, model[batch.records[-1].index - 1])
         rig.system.crash(random.Random(seed))
         rig.open(checkpoint_index=model[-1][1])
-        size = batch.records[-1][3] + 80 - at
+        size = batch.start + batch.records[-1].start + 80 - at
         there = bytes(rig.inode(name).disk)
         assert (there[:at], there[at + size :]) == (whole[:at], whole[at + size :])
         corrupt_ranges = scrub(rig)
@@ -405,7 +405,7 @@ def test_d9_flipped_bit_is_never_returned_as_valid_data(part):
     files["memory"] = bytes(rig.inode("memory").seen)
     rng = random.Random(part)
     for number in range(400):
-        for name in rig.system.names(DIRECTORY):
+        for name in rig.system.list_directory(DIRECTORY):
             rig.system.inodes.pop(f"{DIRECTORY}/{name}")
         for name, content in files.items():
             rig.system.open(f"{DIRECTORY}/{name}", create=True).write(content, 0)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from crowd.storage.journal.appender import LogWriteBatch
-from crowd.storage.journal.format import LogTruncation, RecordKind
+from crowd.storage.journal.format import LogTruncation, LogWriteBatch, RecordKind
 from crowd.storage.journal.write_buffer import BATCH_BYTES_MAX, JournalWriteBuffer
 
 
@@ -25,7 +24,7 @@ def test_batch_contains_all_buffered_entries():
 def test_batch_size_is_limited_but_holds_at_least_one_entry():
     size = BATCH_BYTES_MAX // 2
     made = filled_buffer(1, 5, size)
-    made.cut = LogTruncation(RecordKind.CUT, 0)
+    made.truncation = LogTruncation(RecordKind.CUT, 0)
     assert [len(made.pop_batch(0).entries) for _ in range(3)] == [2, 2, 1]
     assert made.size_bytes == 0
     made = filled_buffer(1, 2, BATCH_BYTES_MAX + 1)
@@ -35,13 +34,13 @@ def test_batch_size_is_limited_but_holds_at_least_one_entry():
 def test_truncation_within_buffer_needs_no_record():
     made = filled_buffer(5, 9)
     made.truncate_above(7)
-    assert (made.cut, len(made.entries), made.size_bytes) == (None, 3, 3)
+    assert (made.truncation, len(made.entries), made.size_bytes) == (None, 3, 3)
     made.truncate_above(4)
-    assert made.cut == LogTruncation(RecordKind.CUT, 4)
+    assert made.truncation == LogTruncation(RecordKind.CUT, 4)
     made.truncate_above(6)
-    assert made.cut == LogTruncation(RecordKind.CUT, 4)
+    assert made.truncation == LogTruncation(RecordKind.CUT, 4)
     made.truncate_above(2)
-    assert made.cut == LogTruncation(RecordKind.CUT, 2)
+    assert made.truncation == LogTruncation(RecordKind.CUT, 2)
 
 
 def test_truncation_does_not_replace_pending_reset():
@@ -49,7 +48,7 @@ def test_truncation_does_not_replace_pending_reset():
     made.restart_log_at(50)
     made.entries = [(b"", 50, 1)]
     made.truncate_above(49)
-    assert made.cut == LogTruncation(RecordKind.RESET, 50)
+    assert made.truncation == LogTruncation(RecordKind.RESET, 50)
 
 
 def test_requeued_batch_keeps_order_and_lower_truncation():
@@ -69,12 +68,12 @@ def test_requeued_batch_keeps_order_and_lower_truncation():
         (reset, cut, reset),
     ):
         made = filled_buffer(7, 8)
-        made.cut = after
+        made.truncation = after
         made.requeue_batch(LogWriteBatch(before, entries, 0), 6)
         assert [entry[1] for entry in made.entries] == [5, 6, 7, 8]
         assert made.size_bytes == 4
-        assert made.cut == expected
+        assert made.truncation == expected
     made = filled_buffer(90, 91)
-    made.cut = LogTruncation(RecordKind.RESET, 90)
+    made.truncation = LogTruncation(RecordKind.RESET, 90)
     made.requeue_batch(LogWriteBatch(None, entries, 0), 100)
-    assert (made.cut, len(made.entries)) == (LogTruncation(RecordKind.RESET, 90), 2)
+    assert (made.truncation, len(made.entries)) == (LogTruncation(RecordKind.RESET, 90), 2)

@@ -45,7 +45,7 @@ from crowd.model.errors import (
 )
 from crowd.node import gc_tuning, reactor_patch
 from crowd.node.config_sync import ConfigSync, describe_overridden_consumers
-from crowd.node.engine_adapters import EngineMessageLog, EngineMessageStatuses
+from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.history import ThroughputHistory
 from crowd.node.notifier import WebhookNotifier
 from crowd.node.peer_certificates import PeerCertificates
@@ -254,7 +254,7 @@ class Node(Service):
         for text in (node.admin, *(parse_listener(text).endpoint for text in node.http)):
             remove_stale_socket(text)
         self.dispatcher.startService()  # type: ignore[no-untyped-call]  # Twisted's
-        self._config.start()
+        self._config.start_tracking_consumer_origins()
         self._start_admin(token)
         self.ingress.listening.addErrback(self._on_listen_failed, ", ".join(node.http))
         self.ingress.listening.addCallback(self._readiness_reporter.on_ports_open)
@@ -280,7 +280,7 @@ class Node(Service):
             self._notifier.stop()
         self._history.stop()
         self._admin.stop_background_work()
-        self._waits.drain()
+        self._waits.start_graceful_shutdown()
         await self.ingress.stopService()
         await self.dispatcher.stopService()
         try:
@@ -342,7 +342,7 @@ class Node(Service):
         activate = await self._run_in_thread(self.ingress.prepare_reload, configuration)
         self._config.require_log_format_supports_config(configuration)
         activate()
-        self._waits.first = [consumer.name for consumer in configuration.consumers]
+        self._waits.preferred_consumers = [each.name for each in configuration.consumers]
         self._config.replace_configuration(configuration)
 
     def _reload_credentials(self) -> None:
@@ -392,7 +392,7 @@ class Node(Service):
                     SqliteDeadLetterBackend(node.directory), self._letters
                 ),
             ),
-            make_transport=self._make_peer_transport_factory() if cluster is not None else None,
+            make_transport=self._peer_transport_factory() if cluster is not None else None,
             space=self._disk_space,
             on_fatal=self._exit_on_fatal_error,
         )
@@ -418,7 +418,7 @@ class Node(Service):
             lambda: describe_overridden_consumers(self._config.configuration, self.engine.ledger),
         )  # fmt: skip
 
-    def _make_peer_transport_factory(
+    def _peer_transport_factory(
         self,
     ) -> Callable[[PeerListener, Callable[[], Hello]], PeerTransport]:
         node, reactor = self._configuration.node, self._reactor
@@ -426,20 +426,16 @@ class Node(Service):
         security = self._peer_certificates.security
         assert node.peer is not None
         accept = self._server_endpoint(node.peer)
-
-        def make(listener: PeerListener, hello: Callable[[], Hello]) -> PeerTransport:
-            return PeerTransport(
-                reactor,
-                name=node.name,
-                hello=hello,
-                dial=lambda address: client_endpoint(reactor, address),
-                accept=accept,
-                security=security,
-                listener=listener,
-                rng=self._rng.random,
-            )
-
-        return make
+        return lambda listener, hello: PeerTransport(
+            reactor,
+            name=node.name,
+            hello=hello,
+            dial=partial(client_endpoint, reactor),
+            accept=accept,
+            security=security,
+            listener=listener,
+            rng=self._rng.random,
+        )
 
     def _make_dispatcher(self) -> Dispatcher:
         engine, reactor = self.engine, self._reactor
@@ -480,27 +476,27 @@ class Node(Service):
         # Identifies this node in the Crowd-Through header of proxied reads. It may change on
         # restart.
         name = b"%016x" % self._rng.getrandbits(64)
-        self._waits.first = [consumer.name for consumer in configuration.consumers]
-        statuses = EngineMessageStatuses(engine)
+        self._waits.preferred_consumers = [each.name for each in configuration.consumers]
+        log = LocalMessageLog(engine)
         if not configuration.node.workers:
-            backend = IngressBackend(EngineMessageLog(engine), statuses, self._waits)
+            backend = IngressBackend(log, log, self._waits)
             return LocalIngress(self._reactor, configuration, backend, endpoints, name, self._tls)
         return WorkerSupervisor(
             self._reactor,
             configuration,
             endpoints,
             spawn=WorkerSpawner(self._reactor, configuration.node.name),
-            engine=EngineServices(engine.proposer.accept_many, statuses, self._waits),
+            engine=EngineServices(engine.proposer.accept_many, log, self._waits),
             state=partial(build_engine_state, engine, self._waits),
             name=name,
             tls=self._tls,
         )
 
-    def _server_endpoint(self, text: str) -> Any:
+    def _server_endpoint(self, description: str) -> Any:
         make: Any = endpoints.serverFromString  # untyped in Twisted
-        if is_shareable_by_workers(text) and ":backlog=" not in text:
-            text = f"{text}:backlog={LISTEN_BACKLOG}"
-        return make(self._reactor, text)
+        if is_shareable_by_workers(description) and ":backlog=" not in description:
+            description = f"{description}:backlog={LISTEN_BACKLOG}"
+        return make(self._reactor, description)
 
     def _disk_space(self) -> DiskSpace:
         usage = os.statvfs(self._configuration.node.directory)

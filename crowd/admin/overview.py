@@ -116,7 +116,9 @@ class ClusterOverview:
                 ledger.dead_letters.counts_by_state(consumer.id),
             )
             progress, oldest_s = by_consumer[consumer.id], ages_s.get(name)
-            alerts += consumer_alerts(progress, dead=letters["dead"], oldest_s=oldest_s or 0.0)
+            alerts += consumer_alerts(
+                progress, dead_letter_count=letters["dead"], backlog_age_s=oldest_s or 0.0
+            )
             in_per_s, out_per_s = rates.get(consumer.id, (0.0, 0.0))
             found.append({
                 "name": name,

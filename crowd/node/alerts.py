@@ -14,6 +14,7 @@ import msgspec
 from crowd.model.units import format_count
 from crowd.node.consumer_warnings import DUPLICATE, ORPHANED
 from crowd.raft.membership import MembershipState
+from crowd.replica.backpressure import LOW_DISK_FACTOR
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -25,9 +26,6 @@ if TYPE_CHECKING:
 
 OLD_BACKLOG_S: Final = 900.0
 """Backlog age that raises an alert, unless the consumer is paused or its breaker is open."""
-
-DISK_LOW_FACTOR: Final = 2
-"""Disk space is low below this multiple of the required free space."""
 
 URGENT: Final = (
     "CrowdNoLeader", "CrowdProducersRefused", "CrowdConsumerHeld", "CrowdConsumerFull", "CrowdDiskLow",
@@ -52,9 +50,8 @@ visible as soon as the file is loaded.
 class Alert(msgspec.Struct, frozen=True):
     """An operator alert: the problem, its cause and the remedy.
 
-    ``who`` names the affected consumer or node, and is "" for the whole cluster.
-
-    ``why`` is the cause, ``do`` the remedy, and ``command`` a command line to run.
+    ``who`` names the affected consumer or node, and is "" for the whole cluster. ``why`` is the
+    cause, ``do`` the remedy, and ``command`` a command line to run.
     """
 
     name: str
@@ -78,11 +75,9 @@ def local_rejection_reason(engine: Engine) -> str:
     """Return the node-local reason for rejecting messages, or "" if there is none."""
     if engine.raft.leader is None:
         return "no leader is reachable, so messages are being rejected"
-    return (
-        "the disk is full, so messages are being rejected"
-        if engine.backpressure.is_disk_full
-        else ""
-    )
+    if engine.backpressure.is_disk_full:
+        return "the disk is full, so messages are being rejected"
+    return ""
 
 
 def cluster_rejection_reason(engine: Engine) -> str:
@@ -152,7 +147,7 @@ def local_node_alerts(engine: Engine, checks: Mapping[str, tuple[bool, str]]) ->
     if engine.backpressure.is_disk_full:
         title = f"Disk full on node {name}: it is rejecting all messages"
         found.append(Alert("CrowdProducersRefused", name, title, usage, free_space, "df -h"))
-    elif space.free_bytes < DISK_LOW_FACTOR * reserve:
+    elif space.free_bytes < LOW_DISK_FACTOR * reserve:
         title = f"Disk nearly full on node {name}"
         found.append(Alert("CrowdDiskLow", name, title, usage, free_space, "df -h"))
     elif failed := [f"{part}: {detail}" for part, (is_ok, detail) in checks.items() if not is_ok]:
@@ -182,9 +177,10 @@ def local_node_alerts(engine: Engine, checks: Mapping[str, tuple[bool, str]]) ->
     return found
 
 
-def unreachable_node_alert(name: str, address: str, since_s: float | None) -> Alert:
-    since = "" if since_s is None else f" It has been unreachable for {_format_duration(since_s)}."
-    why = f"The cluster still has a quorum, but may not survive another node failure.{since}"
+def unreachable_node_alert(name: str, address: str, unreachable_for_s: float | None) -> Alert:
+    why = "The cluster still has a quorum, but may not survive another node failure."
+    if unreachable_for_s is not None:
+        why += f" It has been unreachable for {_format_duration(unreachable_for_s)}."
     do = f"Restart the node at {address}; it catches up automatically. If it is already running, check the network, and the nodes' logs for connection errors"
     return Alert("CrowdNodeDown", name, f"Node {name} is unreachable", why, do)
 
@@ -206,8 +202,10 @@ _BREAKER_TITLES: Final = {
 }
 
 
-def consumer_alerts(report: DeliveryProgress, *, dead: int, oldest_s: float) -> list[Alert]:
-    """Return a consumer's alerts, from the leader's report and its dead-letter count."""
+def consumer_alerts(
+    report: DeliveryProgress, *, dead_letter_count: int, backlog_age_s: float
+) -> list[Alert]:
+    """Return a consumer's alerts. `backlog_age_s` is the age of its oldest undelivered message."""
     name, found = report.name, []
     show, dead_list = f"crowd consumer show {name}", f"crowd dead list --consumer {name}"
     if "held" in report.troubles and not report.paused:
@@ -227,8 +225,8 @@ def consumer_alerts(report: DeliveryProgress, *, dead: int, oldest_s: float) -> 
             why = report.troubles[kind]
             found.append(Alert("CrowdConsumerFull", name, title, why, do, dead_list))
             break
-    if not (found or report.paused) and oldest_s > OLD_BACKLOG_S:
-        title = f"{name} is falling behind: its oldest pending message is {_format_duration(oldest_s)} old"
+    if not (found or report.paused) and backlog_age_s > OLD_BACKLOG_S:
+        title = f"{name} is falling behind: its oldest pending message is {_format_duration(backlog_age_s)} old"
         why = f"The consumer has {format_count(report.backlog, 'pending message')}, and is receiving {report.per_s:,g} per second"
         do = "If the consumer can handle more load, raise its `concurrency` or `rate`"
         # Retries are the cause if the rest of the backlog would drain within a minute.
@@ -238,8 +236,8 @@ def consumer_alerts(report: DeliveryProgress, *, dead: int, oldest_s: float) -> 
             do = "List these messages with the following command, then run `crowd why ID` to see the errors"
             show = f"crowd consumer waiting {name}"
         found.append(Alert("CrowdMessagesWait", name, title, why, do, show))
-    if dead:
-        title = f"{name} has {format_count(dead, 'dead letter')}"
+    if dead_letter_count:
+        title = f"{name} has {format_count(dead_letter_count, 'dead letter')}"
         why = (
             report.troubles.get("refuses") or "Delivery failed permanently and is no longer retried"
         )

@@ -31,7 +31,7 @@ _RELOAD_FAILED: Final = (
 
 
 class ConfigSync:
-    """Synchronizer that proposes this node's routes and consumers until they are in the Raft log.
+    """Proposes the routes and consumers in this node's file until they are in the Raft log.
 
     A leader starts delivery only after that.
     """
@@ -48,8 +48,11 @@ class ConfigSync:
         engine.leading_hooks.append(self._on_leadership_changed)
         self._propose_routes_and_consumers()
 
-    def start(self) -> None:
-        """Start detecting orphaned consumers. The data directory must be open."""
+    def start_tracking_consumer_origins(self) -> None:
+        """Start recording which consumers come from a file, to warn when one is dropped from it.
+
+        The data directory must be open.
+        """
         directory = self.configuration.node.directory
         self._consumer_warnings = ConsumerWarningTracker(directory, self._engine.ledger)
         self._engine.applier.define_hooks.append(self._consumer_warnings.on_definitions_applied)
@@ -61,9 +64,7 @@ class ConfigSync:
         """
         if configuration.file_hash == self.configuration.file_hash:
             return
-        if reason := self._engine.formats.rejection_reason(
-            _build_config_log_command(configuration)
-        ):
+        if reason := self._engine.formats.rejection_reason(_to_log_command(configuration)):
             raise ConfigurationError((reason,))
 
     def replace_configuration(self, configuration: Configuration) -> None:
@@ -75,23 +76,19 @@ class ConfigSync:
         return [route.path for route in self.configuration.routes]
 
     def warnings(self) -> list[ConfigWarning]:
-        """Return warnings about routes without consumers, and orphaned or duplicate consumers."""
+        """Return warnings about routes without consumers, and leftover or duplicate consumers."""
         own, ledger = self.configuration, self._engine.ledger
         if not _is_configuration_committed(own, ledger):
             return []
-        return [
-            *config_warnings(ledger, own.routes),
-            *self._consumer_warnings.current_warnings(own),
-        ]
+        about_consumers = self._consumer_warnings.current_warnings(own)
+        return [*config_warnings(ledger, own.routes), *about_consumers]
 
     def warnings_including_config_drift(self) -> list[ConfigWarning]:
         """Return route and consumer warnings, and first one if the nodes' configurations differ."""
-        return [
-            *config_mismatch_warnings(self.configuration, self._engine.ledger),
-            *self.warnings(),
-        ]
+        return config_mismatch_warnings(self.configuration, self._engine.ledger) + self.warnings()
 
     def describe_drift(self, *, has_failed_reload: bool) -> str:
+        """Describe how this node's file differs from the other nodes' and from the replicated state."""
         detail = describe_config_drift(self.configuration, self._engine.ledger)
         return f"WARNING: {_RELOAD_FAILED}; {detail}" if has_failed_reload else detail
 
@@ -100,7 +97,7 @@ class ConfigSync:
         self._engine.housekeeper.propose_until(
             "configuration",
             partial(_is_configuration_committed, own),
-            lambda: _build_config_log_command(own),
+            lambda: _to_log_command(own),
         )
 
     def _repropose_config_or_start_delivery(self) -> None:
@@ -117,11 +114,11 @@ class ConfigSync:
             self._propose_routes_and_consumers()
 
     def _on_leadership_changed(self, is_leader: bool) -> None:  # noqa: FBT001  the engine's hook
-        """Start or stop delivery.
+        """Start or stop delivery to consumers.
 
-        A new leader first waits for its configuration to be applied, because a consumer's address
-        may have changed while the cluster was down. It waits at most `CONFIG_SYNC_TIMEOUT_S`,
-        because the log may be full or a member too old for that configuration.
+        A new leader first waits until the consumers in its configuration file are in the log,
+        because an address may have changed while the cluster was down. It waits at most
+        `CONFIG_SYNC_TIMEOUT_S`, because the log may be full or a member too old for those settings.
         """
         self._is_leader = is_leader
         if is_leader:
@@ -139,11 +136,9 @@ def _is_configuration_committed(local_config: Configuration, ledger: Ledger) -> 
     return ledger.config_hash_by_node.get(local_config.node.name) == local_config.file_hash
 
 
-def _build_config_log_command(local_config: Configuration) -> ApplyConfig:
-    routes, consumers = local_config.routes, local_config.consumers
-    return ApplyConfig(
-        local_config.node.name, local_config.file_hash, routes, consumers, local_config.idempotency
-    )
+def _to_log_command(config: Configuration) -> ApplyConfig:
+    name, file_hash = config.node.name, config.file_hash
+    return ApplyConfig(name, file_hash, config.routes, config.consumers, config.idempotency)
 
 
 def describe_config_drift(local_config: Configuration, ledger: Ledger) -> str:
@@ -154,18 +149,14 @@ def describe_config_drift(local_config: Configuration, ledger: Ledger) -> str:
     if overridden := describe_overridden_consumers(local_config, ledger):
         detail += f", but {overridden}"
     named = {each.name for each in local_config.consumers}
-    beside = [
+    not_in_file = [
         each.definition.name
         for each in ledger.consumers.values()
         if each.definition.name not in named and each.replay_of is None
     ]
-    if beside:
-        detail += f"; the cluster also delivers to {abbreviate_names(beside)}, which this file does not define (remove with `crowd consumer remove`)"
-    if (
-        unknown := ledger.members.keys()
-        - ledger.config_hash_by_node.keys()
-        - {local_config.node.name}
-    ):
+    if not_in_file:
+        detail += f"; the cluster also delivers to {abbreviate_names(not_in_file)}, which this file does not define (remove with `crowd consumer remove`)"
+    if unknown := ledger.members.keys() - {*ledger.config_hash_by_node, local_config.node.name}:
         detail += f"; the configuration of {abbreviate_names(sorted(unknown))} is not committed yet"
     return detail
 
@@ -197,10 +188,12 @@ def describe_overridden_consumers(local_config: Configuration, ledger: Ledger) -
     An operator or another node's file made the change. Reloading an unchanged file does not undo
     it. Returns "" if there are none.
     """
-    if ledger.config_hash_by_node.get(local_config.node.name) != local_config.file_hash:
+    if not _is_configuration_committed(local_config, ledger):
         return ""
-    held = {consumer.definition.name: consumer.definition for consumer in ledger.consumers.values()}
-    names = [each.name for each in local_config.consumers if held.get(each.name) != each]
+    replicated = {
+        consumer.definition.name: consumer.definition for consumer in ledger.consumers.values()
+    }
+    names = [each.name for each in local_config.consumers if replicated.get(each.name) != each]
     if not names:
         return ""
     return (

@@ -64,7 +64,10 @@ class ConsumerWarningTracker:
         self._saved = dict(self._from_file)
 
     def on_definitions_applied(self, command: ApplyConfig) -> None:
-        """Record whether the consumers just defined came from a configuration file or an operator."""
+        """Record whether the consumers just applied came from a configuration file or the admin API.
+
+        Only those from a file get a warning when no file names them any more.
+        """
         index = self._ledger.applied_index
         for definition in command.consumers:
             consumer = self._ledger.consumer_id(definition.name)
@@ -77,10 +80,10 @@ class ConsumerWarningTracker:
         self._save_if_changed()
 
     def current_warnings(self, local_config: Configuration) -> list[ConfigWarning]:
-        """Return warnings on duplicate and orphaned consumers.
+        """Warn of duplicate consumers, and of those that were dropped from every configuration file.
 
-        `local_config` must be applied already.
-        Orphans are reported only once all members have the same configuration file.
+        `local_config` must be applied already. Dropped consumers are reported only once all members
+        have the same configuration file.
         """
         ledger, named = self._ledger, {each.name for each in local_config.consumers}
         consumers = [each for each in ledger.consumers.values() if each.replay_of is None]
@@ -90,19 +93,15 @@ class ConsumerWarningTracker:
         for gone in self._from_file.keys() & ledger.removed_consumers.keys():
             del self._from_file[gone]
         self._save_if_changed()
-        found = [
-            _duplicate_consumer_warning(*pair, named)
-            for pair in _find_duplicate_consumers(consumers)
-        ]
+        pairs = _duplicate_consumer_name_pairs(consumers)
+        found = [_duplicate_consumer_warning(older, newer, named) for older, newer in pairs]
         found += [
             ConfigWarning(f"{each.definition.name} needs an sqs:// URL", *warning)
             for each in consumers
             if (warning := sqs_over_http_warning(each.definition))
         ]
-        if all(
-            ledger.config_hash_by_node.get(member) == local_config.file_hash
-            for member in ledger.members
-        ):
+        hashes = ledger.config_hash_by_node
+        if all(hashes.get(member) == local_config.file_hash for member in ledger.members):
             found += [
                 _orphaned_consumer_warning(each.definition.name)
                 for each in consumers
@@ -111,7 +110,7 @@ class ConsumerWarningTracker:
         return found
 
     def _save_if_changed(self) -> None:
-        """Save which consumers came from a configuration file. No fsync: it only backs a warning."""
+        """Save which consumers came from a file. No fsync: losing it would only suppress a warning."""
         if self._from_file == self._saved:
             return
         self._saved = dict(self._from_file)
@@ -129,7 +128,7 @@ class ConsumerWarningTracker:
         )  # fmt: skip
 
 
-def _find_duplicate_consumers(consumers: list[Consumer]) -> Iterator[tuple[str, str]]:
+def _duplicate_consumer_name_pairs(consumers: list[Consumer]) -> Iterator[tuple[str, str]]:
     """Yield the names of an older and a newer consumer with one destination and a common route."""
     groups: dict[Hashable, list[Consumer]] = {}
     routes: dict[Hashable, int] = {}

@@ -1,4 +1,4 @@
-"""Adapters from the Raft engine to the interfaces that the producer API uses."""
+"""Adapter from the Raft engine to the interfaces that the producer API uses."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from crowd.replica.engine import Engine
 
 
-class EngineMessageLog:
-    """Adapter that lets the producer API append messages to this node's Raft engine."""
+class LocalMessageLog:
+    """The producer API's access to this process's Raft log: appends, and delivery status lookups."""
 
     def __init__(self, engine: Engine) -> None:
         self._ledger = engine.ledger
@@ -31,19 +31,8 @@ class EngineMessageLog:
     def log_format(self) -> int:
         return self._ledger.format
 
-
-class EngineMessageStatuses:
-    """Adapter that lets the producer API look up message statuses in this node's ledger."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._ledger = engine.ledger
-
-    @property
-    def ids(self) -> MessageIds:
-        return self._ledger.ids
-
     def find(self, position: Position) -> Deferred[message_status.MessageStatus | NotFoundReason]:
-        """Return an already fired Deferred with a message's status, or why it has none."""
+        """Fire at once with a message's delivery status for each consumer, or why it has none."""
         if not 0 < position <= self._ledger.last_position:
             return succeed(NotFoundReason.UNKNOWN)
         try:

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from twisted.internet.task import LoopingCall
 
@@ -37,34 +38,39 @@ RATE_WINDOW_S: Final = 10.0
 """Window over which the current rates are computed."""
 
 
-class _ConsumerCountSeries:
+class _ConsumerCountSeries(NamedTuple):
     """One consumer's running totals of accepted and finished messages, at each sample time."""
 
-    __slots__ = ("own", "settled")
-
-    def __init__(self, samples: int) -> None:
-        self.own = array("q", bytes(8 * samples))
-        self.settled = array("q", bytes(8 * samples))
+    accepted: array[int]
+    settled: array[int]
 
 
+class MessageRates(NamedTuple):
+    accepted_per_s: float
+    accepted_and_finished_per_s_by_consumer: dict[ConsumerId, tuple[float, float]]
+
+
+@dataclass(eq=False)
 class ThroughputHistory:
-    """Time series of accepted and finished message counts, for the dashboard. Reactor thread only."""
+    """Time series of accepted and finished message counts, for the dashboard.
 
-    def __init__(
-        self, clock: Any, wall_us: Callable[[], int], ledger: Ledger,
-        has_caught_up: Callable[[], bool] = lambda: True,
-    ) -> None:  # fmt: skip
-        """Sample only once the node `has_caught_up` with the log, so old messages do not count."""
-        self._wall_us = wall_us
-        self._ledger = ledger
-        self._has_caught_up = has_caught_up
+    Sampling starts once the node has caught up with the log, so that old messages do not count.
+    Reactor thread only.
+    """
+
+    _clock: Any
+    _wall_us: Callable[[], int]
+    _ledger: Ledger
+    _has_caught_up: Callable[[], bool] = lambda: True
+
+    def __post_init__(self) -> None:
         self._every_s = 1
         self._passed_s = 0
         self._at_us = array("q")
         self._accepted = array("q")
         self._consumers: dict[ConsumerId, _ConsumerCountSeries] = {}
         self._sample_loop = LoopingCall(self.sample_if_due)
-        self._sample_loop.clock = clock
+        self._sample_loop.clock = self._clock
 
     def start(self) -> None:
         self._sample_loop.start(1.0)
@@ -84,13 +90,13 @@ class ThroughputHistory:
         for gone in self._consumers.keys() - consumers.keys():
             del self._consumers[gone]
         for consumer in consumers.values():
-            counts = self._consumers.get(consumer.id)
-            if counts is None:
-                counts = self._consumers[consumer.id] = _ConsumerCountSeries(len(self._at_us))
-                counts.own[:] = array("q", [consumer.total_count]) * len(self._at_us)
-                counts.settled[:] = array("q", [consumer.settled_count]) * len(self._at_us)
-            counts.own.append(consumer.total_count)
-            counts.settled.append(consumer.settled_count)
+            if consumer.id not in self._consumers:
+                self._consumers[consumer.id] = _ConsumerCountSeries(
+                    array("q", [consumer.total_count]) * len(self._at_us),
+                    array("q", [consumer.settled_count]) * len(self._at_us),
+                )
+            self._consumers[consumer.id].accepted.append(consumer.total_count)
+            self._consumers[consumer.id].settled.append(consumer.settled_count)
         self._at_us.append(self._wall_us())
         self._accepted.append(self._ledger.last_position)
         if len(self._at_us) > SAMPLES_MAX:
@@ -103,27 +109,25 @@ class ThroughputHistory:
             self._every_s *= 2
         del self._at_us[gone], self._accepted[gone]
         for counts in self._consumers.values():
-            del counts.own[gone], counts.settled[gone]
+            del counts.accepted[gone], counts.settled[gone]
 
-    def current_rates(self) -> tuple[float, dict[ConsumerId, tuple[float, float]]]:
-        """Return messages per second: accepted in total, and (accepted, finished) for each consumer."""
+    def current_rates(self) -> MessageRates:
+        """Return the message rates over the last `RATE_WINDOW_S`."""
         now_us, ledger = self._wall_us(), self._ledger
         sample = len(self._at_us) - 1
         while sample > 0 and now_us - self._at_us[sample] < RATE_WINDOW_S * 1e6:
             sample -= 1
         if sample < 0:
-            return 0.0, {}
+            return MessageRates(0.0, {})
         per = 1e6 / max(1_000_000, now_us - self._at_us[sample])
         found = {}
         for consumer in ledger.consumers.values():
             counts = self._consumers.get(consumer.id)
             if counts is not None:
-                own, settled = (
-                    consumer.total_count - counts.own[sample],
-                    consumer.settled_count - counts.settled[sample],
-                )
-                found[consumer.id] = round(own * per, 1), round(settled * per, 1)
-        return round((ledger.last_position - self._accepted[sample]) * per, 1), found
+                accepted = consumer.total_count - counts.accepted[sample]
+                settled = consumer.settled_count - counts.settled[sample]
+                found[consumer.id] = round(accepted * per, 1), round(settled * per, 1)
+        return MessageRates(round((ledger.last_position - self._accepted[sample]) * per, 1), found)
 
     def time_series(self, span_s: int = SPAN_MAX_S) -> dict[str, Any]:
         """Return up to `POINTS_MAX` JSON-ready samples of the last `span_s`, ending with the latest.
@@ -141,7 +145,7 @@ class ThroughputHistory:
             "accepted": self._accepted[rows].tolist(),
             "consumers": {
                 names[number]: {
-                    "accepted": counts.own[rows].tolist(),
+                    "accepted": counts.accepted[rows].tolist(),
                     "settled": counts.settled[rows].tolist(),
                 }
                 for number, counts in self._consumers.items()

@@ -12,6 +12,7 @@ Each node reports its own: a full disk, or no known leader. For example:
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -59,26 +60,30 @@ class AlertCondition(NamedTuple):
     name: str
 
 
+AlertTransition = tuple[AlertCondition, bool]
+"""A condition, and True if it began or False if it ended."""
+
+
 class AlertConditionDebouncer:
     """Debouncer that decides when an alert's start or end is reported. Pure; times are in seconds."""
 
     def __init__(self) -> None:
         self._since_s: dict[AlertCondition, float] = {}
         self._reported: set[AlertCondition] = set()
-        self._before: set[AlertCondition] = set()
+        self._inherited: set[AlertCondition] = set()
 
-    def reset_for_new_leader(self, before: Collection[AlertCondition]) -> None:
-        """Forget all alerts. Those in `before`, the old leader's, still get an end notification."""
+    def reset_for_new_leader(self, inherited: Collection[AlertCondition]) -> None:
+        """Forget all alerts, but expect to report the end of those `inherited` from the last leader."""
         self._since_s.clear()
         self._reported.clear()
-        self._before = set(before)
+        self._inherited = set(inherited)
 
     def detect_alert_transitions(
         self,
         now_s: float,
         active: Collection[AlertCondition],
         is_over: Callable[[AlertCondition], bool],
-    ) -> list[tuple[AlertCondition, bool]]:
+    ) -> list[AlertTransition]:
         """Return the (condition, began) transitions to report, given the `active` conditions.
 
         An inactive condition is reported as ended only once `is_over` confirms it.
@@ -91,10 +96,10 @@ class AlertConditionDebouncer:
             if condition not in self._reported and now_s - since_s >= DEBOUNCE_S:
                 self._reported.add(condition)
                 transitions.append((condition, True))
-        for condition in sorted((self._reported | self._before) - set(active)):
+        for condition in sorted((self._reported | self._inherited) - set(active)):
             if is_over(condition):
                 self._reported.discard(condition)
-                self._before.discard(condition)
+                self._inherited.discard(condition)
                 transitions.append((condition, False))
         return transitions
 
@@ -105,6 +110,7 @@ class _Notification(NamedTuple):
     since_s: float
 
 
+@dataclass(eq=False)
 class WebhookNotifier:
     """Notifier that posts the start and end of alerts to a webhook, one at a time.
 
@@ -113,27 +119,23 @@ class WebhookNotifier:
 
     _log = Logger()
 
-    def __init__(
-        self, clock: Any, wall_us: Callable[[], int], engine: Engine, dispatcher: Dispatcher,
-        sender: MessageSender,
-    ) -> None:  # fmt: skip
-        self._clock = clock
-        self._wall_us = wall_us
-        self._engine = engine
-        self._dispatcher = dispatcher
-        self._sender = sender
+    _clock: Any
+    _wall_us: Callable[[], int]
+    _engine: Engine
+    _dispatcher: Dispatcher
+    _sender: MessageSender
+
+    def __post_init__(self) -> None:
         self._poll_loop = LoopingCall(self._poll_alert_conditions)
-        self._poll_loop.clock = clock
-        self._cluster_conditions, self._node_conditions = (
-            AlertConditionDebouncer(),
-            AlertConditionDebouncer(),
-        )
+        self._poll_loop.clock = self._clock
+        self._cluster_conditions = AlertConditionDebouncer()
+        self._node_conditions = AlertConditionDebouncer()
         self._is_leader = False
         self._queue: deque[_Notification] = deque()
         self._attempts = 0
         self._is_busy = False
         self._retry_timer: Timer | None = None
-        engine.leading_hooks.append(self._on_leadership_changed)
+        self._engine.leading_hooks.append(self._on_leadership_changed)
 
     def start(self) -> None:
         self._poll_loop.start(POLL_INTERVAL_S, now=False).addErrback(self._log_failure)
@@ -157,32 +159,26 @@ class WebhookNotifier:
         """On becoming leader, read the previous leader's alerts before they are overwritten."""
         self._is_leader = is_leader
         if is_leader:
-            self._cluster_conditions.reset_for_new_leader(
-                self._open_breakers_of_previous_leader()
-                | self._cluster_rejection_condition().keys()
-            )
+            inherited = self._breakers_logged_as_open() | self._cluster_rejection_alerts().keys()
+            self._cluster_conditions.reset_for_new_leader(inherited)
 
     def _poll_alert_conditions(self) -> None:
-        now_s = self._clock.seconds()
-        own = self._node_rejection_condition()
+        now_s, reason = self._clock.seconds(), local_rejection_reason(self._engine)
+        own = {AlertCondition(REFUSED, self._engine.member.node): reason} if reason else {}
         transitions = self._node_conditions.detect_alert_transitions(now_s, own, lambda _: True)
         self._enqueue_notifications(transitions, own)
         if self._is_leader:
-            active = self._cluster_rejection_condition() | self._open_breaker_conditions(now_s)
-            changes = self._cluster_conditions.detect_alert_transitions(
+            active = self._cluster_rejection_alerts() | self._open_breaker_alerts(now_s)
+            transitions = self._cluster_conditions.detect_alert_transitions(
                 now_s, active, self._is_alert_resolved
             )
-            self._enqueue_notifications(changes, active)
+            self._enqueue_notifications(transitions, active)
 
-    def _node_rejection_condition(self) -> dict[AlertCondition, str]:
-        detail = local_rejection_reason(self._engine)
-        return {AlertCondition(REFUSED, self._engine.member.node): detail} if detail else {}
+    def _cluster_rejection_alerts(self) -> dict[AlertCondition, str]:
+        reason = cluster_rejection_reason(self._engine)
+        return {AlertCondition(REFUSED, ""): reason} if reason else {}
 
-    def _cluster_rejection_condition(self) -> dict[AlertCondition, str]:
-        detail = cluster_rejection_reason(self._engine)
-        return {AlertCondition(REFUSED, ""): detail} if detail else {}
-
-    def _open_breaker_conditions(self, now_s: float) -> dict[AlertCondition, str]:
+    def _open_breaker_alerts(self, now_s: float) -> dict[AlertCondition, str]:
         return {
             AlertCondition(
                 BREAKER_OPEN, pipeline.definition.name
@@ -191,7 +187,7 @@ class WebhookNotifier:
             if pipeline.scheduler.breaker.is_open and not pipeline.is_replay
         }
 
-    def _open_breakers_of_previous_leader(self) -> set[AlertCondition]:
+    def _breakers_logged_as_open(self) -> set[AlertCondition]:
         """Return the open circuit breakers that the previous leader recorded in the log."""
         ledger = self._engine.ledger
         return {
@@ -215,13 +211,13 @@ class WebhookNotifier:
         return True
 
     def _enqueue_notifications(
-        self, transitions: list[tuple[AlertCondition, bool]], detail: Mapping[AlertCondition, str]
+        self, transitions: list[AlertTransition], descriptions: Mapping[AlertCondition, str]
     ) -> None:
         member, now_us = self._engine.member, self._wall_us()
         time = datetime.fromtimestamp(now_us / 1e6, UTC).isoformat(timespec="seconds")
         for condition, began in transitions:
             subject = f"{'consumer' if condition.kind == BREAKER_OPEN else 'node'} {condition.name}"
-            text = detail[condition] if began else _RESOLVED_TEXTS[condition.kind]
+            text = descriptions[condition] if began else _RESOLVED_TEXTS[condition.kind]
             notification = {
                 "text": f"cluster {member.cluster}: {subject + ': ' if condition.name else ''}{text}",
                 "what": condition.kind,

@@ -9,12 +9,9 @@ The patch uses private attributes. Any other reactor, or one without them, is le
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from twisted.logger import Logger
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _REQUIRED_ATTRIBUTES: Final = ("_poller", "_selectables", "_doReadOrWrite")
 _log = Logger()
@@ -33,24 +30,10 @@ def patch_reactor_dispatch(reactor: Any) -> bool:
     except ImportError:
         return False
     known: Any = epollreactor.EPollReactor
-    if type(reactor) is not known or not all(
-        hasattr(reactor, name) for name in _REQUIRED_ATTRIBUTES
-    ):
+    has_attributes = all(hasattr(reactor, name) for name in _REQUIRED_ATTRIBUTES)
+    if type(reactor) is not known or not has_attributes:
         return False
-    reactor.doIteration = _make_reactor_poll_function(
-        reactor._poller.poll,  # noqa: SLF001
-        reactor._selectables,  # noqa: SLF001
-        reactor._doReadOrWrite,  # noqa: SLF001
-    )
-    return True
-
-
-def _make_reactor_poll_function(
-    poll: Callable[..., list[tuple[int, int]]],
-    selectables: dict[int, Any],
-    call: Callable[[Any, int, int], None],
-) -> Callable[[float | None], None]:
-    """Return a `doIteration` that polls for up to `timeout` seconds and dispatches events."""
+    poll, selectables, dispatch = reactor._poller.poll, reactor._selectables, reactor._doReadOrWrite  # noqa: SLF001
 
     def iteration(timeout: float | None) -> None:
         for descriptor, event in poll(-1 if timeout is None else timeout, len(selectables)):
@@ -58,8 +41,9 @@ def _make_reactor_poll_function(
             if selectable is None:
                 continue  # an earlier handler in this iteration removed it
             try:
-                call(selectable, descriptor, event)
+                dispatch(selectable, descriptor, event)
             except Exception:  # noqa: BLE001  as in Twisted: log, and run the other handlers
                 _log.failure("unhandled error in an I/O event handler")
 
-    return iteration
+    reactor.doIteration = iteration
+    return True

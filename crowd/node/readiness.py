@@ -10,6 +10,7 @@ The checks are those of the admin port's ``/readyz``. A typical sequence:
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
@@ -33,35 +34,26 @@ def summarize_readiness(checks: Iterable[ReadinessCheck]) -> str:
     checks = list(checks)
     if failed := [f"{part}: {detail}" for part, is_ok, detail in checks if not is_ok]:
         return f"not ready: {'; '.join(failed)}"
-    return "; ".join(
-        ["ready", *(detail for _, _, detail in checks if detail.startswith("WARNING"))]
-    )
+    warnings = [detail for _, _, detail in checks if detail.startswith("WARNING")]
+    return "; ".join(["ready", *warnings])
 
 
+@dataclass(eq=False)
 class ReadinessReporter:
     """Reporter of the node's readiness to the log and systemd, which also pings the watchdog.
 
     It runs in the reactor, so a hang stops the pings.
-
-    `readiness` returns the check results, `config_warnings` returns the route and consumer
-    warnings, and `log_ready` is called once when the node first becomes ready.
     """
 
     _log = Logger()
 
-    def __init__(
-        self,
-        clock: Clock,
-        systemd: SystemdNotifier,
-        readiness: Callable[[], Iterable[ReadinessCheck]],
-        config_warnings: Callable[[], Iterable[ConfigWarning]],
-        log_ready: Callable[[], None],
-    ) -> None:
-        self._clock = clock
-        self._systemd = systemd
-        self._readiness = readiness
-        self._config_warnings = config_warnings
-        self._log_ready = log_ready
+    _clock: Clock
+    _systemd: SystemdNotifier
+    _readiness: Callable[[], Iterable[ReadinessCheck]]
+    _config_warnings: Callable[[], Iterable[ConfigWarning]]
+    _on_first_ready: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self._ready_logged = False
         self._warned: set[str] = set()
         self._status = ""
@@ -97,7 +89,7 @@ class ReadinessReporter:
             self._systemd.notify(STATUS=status)
         if not self._ready_logged and not status.startswith("not ready"):
             self._ready_logged = True
-            self._log_ready()
+            self._on_first_ready()
         if self._ready_logged:
             self._log_availability_changes(checks)
             warnings = {each.one_line_text for each in self._config_warnings()}

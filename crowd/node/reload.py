@@ -7,6 +7,7 @@ invalid file changes nothing.
 from __future__ import annotations
 
 import signal
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -25,37 +26,28 @@ if TYPE_CHECKING:
 RESTART_ONLY_SECTIONS: Final = ("node", "cluster", "limits", "notify")
 
 
+@dataclass(eq=False)
 class ConfigReloader:
-    """Reloads the configuration file on SIGHUP. Runs in the reactor thread.
-
-    - `path` must be absolute, because a daemon changes its working directory.
-    - `apply` applies a new configuration, in which restart-only sections are unchanged. It may raise
-      ConfigurationError, and must then have changed nothing.
-    - `reload_files` reloads the files that the configuration refers to, whether or not it changed.
-    - `run_in_thread` runs slow work, such as parsing a thousand routes, in another thread.
-    - `overridden_consumers` describes how the cluster's definitions differ from the applied file.
-    """
+    """Reloads the configuration file on SIGHUP. Runs in the reactor thread."""
 
     _log = Logger()
 
-    def __init__(
-        self,
-        reactor: Any,
-        path: Path,
-        configuration: Configuration,
-        apply: Callable[[Configuration], Awaitable[None]],
-        reload_files: Callable[[], None] = lambda: None,
-        run_in_thread: Callable[..., Deferred[Any]] = maybeDeferred,
-        overridden_consumers: Callable[[], str] = lambda: "",
-    ) -> None:
-        self._run_in_thread = run_in_thread
-        self._overridden = overridden_consumers
+    reactor: Any
+    path: Path
+    """Must be absolute, because a daemon changes its working directory."""
+    configuration: Configuration
+    apply: Callable[[Configuration], Awaitable[None]]
+    """Applies a configuration whose restart-only sections are unchanged. If it raises
+    ConfigurationError, it must have changed nothing."""
+    reload_files: Callable[[], None] = lambda: None
+    """Reloads the files that the configuration refers to, whether or not it changed."""
+    run_in_thread: Callable[..., Deferred[Any]] = maybeDeferred
+    """Runs slow work, such as parsing a thousand routes."""
+    overridden_consumers: Callable[[], str] = lambda: ""
+    """Describes how the cluster's definitions differ from the applied file."""
+
+    def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
-        self._reactor = reactor
-        self._path = path
-        self._configuration = configuration
-        self._apply = apply
-        self._reload_files = reload_files
         self._is_scheduled = False
         self.problems = 0
         """Number of problems found, and logged, by the last reload."""
@@ -73,7 +65,7 @@ class ConfigReloader:
         # handlers do. Repeated signals are coalesced.
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._reactor.callFromThread(self.reload)
+            self.reactor.callFromThread(self.reload)
 
     def reload(self) -> Deferred[None]:
         """Reload the file and apply the changes that need no restart. Reloads are serialized."""
@@ -81,23 +73,23 @@ class ConfigReloader:
         return self._reload_lock.run(lambda: Deferred.fromCoroutine(self._reload()))
 
     async def _reload(self) -> None:
-        self._reload_files()
-        old = self._configuration
+        self.reload_files()
+        old = self.configuration
         try:
-            read = await self._run_in_thread(load_file, self._path)
+            read = await self.run_in_thread(load_file, self.path)
             effective = msgspec.structs.replace(
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}
             )
             # Secrets are in separate files, which can change while the configuration does not.
             has_secrets = any(policy.signature or policy.handshake for policy in read.policies)
             if read.file_hash != old.file_hash or has_secrets:
-                await self._apply(effective)
+                await self.apply(effective)
         except ConfigurationError as error:
             self.problems = len(error.problems)
             for problem in error.problems:
                 self._log.error("configuration reload failed: {problem}", problem=problem)
             return
-        self._configuration, self.problems = effective, 0
+        self.configuration, self.problems = effective, 0
         needs_restart = list(changed_keys_needing_restart(old, read))
         for key in needs_restart:
             self._log.warn(
@@ -108,7 +100,7 @@ class ConfigReloader:
             self._log.warn(
                 "configuration reloaded: route {path} no longer requires authentication", path=path
             )
-        if read.file_hash == old.file_hash and (overridden := self._overridden()):
+        if read.file_hash == old.file_hash and (overridden := self.overridden_consumers()):
             self._log.warn("configuration reloaded: {words}", words=overridden)
         nothing = "nothing else changed" if needs_restart else "no change"
         self._log.info(

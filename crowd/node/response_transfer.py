@@ -1,8 +1,8 @@
-"""Transfers large responses from the leader to the node that has the client's connection.
+"""Transfers large consumer responses from the leader to the node with the client's connection.
 
-The peer link also carries heartbeats and entries, so a response is sent in parts, and the next part
-only when the previous one is acknowledged. One response at a time goes to each peer, so the
-receiver buffers at most one.
+The peer link also carries heartbeats and entries, so a response is sent in chunks, each only when
+the previous one is acknowledged. One response at a time goes to each peer, so the receiver buffers
+at most one.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.peers.wire import ResponseBodyChunkAck
 
-PARTS_SINCE: Final = 3
+CHUNKS_SINCE: Final = 3
 """Peers that support this log format understand `ResponseBodyChunk`."""
 
-PART_BYTES: Final = 256 << 10
-"""Size of a response part: the same as the chunks in which the peer link writes large frames."""
+CHUNK_BYTES: Final = 256 << 10
+"""The same size as the chunks in which the peer link writes large frames."""
 
 QUEUED_BYTES_MAX: Final = 128 << 20
 """Memory limit for the responses queued for all peers: eight of the largest."""
@@ -41,11 +41,8 @@ class _QueuedResponse(msgspec.Struct):
     offset: int = 0
 
 
-class ResponseSender:
-    """The leader's sender of large consumer responses to peers, one acknowledged part at a time.
-
-    `send` writes a message to a peer.
-    """
+class ConsumerResponseChunker:
+    """The leader's sender of large consumer responses to peers, one acknowledged chunk at a time."""
 
     def __init__(self, clock: Clock, send: Callable[[str, ResponseBodyChunk], object]) -> None:
         self._clock = clock
@@ -54,7 +51,7 @@ class ResponseSender:
         self._timeouts: dict[str, Timer] = {}
         self.queued_bytes = 0
 
-    def enqueue_response(self, peer: str, position: int, consumer: int, result: WaitResult) -> bool:
+    def try_enqueue(self, peer: str, position: int, consumer: int, result: WaitResult) -> bool:
         """Queue a response for a peer; return False if the memory limit does not allow it."""
         if self.queued_bytes + len(result.body) > QUEUED_BYTES_MAX:
             return False
@@ -62,58 +59,53 @@ class ResponseSender:
         queue = self._queues.setdefault(peer, deque())
         queue.append(_QueuedResponse(position, consumer, result))
         if len(queue) == 1:
-            self._send_response_part(peer, queue[0])
+            self._send_chunk(peer, queue[0])
         return True
 
-    def on_part_acknowledged(self, peer: str, ack: ResponseBodyChunkAck) -> None:
-        """Send the part after the one that the peer acknowledged."""
+    def on_chunk_acknowledged(self, peer: str, ack: ResponseBodyChunkAck) -> None:
+        """Send the chunk after the one that the peer acknowledged."""
         queue = self._queues.get(peer)
         if not queue or (queue[0].position, queue[0].consumer) != (ack.position, ack.consumer):
             return
         self._timeouts.pop(peer).cancel()
-        queue[0].offset += PART_BYTES
+        queue[0].offset += CHUNK_BYTES
         if queue[0].offset >= len(queue[0].result.body):
             self.queued_bytes -= len(queue.popleft().result.body)
         if queue:
-            self._send_response_part(peer, queue[0])
+            self._send_chunk(peer, queue[0])
 
-    def _send_response_part(self, peer: str, transfer: _QueuedResponse) -> None:
+    def _send_chunk(self, peer: str, transfer: _QueuedResponse) -> None:
         result, offset = transfer.result, transfer.offset
-        self._timeouts[peer] = self._clock.callLater(
-            ACK_TIMEOUT_S, self._drop_peer_response_queue, peer
-        )
-        part = ResponseBodyChunk(
+        self._timeouts[peer] = self._clock.callLater(ACK_TIMEOUT_S, self._drop_queue, peer)
+        chunk = ResponseBodyChunk(
             transfer.position, transfer.consumer, result.state, result.status,
-            result.headers if offset + PART_BYTES >= len(result.body) else (),
-            result.body[offset : offset + PART_BYTES], len(result.body), offset,
+            result.headers if offset + CHUNK_BYTES >= len(result.body) else (),
+            result.body[offset : offset + CHUNK_BYTES], len(result.body), offset,
         )  # fmt: skip
-        self._send(peer, part)
+        self._send(peer, chunk)
 
-    def _drop_peer_response_queue(self, peer: str) -> None:
+    def _drop_queue(self, peer: str) -> None:
         """Drop the responses queued for an unresponsive peer. Its clients get an error on timeout."""
         del self._timeouts[peer]
         self.queued_bytes -= sum(len(each.result.body) for each in self._queues.pop(peer))
 
 
-class ResponseReceiver:
-    """A follower's reassembler of large consumer responses that the leader sends in parts.
-
-    It buffers one response at a time.
-    """
+class ConsumerResponseReassembler:
+    """A follower's buffer for the one consumer response that the leader is sending in chunks."""
 
     def __init__(self) -> None:
         self._source: tuple[str, int, int, int] | None = None
         self._body = bytearray()
 
-    def receive_part(self, peer: str, part: ResponseBodyChunk) -> WaitResult | None:
-        """Return the response if this part completes it. A part that is out of sequence is ignored."""
-        source = peer, part.position, part.consumer, part.total
-        if part.offset == 0:
+    def reassemble(self, peer: str, chunk: ResponseBodyChunk) -> WaitResult | None:
+        """Add a chunk; return the response if that completes it. One out of sequence is ignored."""
+        source = peer, chunk.position, chunk.consumer, chunk.total
+        if chunk.offset == 0:
             self._source, self._body = source, bytearray()
-        if source != self._source or part.offset != len(self._body):
+        if source != self._source or chunk.offset != len(self._body):
             return None
-        self._body += part.body
-        if len(self._body) < part.total:
+        self._body += chunk.body
+        if len(self._body) < chunk.total:
             return None
         body, self._source, self._body = self._body, None, bytearray()
-        return WaitResult(part.state, part.status, part.headers, bytes(body))
+        return WaitResult(chunk.state, chunk.status, chunk.headers, bytes(body))

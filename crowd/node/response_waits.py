@@ -13,7 +13,7 @@ must not get 200 for that write. If the outcome is known but the response is los
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, succeed
@@ -26,7 +26,11 @@ from crowd.delivery.client_response import (
 )
 from crowd.delivery.response_waiters import UNKNOWN, WaitResult
 from crowd.model.message import ConsumerId, Position
-from crowd.node.response_transfer import PARTS_SINCE, ResponseReceiver, ResponseSender
+from crowd.node.response_transfer import (
+    CHUNKS_SINCE,
+    ConsumerResponseChunker,
+    ConsumerResponseReassembler,
+)
 from crowd.peers.wire import (
     INLINE_BODY_BYTES_MAX,
     LEGACY_BODY_BYTES_MAX,
@@ -42,6 +46,8 @@ if TYPE_CHECKING:
     from crowd.delivery.response_waiters import ResponseWaiters, State
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
+    from crowd.replica.engine import Engine
+    from crowd.replica.peer_dispatcher import DeliveryWaitMessage
 
 WAITS_MAX: Final = 1_024
 """Maximum concurrent waits per node. Each holds a connection but no body: about 1 KiB."""
@@ -54,14 +60,6 @@ _WaitKey = tuple[Position, ConsumerId]
 
 _LOCAL_NODE: Final = ""
 """Requester name of the local node. No peer has an empty name."""
-
-
-class ResponseWaitEngineInterface(Protocol):
-    formats: Any
-    ledger: Any
-    peers: Any
-    raft: Any
-    leader_hooks: list[Callable[[], None]]
 
 
 class ResponseWaitCounters(msgspec.Struct):
@@ -82,22 +80,19 @@ class ResponseWaitCounters(msgspec.Struct):
 
 
 class ConsumerResponseWaits:
-    """Registry of the producer requests on this node that wait for a consumer's response.
+    """Registry of this node's HTTP clients that wait for a consumer's response to their message."""
 
-    `first` lists consumer names in configuration order. They take precedence over other consumers.
-    """
-
-    def __init__(
-        self, clock: Clock, engine: ResponseWaitEngineInterface, waiters: ResponseWaiters
-    ) -> None:
-        self.first: Sequence[str] = ()
+    def __init__(self, clock: Clock, engine: Engine, waiters: ResponseWaiters) -> None:
+        self.preferred_consumers: Sequence[str] = ()
+        """The configuration file's consumer names, in order, to choose whose response is returned."""
         self.counters = ResponseWaitCounters()
         self._clock = clock
         self._engine = engine
         self._waiters = waiters
         self._waiting: dict[_WaitKey, dict[Deferred[WaitResult | None], tuple[Timer, float]]] = {}
         self._resent: set[_WaitKey] = set()  # waits re-sent after a leader change
-        self._sender, self._receiver = ResponseSender(clock, engine.peers.send), ResponseReceiver()
+        self._sender = ConsumerResponseChunker(clock, engine.peers.send)
+        self._receiver = ConsumerResponseReassembler()
         self.in_flight = 0
         self._resend_scheduled = False
         self._closed = False
@@ -105,13 +100,15 @@ class ConsumerResponseWaits:
         engine.leader_hooks.append(self._on_leader_changed)
 
     def awaited_consumer(self, route: RouteId) -> ConsumerId | None:
-        """Return the first consumer that is subscribed to `route`, or None."""
+        """Return the consumer whose response goes back to the clients of `route`, or None.
+
+        It is the first subscriber in the configuration file, or else the oldest subscriber.
+        """
         ledger = self._engine.ledger
         consumers = ledger.consumers
-        for consumer in (*map(ledger.consumer_id, self.first), *consumers):
+        for consumer in (*map(ledger.consumer_id, self.preferred_consumers), *consumers):
             if consumer is not None and consumers[consumer].route_mask >> route & 1:
-                found: ConsumerId = consumer
-                return found
+                return consumer
         return None
 
     def wait(
@@ -122,40 +119,40 @@ class ConsumerResponseWaits:
         if self._closed or self.in_flight >= WAITS_MAX or leader is None:
             self.counters.unknown += 1
             return succeed(None)
-        ended: Deferred[WaitResult | None] = Deferred()
+        pending: Deferred[WaitResult | None] = Deferred()
         key = (position, consumer)
-        timer = self._clock.callLater(within_s, self._on_wait_timeout, key, ended)
-        self._waiting.setdefault(key, {})[ended] = timer, self._clock.seconds() + within_s
+        timer = self._clock.callLater(within_s, self._on_wait_timeout, key, pending)
+        self._waiting.setdefault(key, {})[pending] = timer, self._clock.seconds() + within_s
         self.in_flight += 1
-        if not self._register_wait_with_leader(key, within_s):
-            self._respond_to_clients_of_message(key, UNKNOWN)
-        return ended
+        if not self._try_subscribe_at_leader(key, within_s):
+            self._respond_to_clients(key, UNKNOWN)
+        return pending
 
-    def _register_wait_with_leader(self, key: _WaitKey, within_s: float) -> bool:
+    def _try_subscribe_at_leader(self, key: _WaitKey, within_s: float) -> bool:
         """Ask the leader to forward a consumer's response; return False if it is unreachable."""
         raft = self._engine.raft
         if raft.is_leader:
-            self._register_wait_as_leader(
-                *key, within_s, _LOCAL_NODE, partial(self._respond_to_clients_of_message, key)
+            self._subscribe_locally(
+                *key, within_s, _LOCAL_NODE, partial(self._respond_to_clients, key)
             )
             return True
         query = SubscribeToDelivery(*key, max(1, int(within_s * 1000)))
         return raft.leader is not None and self._engine.peers.send(raft.leader, query)
 
     def cancel_wait(
-        self, position: Position, consumer: ConsumerId, ended: Deferred[WaitResult | None]
+        self, position: Position, consumer: ConsumerId, pending: Deferred[WaitResult | None]
     ) -> None:
-        """Cancel the wait `ended` because its producer disconnected. It will not fire."""
+        """Stop waiting for a consumer's response because the client left. `pending` will not fire."""
         key = (position, consumer)
-        wait = self._waiting.get(key, {}).pop(ended, None)
+        wait = self._waiting.get(key, {}).pop(pending, None)
         if wait is None:
             return
         wait[0].cancel()
         self.in_flight -= 1
         self.counters.gone += 1
-        self._unregister_wait_if_no_clients(key)
+        self._unsubscribe_if_no_clients(key)
 
-    def _unregister_wait_if_no_clients(self, key: _WaitKey) -> None:
+    def _unsubscribe_if_no_clients(self, key: _WaitKey) -> None:
         """Cancel a message's wait at the leader if no client of this node waits for it any more."""
         if self._waiting[key]:
             return
@@ -168,8 +165,8 @@ class ConsumerResponseWaits:
         elif leader is not None:
             self._engine.peers.send(leader, SubscribeToDelivery(position, consumer, 0))
 
-    def drain(self) -> None:
-        """Reject new waits and end the active ones within `DRAIN_S`, for a graceful shutdown."""
+    def start_graceful_shutdown(self) -> None:
+        """Let no more clients wait, and respond to the waiting ones within `DRAIN_S`."""
         self._closed = True
         if self._waiting:
             self._clock.callLater(DRAIN_S, self._respond_to_all_waiting_clients)
@@ -179,109 +176,99 @@ class ConsumerResponseWaits:
         self._closed = True
         self._respond_to_all_waiting_clients()
 
-    def _register_wait_as_leader(
-        self, position: Position, consumer: ConsumerId, within_s: float, requester: str,
-        notify: Callable[[WaitResult], None],
+    def _subscribe_locally(
+        self, position: Position, consumer: ConsumerId, within_s: float, subscriber_node: str,
+        on_result: Callable[[WaitResult], None],
     ) -> None:  # fmt: skip
-        """Register a node's wait for a consumer's response here, on the leader.
+        """On the leader, arrange to call `on_result` when `consumer` has responded to a message.
 
-        The ledger may not have the message yet: a follower can apply an entry before the leader.
+        The leader may not know the message yet: a follower can apply an entry before it.
         """
         ledger, now_s = self._engine.ledger, self._clock.seconds()
         exists = consumer in ledger.consumers
-        end: State | None = ledger.final_outcome(consumer, position) if exists else "unknown"
+        outcome: State | None = ledger.final_outcome(consumer, position) if exists else "unknown"
         self._waiters.add_waiter(
-            consumer, position, requester, notify, now_s, now_s + within_s, end
+            consumer, position, subscriber_node, on_result, now_s, now_s + within_s, outcome
         )
 
-    def _on_peer_message(
-        self, name: str, message: SubscribeToDelivery | DeliveryResultNotice
-    ) -> None:
+    def _on_peer_message(self, peer: str, message: DeliveryWaitMessage) -> None:
         position, consumer = Position(message.position), ConsumerId(message.consumer)
         if isinstance(message, ResponseBodyChunkAck):
-            self._sender.on_part_acknowledged(name, message)
-            return
-        if isinstance(message, DeliveryResultNotice):
-            self._on_response_from_leader(name, message)
-            return
-        notify = partial(self._send_response_to_peer, name, position, consumer)
-        if not self._engine.raft.is_leader:
-            notify(UNKNOWN)
-            return
-        if message.within_ms:
-            self._register_wait_as_leader(
-                position, consumer, message.within_ms / 1000, name, notify
-            )
+            self._sender.on_chunk_acknowledged(peer, message)
+        elif isinstance(message, ResponseBodyChunk):
+            self._engine.peers.send(peer, ResponseBodyChunkAck(position, consumer, 0))
+            if (result := self._receiver.reassemble(peer, message)) is not None:
+                self._respond_to_clients((position, consumer), result)
+        elif isinstance(message, DeliveryResultNotice):
+            result = WaitResult(message.state, message.status, message.headers, message.body)
+            self._respond_to_clients((position, consumer), result)
+        elif not self._engine.raft.is_leader:
+            self._send_response_to_peer(peer, position, consumer, UNKNOWN)
+        elif message.within_ms:
+            on_result = partial(self._send_response_to_peer, peer, position, consumer)
+            self._subscribe_locally(position, consumer, message.within_ms / 1000, peer, on_result)
         else:
-            self._waiters.remove_waiter(consumer, position, name)
-
-    def _on_response_from_leader(self, name: str, message: DeliveryResultNotice) -> None:
-        result: WaitResult | None = WaitResult(
-            message.state, message.status, message.headers, message.body
-        )
-        if isinstance(message, ResponseBodyChunk):
-            self._engine.peers.send(
-                name, ResponseBodyChunkAck(message.position, message.consumer, 0)
-            )
-            result = self._receiver.receive_part(name, message)
-        if result is not None:
-            self._respond_to_clients_of_message(
-                (Position(message.position), ConsumerId(message.consumer)), result
-            )
+            self._waiters.remove_waiter(consumer, position, peer)
 
     def _send_response_to_peer(
-        self, name: str, position: Position, consumer: ConsumerId, result: WaitResult
+        self, peer: str, position: Position, consumer: ConsumerId, result: WaitResult
     ) -> None:
         """Send a response to a peer, or an error if it is too large for the peer's version."""
-        version = self._engine.formats.supported_formats().get(name) or 1
+        version = self._engine.formats.supported_formats().get(peer) or 1
         if len(result.body) > (INLINE_BODY_BYTES_MAX if version > 1 else LEGACY_BODY_BYTES_MAX):
-            if version < PARTS_SINCE:
-                reason = f"its response is too large for the older version that {name} runs"
+            if version < CHUNKS_SINCE:
+                reason = f"its response is too large for the older version that {peer} runs"
                 result = build_502_response_unavailable(result.state, reason)
-            elif self._sender.enqueue_response(name, position, consumer, result):
+            elif self._sender.try_enqueue(peer, position, consumer, result):
                 return
             else:
                 result = build_502_response_unavailable(result.state, NO_MEMORY)
-        ended = DeliveryResultNotice(
+        notice = DeliveryResultNotice(
             position, consumer, result.state, result.status, result.headers, result.body
         )
-        self._engine.peers.send(name, ended)
+        self._engine.peers.send(peer, notice)
 
-    def _respond_to_clients_of_message(self, key: _WaitKey, result: WaitResult) -> None:
+    def _respond_to_clients(self, key: _WaitKey, result: WaitResult) -> None:
         """Complete all waits for a message. A late or unsolicited outcome is ignored."""
         if key in self._resent and result.state == "delivered" and not result.status:
-            result = self._bad_gateway_for_lost_response(key, result.state) or result
+            result = self._bad_gateway_for_lost_response(key) or result
         self._resent.discard(key)
         waiting = self._waiting.pop(key, {})
         self.in_flight -= len(waiting)
-        for ended, (timer, _) in waiting.items():
+        for pending, (timer, _) in waiting.items():
             timer.cancel()
             setattr(self.counters, result.state, getattr(self.counters, result.state) + 1)
-            ended.callback(None if result == UNKNOWN else result)
+            pending.callback(None if result == UNKNOWN else result)
 
     def _on_wait_timeout(self, key: _WaitKey, result: Deferred[WaitResult | None]) -> None:
         del self._waiting[key][result]
-        self._unregister_wait_if_no_clients(key)
+        self._unsubscribe_if_no_clients(key)
         self.in_flight -= 1
         self.counters.late += 1
-        result.callback(self._locally_known_delivery_outcome(key))
+        result.callback(self._locally_known_outcome(key))
 
-    def _locally_known_delivery_outcome(self, key: _WaitKey) -> WaitResult | None:
+    def _locally_known_outcome(self, key: _WaitKey) -> WaitResult | None:
         """Return a message's outcome from this node's ledger, when the leader has not reported it."""
         (position, consumer), ledger = key, self._engine.ledger
         end = ledger.final_outcome(consumer, position) if consumer in ledger.consumers else None
         if end == "delivered":
-            return self._bad_gateway_for_lost_response(key, end)
+            return self._bad_gateway_for_lost_response(key)
         return WaitResult(end) if end in {"rejected", "dead", "filtered"} else None
 
-    def _bad_gateway_for_lost_response(self, key: _WaitKey, state: State) -> WaitResult | None:
-        """Return the 502 for a response lost between nodes; None if it would not have been relayed."""
+    def _bad_gateway_for_lost_response(self, key: _WaitKey) -> WaitResult | None:
+        """Return the 502 for a delivered message whose consumer's response was lost between nodes.
+
+        Returns None if clients never get that consumer's response anyway.
+        """
         known = self._engine.ledger.consumers.get(key[1])
         is_returned = known is not None and consumer_gets_unmodified_request(known.definition)
-        return build_502_response_unavailable(state, LOST) if is_returned else None
+        return build_502_response_unavailable("delivered", LOST) if is_returned else None
 
     def _on_leader_changed(self) -> None:
-        """Schedule re-registering waits with the new leader; a finished client may post again."""
+        """Schedule subscribing to the awaited responses at the new leader.
+
+        This runs inside a Raft tick, where a client that got its result must not post again.
+        """
         if self._waiting and not self._resend_scheduled:
             self._resend_scheduled = True
             self._clock.callLater(0, self._resend_waits_to_new_leader)
@@ -292,10 +279,8 @@ class ConsumerResponseWaits:
             self._resent.add(key)
             until_s = max((until_s for _, until_s in waits.values()), default=0.0)
             if until_s > self._clock.seconds():
-                self._register_wait_with_leader(key, until_s - self._clock.seconds())
+                self._try_subscribe_at_leader(key, until_s - self._clock.seconds())
 
     def _respond_to_all_waiting_clients(self) -> None:
         for key in list(self._waiting):
-            self._respond_to_clients_of_message(
-                key, self._locally_known_delivery_outcome(key) or UNKNOWN
-            )
+            self._respond_to_clients(key, self._locally_known_outcome(key) or UNKNOWN)

@@ -29,7 +29,7 @@ from crowd.config.loader import from_text
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import make_sender
 from crowd.http.server.listener import HTTPChannelFactory
-from crowd.node.engine_adapters import EngineMessageLog, EngineMessageStatuses
+from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.response_waits import ConsumerResponseWaits
 from crowd.producers.ingress import IngressBackend, RouterBuilder, per_process_limits
 from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter
@@ -162,7 +162,7 @@ class Workload:
         if engine is self.leader and self._scenario.reaches_api:
             dispatcher.start_delivering()
         waits = ConsumerResponseWaits(clock, engine, dispatcher.awaited)
-        behind = IngressBackend(EngineMessageLog(engine), EngineMessageStatuses(engine), waits)
+        behind = IngressBackend(LocalMessageLog(engine), LocalMessageLog(engine), waits)
         slots = PassThroughConnectionLimiter(1024, 1024)
         router = RouterBuilder(clock, behind, 1024, b"node", slots=slots).build_router(
             configuration

@@ -25,7 +25,7 @@ def test_alert_title_is_specific_to_the_destination_type(answer, title):
         1, "leads", False, "open", "held", 1.0, False, 0, 0, 1, 1, 0, 1, 0, 1, 0, 0, 0, 0, "",
         {"held": "held"}, last_answer=answer, cause="misplaced", do="See",
     )  # fmt: skip
-    (alert,) = consumer_alerts(report, dead=0, oldest_s=1.0)
+    (alert,) = consumer_alerts(report, dead_letter_count=0, backlog_age_s=1.0)
     assert alert.title == title
     assert answer in alert.why
 
@@ -48,6 +48,8 @@ def progress(backlog, waiting, in_line):
 def test_alert_suggests_concurrency_only_if_retries_are_not_the_cause(
     backlog, waiting, in_line, text
 ):
-    (alert,) = consumer_alerts(progress(backlog, waiting, in_line), dead=0, oldest_s=3600.0)
+    (alert,) = consumer_alerts(
+        progress(backlog, waiting, in_line), dead_letter_count=0, backlog_age_s=3600.0
+    )
     assert alert.title == "shop is falling behind: its oldest pending message is 60 minutes old"
     assert text in alert.do

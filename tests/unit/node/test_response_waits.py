@@ -10,7 +10,7 @@ import pytest
 from crowd.delivery.response_waiters import ResponseWaiters, WaitResult
 from crowd.model.command import ApplyConfig, RecordRejectedWrites, SettleMessages, UpgradeLogFormat
 from crowd.model.message import ConsumerId, Position
-from crowd.node.response_transfer import ResponseReceiver
+from crowd.node.response_transfer import ConsumerResponseReassembler
 from crowd.node.response_waits import WAITS_MAX, ConsumerResponseWaits
 from crowd.peers.wire import (
     INLINE_BODY_BYTES_MAX,
@@ -104,12 +104,12 @@ def test_member_of_the_previous_release_gets_502_for_a_large_response(cluster):
 
 
 def test_part_that_is_out_of_sequence_completes_no_response():
-    receiver = ResponseReceiver()
+    receiver = ConsumerResponseReassembler()
     first, last = (ResponseBodyChunk(1, 1, "delivered", 200, (), b"ab", 4, at) for at in (0, 2))
-    assert receiver.receive_part("a", last) is None
-    assert receiver.receive_part("a", first) is None
-    assert receiver.receive_part("b", last) is None
-    assert receiver.receive_part("a", last).body == b"abab"
+    assert receiver.reassemble("a", last) is None
+    assert receiver.reassemble("a", first) is None
+    assert receiver.reassemble("b", last) is None
+    assert receiver.reassemble("a", last).body == b"abab"
 
 
 def test_wait_times_out_and_ignores_a_late_result(cluster):
@@ -230,7 +230,7 @@ def test_client_whose_response_is_lost_learns_the_outcome(cluster, outcome, expe
 def test_stopping_node_still_returns_responses_that_arrive_soon(cluster):
     cluster.fill(2)
     results = [wait(cluster, cluster.leader, position, within_s=60.0) for position in (1, 2)]
-    cluster.waits[cluster.leader].drain()
+    cluster.waits[cluster.leader].start_graceful_shutdown()
     end(cluster, 1)
     cluster.run(2.1)
     assert results == [[DONE], [None]]
@@ -266,5 +266,5 @@ def test_closing_ends_all_waits_and_rejects_new_ones(cluster):
 def test_responding_consumer_is_the_first_in_the_file_for_the_route(cluster):
     waits = cluster.waits["a"]
     assert waits.awaited_consumer(1) == FIRST
-    waits.first = ["nobody", "rest-api"]
+    waits.preferred_consumers = ["nobody", "rest-api"]
     assert waits.awaited_consumer(1) == FIRST

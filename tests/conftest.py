@@ -4,8 +4,10 @@ Hypothesis runs the same cases in every run, regardless of the machine's speed. 
 process that a test starts, sees the developer's AWS account or queries the EC2 metadata service.
 """
 
+import gc
 import os
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 NO_TIME_LIMITS = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
@@ -22,3 +24,14 @@ os.environ.update(
     AWS_SHARED_CREDENTIALS_FILE=os.devnull,
     BOTO_CONFIG=os.devnull,
 )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Exclude the collected tests from garbage collection, which took a third of the time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()

@@ -27,7 +27,7 @@ from tests.simulation.wait_checks import WaitsAreTrue
 from tests.simulation.world import START_S, World
 
 KEY_FIGURES = ("replayed", "reused", "evicted", "expired")
-SEEDS = (range(6), pytest.param(range(6, 40), marks=pytest.mark.long))
+SEEDS = (range(2), pytest.param(range(2, 40), marks=pytest.mark.long))
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -66,6 +66,7 @@ def test_trace_is_identical_across_processes_and_hash_seeds():
     assert one.count(b"\n") > 20
 
 
+@pytest.mark.long
 def test_trace_is_unaffected_by_earlier_runs():
     """A run leaves no state behind in its process."""
     first = run_plan(make_plan(5))[0].trace_sha256
@@ -130,6 +131,7 @@ def test_front_profile_covers_rejections_and_non_idempotent_requests():
     assert unrepeated
 
 
+@pytest.mark.long
 def test_filters_profile_covers_changes_of_a_filter_during_failovers():
     filtered = changes = 0
     for seed in range(3):
@@ -141,6 +143,7 @@ def test_filters_profile_covers_changes_of_a_filter_during_failovers():
     assert changes
 
 
+@pytest.mark.long
 def test_mixed_version_cluster_works_and_upgrades():
     """Both versions lead. A new option is refused until all nodes are upgraded."""
     leaders, refusals = set(), 0
@@ -218,6 +221,7 @@ def test_simulation_detects_mutation(name, check):
     assert detail.startswith(check)
 
 
+@pytest.mark.long
 def test_unit_test_detects_its_mutation():
     """No profile reaches this situation often enough."""
     (mutation,) = (

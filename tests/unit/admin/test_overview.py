@@ -79,6 +79,7 @@ def test_node_down_alert_is_replaced_by_no_leader_on_quorum_loss(cluster):
     assert found["alerts"][0]["title"] == "Quorum lost: 2 of 3 nodes are unreachable"
 
 
+@pytest.mark.long
 def test_downtime_is_measured_from_the_disconnect(cluster):
     one, other = cluster.followers
     cluster.run(300)

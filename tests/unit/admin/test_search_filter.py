@@ -41,6 +41,7 @@ def test_text_is_found_in_any_common_encoding(body):
 
 
 @given(st.text(min_size=1), st.text(), st.text())
+@pytest.mark.long
 def test_any_text_is_found_in_json_forms_and_paths(text, before, behind):
     full = before + text + behind
     for body in (

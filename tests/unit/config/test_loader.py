@@ -740,6 +740,7 @@ def test_file_hash_is_unchanged_without_upstream_response_mode():
 
 
 @pytest.mark.parametrize(("table", "maximum"), [("route", 8_192), ("consumer", 1_024)])
+@pytest.mark.long
 def test_route_and_consumer_counts_are_limited(table, maximum):
     """The limits apply to `crowd check`, startup and reload on SIGHUP."""
     line = {

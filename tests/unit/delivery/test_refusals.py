@@ -67,6 +67,7 @@ KINDS = {
 
 @pytest.mark.parametrize("status", [422, 500])
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
+@pytest.mark.long
 def test_burst_of_rejections_delays_other_messages_only_briefly(status, kind):
     api = Refusing(status, **kind)
     api.accept(*[b"bad %d" % number for number in range(400)])

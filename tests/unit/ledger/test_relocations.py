@@ -266,6 +266,7 @@ class Pair:
 
 
 @pytest.mark.parametrize("seed", range(25))
+@pytest.mark.long
 def test_any_history_keeps_pending_messages_readable_and_nodes_identical(seed):
     pair = Pair(seed)
     steps = (pair.accept, pair.settle, pair.clean, pair.define, pair.erase, pair.dismiss)

@@ -155,6 +155,7 @@ def test_all_members_restart_from_their_checkpoints(cluster):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.long
 def test_cluster_survives_power_loss_during_checkpoints_and_compaction(seed):
     """Checks I1 and I5."""
     cluster = Cluster(seed=seed, pace=BRISK).start().run(4)

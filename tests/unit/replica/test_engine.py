@@ -513,6 +513,7 @@ def test_malformed_forwarded_proposal_is_not_appended(cluster):
 
 
 @pytest.mark.parametrize("seed", range(25))
+@pytest.mark.long
 def test_kills_partitions_and_slow_disks_lose_nothing(seed):
     """Checks I1, I2 and I5 under seeded faults; every acknowledged position must survive."""
     cluster = Cluster(seed=seed).start().run(4)

@@ -55,6 +55,7 @@ def test_key_window_is_correct_after_days_of_downtime(cluster):
     assert is_remembered_for_its_window(cluster)
 
 
+@pytest.mark.long
 def test_key_window_is_correct_after_idle_hour_and_failover(cluster):
     cluster.run(3_600, 0.1)
     leader = cluster.leader

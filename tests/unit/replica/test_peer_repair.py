@@ -236,6 +236,7 @@ def test_d9_compaction_clears_pending_repair():
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.long
 def test_d9_random_corruption_is_repaired_under_load(seed):
     cluster = Cluster(seed=seed).start().run(4)
     for number in range(60):

@@ -273,6 +273,7 @@ def test_completed_removal_is_not_repeated_after_member_is_readded(cluster):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.long
 def test_d14_cluster_converges_after_power_loss_during_change(seed):
     cluster = Cluster(seed=seed).start().run(4).fill(3)
     cluster.add("d").enroll("d", cluster.leader)
@@ -287,6 +288,7 @@ def test_d14_cluster_converges_after_power_loss_during_change(seed):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.long
 def test_d14_membership_changes_under_faults_lose_nothing(seed):
     """Checks I1 and I5 under partitions, stalled disks and power loss."""
     cluster = Cluster(seed=seed, pace=BRISK).start().run(4)

@@ -63,6 +63,7 @@ def test_salvage_keeps_all_intact_messages(seed, size_bytes):
 
 
 @pytest.mark.parametrize("seed", range(24))
+@pytest.mark.long
 def test_salvage_interrupted_by_crash_can_be_repeated(seed):
     """A partly salvaged log is refused at startup."""
     log = Log(seed).live(150)
@@ -105,6 +106,7 @@ def test_below_checkpoint_only_corrupt_messages_are_lost(seed):
 
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize("seed", [*range(12), 559])
+@pytest.mark.long
 def test_compacted_log_is_salvaged(seed, is_restored):
     """Startup works from the newest checkpoint and, as on a joining node, from the oldest."""
     log = Log(seed)

@@ -180,6 +180,7 @@ def test_d5_crash_between_log_reset_and_snapshot_rename_completes_install(cluste
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.long
 def test_d5_follower_converges_after_crash_at_any_transfer_step(seed):
     cluster = Cluster(seed=seed, pace=BRISK).start().run(4).compact()
     away = leave_behind(cluster, wiped=seed % 2 == 0)

@@ -260,6 +260,7 @@ def closed_journal() -> tuple[Rig, list]:
     return rig, model
 
 
+@pytest.mark.long
 def test_every_flipped_bit_in_entry_is_detected():
     """D9: it is reported as corruption with its location, never treated as a torn write."""
     rig, model = closed_journal()
@@ -291,6 +292,7 @@ def test_every_flipped_bit_in_entry_is_detected():
     assert damaged > 2000
 
 
+@pytest.mark.long
 def test_every_flipped_bit_in_term_and_vote_is_repaired():
     """D8: a flipped bit in one copy never restores an older vote."""
     rig, _ = closed_journal()

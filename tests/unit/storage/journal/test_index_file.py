@@ -249,6 +249,7 @@ def test_i8_failed_sync_of_index_file_is_fatal():
     assert len(rig.fatal) == 1
 
 
+@pytest.mark.long
 def test_i7_offsets_of_sealed_segments_are_loaded_on_demand_and_evicted():
     rig = Rig(segment_bytes=1 << 16, cache_bytes=1 << 14)
 
@@ -284,6 +285,7 @@ def test_i7_offsets_of_sealed_segments_are_loaded_on_demand_and_evicted():
 
 
 @pytest.mark.parametrize("cut", range(0, 90, 3))
+@pytest.mark.long
 def test_log_survives_crash_while_index_files_are_written_or_removed(cut):
     for seed in range(12):
         rig = Rig(segment_bytes=250, cache_bytes=0)
@@ -314,6 +316,7 @@ def test_log_survives_crash_while_index_files_are_written_or_removed(cut):
 
 
 @pytest.mark.parametrize("cut", range(40))
+@pytest.mark.long
 def test_d5_crash_during_log_reset_leaves_old_or_new_log(cut):
     """D5: installing a snapshot replaces the log atomically; old files are removed afterwards."""
     for seed in range(10):

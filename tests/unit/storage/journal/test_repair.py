@@ -115,6 +115,7 @@ def test_scrub_step_is_limited_but_reads_long_record_completely():
     assert max(sizes) <= 2 * CHUNK_BYTES + 4000
 
 
+@pytest.mark.long
 def test_every_flipped_bit_in_sealed_segment_is_detected_and_repaired():
     """The scrub either reports the affected entries or repairs the corruption itself."""
     rig, model = old_log()
@@ -182,6 +183,7 @@ def test_corrupt_header_and_entry_in_different_batches_are_both_repaired():
 @given(
     st.lists(st.tuples(st.integers(0, 5), st.integers(60, 760), st.binary(max_size=90)), max_size=4)
 )
+@pytest.mark.long
 def test_scrub_of_fuzzed_segments_terminates_and_reports_all_corrupt_entries(places):
     rig, model = old_log()
     names = rig.segments()[:-1]
@@ -357,6 +359,7 @@ def test_i8_read_error_during_scrub_is_fatal():
 
 @pytest.mark.parametrize("cut", range(6))
 @pytest.mark.parametrize("part", ["record", "header"])
+@pytest.mark.long
 def test_crash_during_repair_affects_only_repaired_range(part, cut):
     """The range is either repaired or still corrupt, and the repair can be repeated."""
     for seed in range(25):
@@ -395,6 +398,7 @@ CHECKED = {"identical": 0, "rejected": 0, "repaired": 0, "torn": 0}
 
 
 @pytest.mark.parametrize("part", range(4))
+@pytest.mark.long
 def test_d9_flipped_bit_is_never_returned_as_valid_data(part):
     """D9: 1,600 bit positions across all files, with and without a checkpoint."""
     rig, model = old_log()

@@ -45,19 +45,16 @@ class AuditLog:
         self._minute = -1
         self._auth_failures = 0
 
-    def record(self, body: bytes | None, request: Any) -> bytes | None:
-        """Log a change request or failed authentication; return the response `body` unchanged."""
+    def record(self, request: Any, response_body: bytes | None) -> None:
+        """Log the request if it asked for a change or failed authentication."""
         if request.code in _AUTH_STATUSES:
             if self._should_log_auth_failure():
-                self._log_request("was denied", _parse_json_object(body), request)
+                self._log_request("was denied", _parse_json_object(response_body), request)
         elif request.method not in _READ_METHODS:
             request.content.seek(0)
-            request_body = _parse_json_object(request.content.read())
-            selection = {
-                key: request_body[key] for key in _LOGGED_REQUEST_KEYS if key in request_body
-            }
-            self._log_request("requested", _parse_json_object(body) | selection, request)
-        return body
+            body = _parse_json_object(request.content.read())
+            selection = {key: body[key] for key in _LOGGED_REQUEST_KEYS if key in body}
+            self._log_request("requested", _parse_json_object(response_body) | selection, request)
 
     def _log_request(self, verb: str, details: dict[str, Any], request: Any) -> None:
         # Only browsers send Origin, and the dashboard is the only page allowed to make changes.

@@ -63,15 +63,15 @@ class AdminAuth:
             return False
         return True
 
-    def read_json_body(self, request: Any, kind: type[T], example: str | None = None) -> T:
-        """Authenticate the request and decode its JSON body as `kind`; raise AdminRequestError.
+    def read_json_body(self, request: Any, body_type: type[T], example: str | None = None) -> T:
+        """Authenticate the request and decode its JSON body as `body_type`; raise AdminRequestError.
 
         `example` is a valid body for the error text. Without one, an empty body counts as ``{}``.
         """
         self.require_token(request)
         body = request.content.read()
         if not body and example is None:
-            return msgspec.convert({}, kind)
+            return msgspec.convert({}, body_type)
         media_type = (request.getHeader(b"Content-Type") or b"").partition(b";")[0].strip().lower()
         if media_type != b"application/json":
             detail = (
@@ -79,11 +79,11 @@ class AdminAuth:
             )
             raise AdminRequestError(NOT_JSON, detail)
         try:
-            return msgspec.json.decode(body, type=kind)
+            return msgspec.json.decode(body, type=body_type)
         except (msgspec.MsgspecError, RecursionError) as error:
-            reason = (
-                (str(error) or "the body is nested too deeply") if body else "the body is empty"
-            )
+            reason = str(error) or "the body is nested too deeply"
+            if not body:
+                reason = "the body is empty"
             detail = f"{reason}; expected a JSON object such as {example or '{}'}"
             raise AdminRequestError(BAD_CHANGE, detail) from None
 

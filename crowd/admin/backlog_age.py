@@ -1,7 +1,7 @@
 """The age of each consumer's oldest pending message.
 
-A message's age comes from the timestamp of its log entry. A parked message's age counts from its
-first attempt, which the ledger records.
+A message's age comes from the timestamp of its log entry. A parked message, which was moved to the
+dead-letter queue but is still retried, ages from its first attempt.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class BacklogAgeCalculator:
         for consumer in ledger.consumers.values():
             if consumer.replay_of is not None:
                 continue
-            times_us = [now_us, self._first_parked_message_time_us(consumer) or now_us]
+            times_us = [now_us, self._oldest_retried_dead_letter_time_us(consumer) or now_us]
             copy = ledger.relocations.get(consumer.watermark + 1)
             if copy is not None:
                 times_us.append(copy.accepted_us)
@@ -74,13 +74,10 @@ class BacklogAgeCalculator:
             return None
         return split_time_and_command(command, len(REGULAR))[0]
 
-    def _first_parked_message_time_us(self, consumer: Consumer) -> int | None:
-        """Return the time of the first attempt of a consumer's first parked message, if any."""
-        ledger = self._engine.ledger
-        if not ledger.dead_letters.counts_by_state(consumer.id).get("parked"):
+    def _oldest_retried_dead_letter_time_us(self, consumer: Consumer) -> int | None:
+        """Return when the first dead letter that is still retried (parked) was first attempted."""
+        letters = self._engine.ledger.dead_letters
+        if not letters.counts_by_state(consumer.id).get("parked"):
             return None
-        due = (
-            ledger.dead_letters[n]
-            for n in ledger.dead_letters.numbers_to_deliver(consumer.id, 0, LETTERS_MAX)
-        )
+        due = (letters[n] for n in letters.numbers_to_deliver(consumer.id, 0, LETTERS_MAX))
         return next((letter.first_us for letter in due if letter.state == "parked"), None)

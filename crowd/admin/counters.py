@@ -29,20 +29,10 @@ _TOTALS: Final = {
 """Metric names for the keys of `count_undelivered_messages` that are not dead letter states."""
 
 
-def _dead_letter_metrics(name: str, counts: Mapping[str, int]) -> dict[str, float]:
-    """Convert a consumer's `count_undelivered_messages` result to values by metric name."""
-    return {
-        f'{_TOTALS[key]}{{consumer="{name}"}}'
-        if key in _TOTALS
-        else f'crowd_consumer_letters{{consumer="{name}",state="{key}"}}': count
-        for key, count in counts.items()
-    }
-
-
 def node_metrics(
-    engine: Engine, producers: Mapping[str, float]
+    engine: Engine, producer_port_metrics: Mapping[str, float]
 ) -> dict[str, float | LatencyHistogram]:
-    """Return Raft, log and disk metrics, plus the producer port's counters in `producers`."""
+    """Return the Raft, log and disk metrics by name, merged with `producer_port_metrics`."""
     ledger, journal = engine.ledger, engine.journal
     store, scrub = engine.store, journal.maintenance_counters
     votes = [member.is_voter for member in ledger.members.values()]
@@ -94,10 +84,10 @@ def node_metrics(
         "crowd_idempotency_mismatches_total": keys.mismatches,
         "crowd_idempotency_replays_total": keys.replays,
         "crowd_producers_waiting": engine.proposer.waiting_producer_count,
-        **producers,
+        **producer_port_metrics,
     }
     # Workers also reject requests locally, based on the state that the engine sent them.
-    refused = producers.get("crowd_refused_requests_total", 0) + engine.proposer.refused
+    refused = producer_port_metrics.get("crowd_refused_requests_total", 0) + engine.proposer.refused
     values["crowd_refused_requests_total"] = refused
     if store.newest is not None:
         values["crowd_checkpoint_index"] = store.newest.index
@@ -123,16 +113,17 @@ def consumer_metrics(
     for name, age_s in ages_s.items():
         values[f'crowd_consumer_oldest_seconds{{consumer="{name}"}}'] = age_s
     for consumer in engine.ledger.consumers.values():
-        label = f'{{consumer="{consumer.definition.name}"}}'
+        name = consumer.definition.name
+        label = f'{{consumer="{name}"}}'
         values["crowd_consumer_backlog_bytes" + label] = consumer.backlog_bytes
         values["crowd_consumer_backlog_messages" + label] = consumer.backlog
         values["crowd_consumer_watermark" + label] = consumer.watermark
         values["crowd_consumer_paused" + label] = consumer.paused
         values["crowd_consumer_settled_total" + label] = consumer.settled_count
         values["crowd_consumer_filtered_total" + label] = consumer.filtered.count
-        values |= _dead_letter_metrics(
-            consumer.definition.name, count_undelivered_messages(engine.ledger, consumer)
-        )
+        for key, count in count_undelivered_messages(engine.ledger, consumer).items():
+            by_state = f'crowd_consumer_letters{{consumer="{name}",state="{key}"}}'
+            values[_TOTALS[key] + label if key in _TOTALS else by_state] = count
     for progress in dispatcher.progress():
         label = f'{{consumer="{progress.name}"}}'
         values["crowd_consumer_in_flight" + label] = progress.in_flight

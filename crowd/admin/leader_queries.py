@@ -7,6 +7,7 @@ request. The same RPC with a reserved position asks any node for its own status.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -47,7 +48,7 @@ FORMAT_MIN: Final = 2
 _PROGRESS_QUERY: Final = Position(0)
 """Reserved message position: a query for it requests the delivery progress of all consumers."""
 
-NODE_REPORT_QUERY: Final = Position(INTEGER_MAX)
+_NODE_REPORT_QUERY: Final = Position(INTEGER_MAX)
 """Reserved message position: a query for it requests a node's status. Older nodes find no message.
 """
 
@@ -61,7 +62,7 @@ class LeaderUnavailableReason(msgspec.Struct, frozen=True):
 
 
 class StatusQueryClient:
-    """Client for status queries to the leader and other peers. Reactor thread only."""
+    """Asks the leader about deliveries, and peers about their health. Reactor thread only."""
 
     def __init__(
         self, clock: Clock, engine: Engine, local_progress: Callable[[], Iterable[DeliveryProgress]]
@@ -91,9 +92,8 @@ class StatusQueryClient:
         self._waiters.append(waiter)
         if len(self._waiters) == 1:
             self._last_query = leader, now_s
-            stored = self.send_status_query_to_peer(leader, _PROGRESS_QUERY).addCallback(
-                self._cache_leader_progress
-            )
+            reply = self._query_peer(leader, _PROGRESS_QUERY)
+            stored = reply.addCallback(self._cache_leader_progress)
             stored.addErrback(_log_status_query_failure).addCallback(self._finish_progress_refresh)
         return waiter
 
@@ -102,33 +102,22 @@ class StatusQueryClient:
         own, node = tuple(self._local_progress()), self._engine.member.node
         if self._engine.raft.is_leader:
             return tuple(replace(each, leader=node, age_s=0.0) for each in own)
-        age_s, unavailable = (
-            self._clock.seconds() - self._received_s,
-            self.leader_unavailable_reason,
-        )
+        age_s = self._clock.seconds() - self._received_s
+        unavailable = self.leader_unavailable_reason
         is_stale = unavailable.kind == "no_majority" or age_s > STALE_AFTER_S
-        return tuple(
-            self._merge_leader_progress(each, age_s, unavailable if is_stale else None)
-            for each in own
-        )
 
-    def _merge_leader_progress(
-        self,
-        local_progress: DeliveryProgress,
-        age_s: float,
-        unavailable: LeaderUnavailableReason | None,
-    ) -> DeliveryProgress:
-        reports = self._leader_progress.get(local_progress.consumer)
-        if reports is None:  # the consumer is new, or did not fit in the leader's reply
-            why = f"{self._last_query[0]} is the leader, but has not reported on this consumer yet"
-            return replace(
-                local_progress, troubles={"unknown": unavailable.why if unavailable else why}
-            )
-        if unavailable is None:
-            return replace(reports, age_s=age_s)
-        detail = f"{unavailable.why}; {age_s:.0f} s ago its state was: "
-        before = "; ".join(reports.troubles.values()) or reports.held or "delivering"
-        return replace(reports, age_s=age_s, troubles={"unknown": detail + before})
+        def from_leader(local: DeliveryProgress) -> DeliveryProgress:
+            report = self._leader_progress.get(local.consumer)
+            if report is None:  # the consumer is new, or did not fit in the leader's reply
+                why = f"{self._last_query[0]} is the leader, but has not reported on this consumer yet"
+                return replace(local, troubles={"unknown": unavailable.why if is_stale else why})
+            if not is_stale:
+                return replace(report, age_s=age_s)
+            detail = f"{unavailable.why}; {age_s:.0f} s ago its state was: "
+            before = "; ".join(report.troubles.values()) or report.held or "delivering"
+            return replace(report, age_s=age_s, troubles={"unknown": detail + before})
+
+        return tuple(map(from_leader, own))
 
     @property
     def leader_unavailable_reason(self) -> LeaderUnavailableReason:
@@ -141,16 +130,16 @@ class StatusQueryClient:
             absent = [name for name in names if not membership.is_connected(name)]
             why = "the cluster has no leader, so delivery has stopped"
             if emptied := membership.voters_with_lost_data:
-                why += f": {_join_names_with_and(emptied)} restarted without their data, and the remaining nodes are not a quorum"
+                why += f": {_join_with_and(emptied)} restarted without their data, and the remaining nodes are not a quorum"
                 do = (
                     "Restore the data directories of the nodes that lost their data. If the data is permanently lost, stop all "
                     "nodes and run `crowd recover` on one that still has its data"
                 )
             elif absent:
-                why += f": {engine.member.node} cannot reach {_join_names_with_and(absent)}"
+                why += f": {engine.member.node} cannot reach {_join_with_and(absent)}"
                 do = (
-                    f"Start {_join_names_with_and(absent)}, or restore the network connection. Electing a "
-                    f"leader needs a quorum of {_join_names_with_and(names)}"
+                    f"Start {_join_with_and(absent)}, or restore the network connection. Electing a "
+                    f"leader needs a quorum of {_join_with_and(names)}"
                 )
             else:
                 do = "A leader election is in progress; retry in a few seconds"
@@ -164,20 +153,24 @@ class StatusQueryClient:
         do = f"Query {leader} directly with `--admin`, or retry in a few seconds"
         return LeaderUnavailableReason("leader_silent", why, do)
 
-    async def fetch_explanation(self, position: Position) -> dict[str, Any] | None:
+    async def fetch_delivery_explanation(self, position: Position) -> dict[str, Any] | None:
         """Return the leader's explanation of a message, or None if it gives none in time."""
         leader = self._engine.raft.leader
-        reply = b"" if leader is None else await self.send_status_query_to_peer(leader, position)
+        reply = b"" if leader is None else await self._query_peer(leader, position)
         explanation: dict[str, Any] | None = _decode_reply(reply, dict[str, Any])
         return explanation
 
-    def send_status_query_to_peer(self, name: str, position: Position) -> Deferred[bytes]:
-        """Ask a peer about the message at `position`; fire with its reply, or ``b""`` if none."""
+    def fetch_node_report_json(self, peer: str) -> Deferred[bytes]:
+        """Fire with a peer's report on its own health, or ``b""`` if it gives none in time."""
+        return self._query_peer(peer, _NODE_REPORT_QUERY)
+
+    def _query_peer(self, peer: str, message_position: Position) -> Deferred[bytes]:
+        """Ask a peer about a message; fire with its JSON reply, or ``b""`` if none."""
         number = self._number = self._number + 1
         if (
             len(self._pending) >= IN_FLIGHT_MAX
-            or not self._engine.formats.peer_supports_format(name, FORMAT_MIN)
-            or not self._engine.peers.send(name, StatusQuery(number, position))
+            or not self._engine.formats.peer_supports_format(peer, FORMAT_MIN)
+            or not self._engine.peers.send(peer, StatusQuery(number, message_position))
         ):
             return succeed(b"")
         reply: Deferred[bytes] = Deferred()
@@ -210,44 +203,41 @@ class StatusQueryClient:
             self._resolve_pending_query(message.number, message.document)
 
 
+@dataclass(eq=False)
 class StatusQueryResponder:
     """Responder to other nodes' queries for delivery and node status. Reactor thread only."""
 
-    def __init__(
-        self, clock: Clock, engine: Engine,
-        progress: Callable[[], tuple[DeliveryProgress, ...]],
-        explain: Callable[[Position], Deferred[dict[str, Any]]],
-        node_report: Callable[[], object],
-    ) -> None:  # fmt: skip
-        self._clock = clock
-        self._engine = engine
-        self._progress = progress
-        self._explain = explain
-        self._node_report = node_report
-        engine.peers.status_hooks.append(self._on_peer_message)
+    clock: Clock
+    engine: Engine
+    progress: Callable[[], tuple[DeliveryProgress, ...]]
+    explain: Callable[[Position], Deferred[dict[str, Any]]]
+    node_report: Callable[[], object]
 
-    def _on_peer_message(self, name: str, message: StatusQuery | StatusReply) -> None:
+    def __post_init__(self) -> None:
+        self.engine.peers.status_hooks.append(self._on_peer_message)
+
+    def _on_peer_message(self, peer: str, message: StatusQuery | StatusReply) -> None:
         if isinstance(message, StatusQuery):
             # In a later reactor iteration, so that an error is logged and does not stop the node.
-            self._clock.callLater(0, self._reply_to_status_query, name, message)
+            self.clock.callLater(0, self._reply_to_status_query, peer, message)
 
-    def _reply_to_status_query(self, name: str, message: StatusQuery) -> None:
+    def _reply_to_status_query(self, peer: str, message: StatusQuery) -> None:
         def send(document: bytes) -> None:
-            self._engine.peers.send(name, StatusReply(message.number, document))
+            self.engine.peers.send(peer, StatusReply(message.number, document))
 
-        if message.position == NODE_REPORT_QUERY:
-            send(msgspec.json.encode(self._node_report()))
-        elif not self._engine.raft.is_leader:
+        if message.position == _NODE_REPORT_QUERY:
+            send(msgspec.json.encode(self.node_report()))
+        elif not self.engine.raft.is_leader:
             send(b"")
         elif message.position == _PROGRESS_QUERY:
             send(self._encode_delivery_progress())
         else:
-            explained = self._explain(Position(message.position)).addCallback(msgspec.json.encode)
+            explained = self.explain(Position(message.position)).addCallback(msgspec.json.encode)
             explained.addCallback(send).addErrback(_log_status_query_failure)
 
     def _encode_delivery_progress(self) -> bytes:
         """Encode the progress of as many consumers as fit in `STATUS_REPLY_BYTES_MAX`."""
-        reports = self._progress()
+        reports = self.progress()
         while len(document := msgspec.json.encode(reports)) > STATUS_REPLY_BYTES_MAX:
             reports = reports[: len(reports) // 2]  # the omitted consumers are shown as unknown
         return document
@@ -266,5 +256,5 @@ def _log_status_query_failure(failure: Failure) -> None:
     _log.failure("delivery status query failed", failure)
 
 
-def _join_names_with_and(names: list[str]) -> str:
+def _join_with_and(names: list[str]) -> str:
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))

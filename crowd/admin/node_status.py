@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from crowd.delivery.dispatcher import DeliveryProgress, Dispatcher
     from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.histogram import LatencyHistogram
+    from crowd.node.readiness import ReadinessCheck
     from crowd.node.response_waits import ConsumerResponseWaits
     from crowd.producers.ingress import Ingress
     from crowd.replica.engine import Engine
@@ -28,6 +30,9 @@ EXPIRY_WARNING_PERIOD: Final = timedelta(days=14)
 """Warn this long before a certificate expires. Renewal is normally 30 days ahead, so by then it has
 been missed.
 """
+
+
+_NO_SESSION: Final = "waiting for the leader to register this node before it can accept writes"
 
 
 class NodeStatusCallbacks(NamedTuple):
@@ -42,103 +47,90 @@ class NodeStatusCallbacks(NamedTuple):
     peer_certificate_expiry: Callable[[], datetime] | None = None
 
 
+@dataclass(eq=False)
 class NodeStatusView:
-    """Source of the data for ``/api/status``, ``/readyz`` and ``/metrics``. Reactor thread only."""
+    """Source of the data for ``/api/status``, ``/readyz`` and ``/metrics``. Reactor thread only.
 
-    def __init__(
-        self,
-        engine: Engine,
-        dispatcher: Dispatcher,
-        ingress: Ingress,
-        quorum_timeout_s: float,
-        waits: ConsumerResponseWaits,
-        sources: NodeStatusCallbacks,
-        wall_clock: Callable[[], datetime] = lambda: datetime.now(UTC),
-    ) -> None:
-        """Report the node as unready after `quorum_timeout_s` without a quorum."""
-        self._waits = waits
-        self._sources = sources
-        self._wall = wall_clock
-        self._engine = engine
-        self._dispatcher = dispatcher
-        self._ingress = ingress
-        self._quorum_timeout_s = quorum_timeout_s
-        self._backlog_ages = BacklogAgeCalculator(engine)
+    The node is reported as unready after `quorum_timeout_s` without a leader.
+    """
+
+    engine: Engine
+    dispatcher: Dispatcher
+    ingress: Ingress
+    quorum_timeout_s: float
+    waits: ConsumerResponseWaits
+    sources: NodeStatusCallbacks
+    wall_clock: Callable[[], datetime] = lambda: datetime.now(UTC)
+
+    def __post_init__(self) -> None:
+        self._backlog_ages = BacklogAgeCalculator(self.engine)
 
     def status(self) -> dict[str, Any]:
-        engine = self._engine
-        delivering = {progress.consumer: progress for progress in self._sources.delivery_progress()}
+        engine = self.engine
+        delivering = {progress.consumer: progress for progress in self.sources.delivery_progress()}
         return {
             **build_status_document(engine),
             "ready": all(ok for _, ok, _ in self.readiness_checks()),
-            "connections": self._ingress.connections,
-            "workers": self._ingress.worker_statuses(),
-            "unclaimed": "; ".join(each.one_line_text for each in self._sources.config_warnings()),
+            "connections": self.ingress.connections,
+            "workers": self.ingress.worker_statuses(),
+            "unclaimed": "; ".join(each.one_line_text for each in self.sources.config_warnings()),
             "consumers": [
                 describe_consumer(engine.ledger, consumer, delivering.get(consumer.id))
                 for consumer in engine.ledger.consumers.values()
             ],
         }
 
-    def readiness_checks(self) -> list[tuple[str, bool, str]]:
+    def readiness_checks(self) -> list[ReadinessCheck]:
         """Return the checks of ``/readyz`` as (name, passed, description)."""
-        engine = self._engine
+        engine = self.engine
         without_s = engine.seconds_without_leader
         member_state = engine.membership.state
         is_writable = not (engine.backpressure.is_disk_full or engine.journal.disk.is_stalled)
-        leader = engine.raft.leader
+        leader, has_session = engine.raft.leader, engine.proposer.has_open_session
         if leader is not None:
             quorum = f"{leader} is the leader in term {engine.raft.term}"
         else:
             since = "since startup" if math.isinf(without_s) else f"for {without_s:.1f} s"
             quorum = f"no leader {since}"
         return [
-            ("quorum", without_s < self._quorum_timeout_s, quorum),
+            ("quorum", without_s < self.quorum_timeout_s, quorum),
             ("member", member_state is MembershipState.VOTER, member_state.description),
             ("members", True, self._describe_members()),
-            ("session", engine.proposer.has_open_session, self._describe_proposer_session()),
+            ("session", has_session, "open" if has_session else _NO_SESSION),
             self._check_routes_committed(),
             ("journal", is_writable, self._describe_journal()),
             ("damage", True, self._describe_corruption()),
             ("letters", not engine.letters.is_blocked_by_disk, self._describe_dead_letter_store()),
             ("idempotency", True, self._describe_idempotency_keys()),
-            *self._ingress.readiness_checks(),
-            ("draining", not self._ingress.draining, "yes" if self._ingress.draining else "no"),
+            *self.ingress.readiness_checks(),
+            ("draining", not self.ingress.draining, "yes" if self.ingress.draining else "no"),
             *self._check_certificates(),
             ("accepting", True, self._describe_backpressure()),
             ("consumers", True, self._describe_consumer_health()),
-            ("configuration", True, self._sources.config_drift()),
-            ("format", True, self._describe_log_format()),
+            ("configuration", True, self.sources.config_drift()),
+            ("format", True, self._describe_raft_log_format()),
         ]
 
-    def _describe_log_format(self) -> str:
+    def _describe_raft_log_format(self) -> str:
         """Describe the current and newest log format versions, and changes awaiting an upgrade."""
-        formats, current = self._engine.formats, self._engine.ledger.format
+        formats, current = self.engine.formats, self.engine.ledger.format
         blocked = formats.waiting and f"; waiting for a format upgrade: {formats.waiting}"
         return f"{current} of {formats.newest}{blocked}"
 
-    def _describe_proposer_session(self) -> str:
-        is_open = self._engine.proposer.has_open_session
-        return (
-            "open"
-            if is_open
-            else "waiting for the leader to register this node before it can accept writes"
-        )
-
-    def _check_routes_committed(self) -> tuple[str, bool, str]:
+    def _check_routes_committed(self) -> ReadinessCheck:
         """Check that the log has this node's routes; until then, no request is accepted.
 
         One route is enough. A new route may have to wait until all nodes support its options, and
         the others are served in the meantime.
         """
-        paths = list(self._sources.own_routes())
-        missing = sum(self._engine.ledger.route_id(path) is None for path in paths)
+        paths = list(self.sources.own_routes())
+        missing = sum(self.engine.ledger.route_id(path) is None for path in paths)
         detail = f"{missing} of {len(paths)} not committed yet" if missing else "all committed"
         return "routes", not missing or missing < len(paths), detail
 
     def _describe_backpressure(self) -> str:
         """Return "yes" if this node accepts messages, or else why it rejects them with 503."""
-        proposer = self._engine.proposer
+        proposer = self.engine.proposer
         refusals = [proposer.refusal] if proposer.refusal is not None else []
         reasons = {each.reason for each in refusals or proposer.refusals.values()}
         if not reasons:
@@ -149,11 +141,11 @@ class NodeStatusView:
 
     def _describe_consumer_health(self) -> str:
         """Describe delivery problems. Only the leader knows each consumer's health."""
-        is_leader = self._engine.raft.is_leader
-        warnings = [each.one_line_text for each in self._sources.config_warnings()]
+        is_leader = self.engine.raft.is_leader
+        warnings = [each.one_line_text for each in self.sources.config_warnings()]
         warnings += [
             f"{progress.name}: {condition}"
-            for progress in (self._dispatcher.progress() if is_leader else ())
+            for progress in (self.dispatcher.progress() if is_leader else ())
             for condition in progress.troubles.values()
         ]
         if warnings:
@@ -161,7 +153,7 @@ class NodeStatusView:
         return "all healthy or paused" if is_leader else "only the leader tracks consumer health"
 
     def _describe_members(self) -> str:
-        members = self._engine.ledger.members
+        members = self.engine.ledger.members
         voters = sorted(name for name, member in members.items() if member.is_voter)
         learners = sorted(members.keys() - set(voters))
         groups = [
@@ -172,38 +164,35 @@ class NodeStatusView:
         return ", ".join(groups) or "none yet"
 
     def _describe_journal(self) -> str:
-        journal = self._engine.journal
+        journal = self.engine.journal
         detail = f"entries {journal.first_index} to {journal.last_index}"
         why = "the disk is full" if journal.full else journal.disk.stall_description
         problem = f"; {why}: writes are stalled" if why else ""
-        if not problem and self._engine.backpressure.is_disk_full:
+        if not problem and self.engine.backpressure.is_disk_full:
             problem = "; free disk space is below the reserve, so new messages are rejected"
         return f"{detail}, durable to {journal.durable_index}{problem}"
 
     def _describe_corruption(self) -> str:
         """Describe known corruption on this node. It does not make the node unready."""
-        count = self._engine.repairs.corrupt_entry_count
+        count = self.engine.repairs.corrupt_entry_count
         entries = [f"corrupt log entries: {count:,}, being repaired from peers"] if count else []
-        return "; ".join([*entries, *self._engine.store.corruption_reports]) or "none detected"
+        return "; ".join([*entries, *self.engine.store.corruption_reports]) or "none detected"
 
-    def _check_certificates(self) -> Iterator[tuple[str, bool, str]]:
+    def _check_certificates(self) -> Iterator[ReadinessCheck]:
         """Yield the readiness checks for certificate expiry. They warn, but never fail."""
-        http, peer = self._sources.http_certificate_expiry, self._sources.peer_certificate_expiry
+        http, peer = self.sources.http_certificate_expiry, self.sources.peer_certificate_expiry
         if http is None:
             yield "certificate", True, "none (TLS is not enabled)"
         else:
-            yield (
-                "certificate",
-                True,
-                self._describe_certificate_expiry(http(), "clients will reject it"),
-            )
+            detail = self._describe_certificate_expiry(http(), "clients will reject it")
+            yield "certificate", True, detail
         if peer is not None:
             detail = self._describe_certificate_expiry(peer(), "new peer connections will fail")
             yield "peer certificate", True, detail
 
     def _describe_certificate_expiry(self, expires: datetime, consequence: str) -> str:
         """Describe a certificate's expiry date. `consequence` is appended if it has passed."""
-        left = expires - self._wall()
+        left = expires - self.wall_clock()
         day = f"{expires:%Y-%m-%d}"
         if left <= timedelta():
             return f"EXPIRED on {day}: {consequence}"
@@ -211,7 +200,7 @@ class NodeStatusView:
         return f"WARNING: {detail}" if left < EXPIRY_WARNING_PERIOD else detail
 
     def _describe_dead_letter_store(self) -> str:
-        letters = self._engine.letters
+        letters = self.engine.letters
         if letters.is_blocked_by_disk:
             return f"{letters.disk_block_reason}: cannot apply further log entries"
         if letters.missing_count:
@@ -219,7 +208,7 @@ class NodeStatusView:
         return "all dead letters are stored" if letters.has_all_payloads else "verifying the store"
 
     def _describe_idempotency_keys(self) -> str:
-        ledger = self._engine.ledger
+        ledger = self.engine.ledger
         limits, key_counts = ledger.idempotency.limits, ledger.idempotency.counters
         if not limits.count_max:
             return "disabled: Idempotency-Key is ignored because limits.idempotency_keys is 0"
@@ -234,17 +223,17 @@ class NodeStatusView:
         ages_s = self._backlog_ages.backlog_age_s_by_consumer()
         values: dict[str, float | LatencyHistogram] = {
             "crowd_node_ready": all(ok for _, ok, _ in self.readiness_checks()),
-            **node_metrics(self._engine, self._ingress.counters()),
-            "crowd_last_backup_timestamp_seconds": self._sources.last_backup_s(),
-            **waiting_producer_metrics(self._waits),
-            **consumer_metrics(self._engine, self._dispatcher, ages_s),
+            **node_metrics(self.engine, self.ingress.counters()),
+            "crowd_last_backup_timestamp_seconds": self.sources.last_backup_s(),
+            **waiting_producer_metrics(self.waits),
+            **consumer_metrics(self.engine, self.dispatcher, ages_s),
         }
-        for each in self._sources.config_warnings():
+        for each in self.sources.config_warnings():
             if each.kind:
                 labels = f'consumer="{each.consumer}",kind="{each.kind}"'
                 values[f"crowd_consumer_misconfigured{{{labels}}}"] = 1
-        if expiry := self._sources.http_certificate_expiry:
+        if expiry := self.sources.http_certificate_expiry:
             values["crowd_http_certificate_end_seconds"] = expiry().timestamp()
-        if expiry := self._sources.peer_certificate_expiry:
+        if expiry := self.sources.peer_certificate_expiry:
             values["crowd_peer_certificate_end_seconds"] = expiry().timestamp()
         return values

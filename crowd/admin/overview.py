@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -10,8 +11,8 @@ from twisted.internet.defer import gatherResults
 from crowd import __version__
 from crowd.admin.api.erase import has_pending_erasure
 from crowd.admin.backlog_age import BacklogAgeCalculator
+from crowd.admin.leader_queries import REFRESH_INTERVAL_S
 from crowd.admin.ops.dead_letter_reasons import DeadLetterReasonCache
-from crowd.admin.peer_status import NodeStatusReport, PeerStatusCache
 from crowd.node.alerts import (
     Alert,
     backlog_full_alerts,
@@ -35,9 +36,30 @@ if TYPE_CHECKING:
     from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.clock import Clock
     from crowd.node.history import ThroughputHistory
+    from crowd.node.readiness import ReadinessCheck
     from crowd.replica.engine import Engine
 
 
+class NodeStatusReport(msgspec.Struct, frozen=True):
+    """A node's report of its own status. Later versions may add fields."""
+
+    name: str
+    version: str
+    role: str
+    ready: bool
+    alerts: tuple[Alert, ...]
+    applied_index: int
+    connections: int
+    disk_bytes: int
+    disk_free_bytes: int
+    disk_floor_bytes: int
+    erasing: bool | None = None
+    """Whether erased messages are still in the node's files. None from release 0.2."""
+    unerased_entries: int = 0
+    """Corrupt log entries that an erasure had to skip."""
+
+
+@dataclass(eq=False)
 class ClusterOverview:
     """Builds the JSON-ready cluster overview. Read-only; reactor thread only.
 
@@ -45,41 +67,53 @@ class ClusterOverview:
     routes and consumers, and `connections` the number of producer connections.
     """
 
-    def __init__(
-        self, clock: Clock, engine: Engine, queries: StatusQueryClient, history: ThroughputHistory,
-        readiness: Callable[[], list[tuple[str, bool, str]]],
-        config_warnings: Callable[[], list[ConfigWarning]], connections: Callable[[], int],
-    ) -> None:  # fmt: skip
-        self._clock = clock
-        self._engine = engine
-        self._queries = queries
-        self._history = history
-        self._readiness = readiness
-        self._config_warnings = config_warnings
-        self._connections = connections
-        self._nodes = PeerStatusCache(clock, engine, queries)
-        self._backlog_ages = BacklogAgeCalculator(engine)
-        self._reasons = DeadLetterReasonCache(engine.ledger)
+    clock: Clock
+    engine: Engine
+    queries: StatusQueryClient
+    history: ThroughputHistory
+    readiness: Callable[[], list[ReadinessCheck]]
+    config_warnings: Callable[[], list[ConfigWarning]]
+    connections: Callable[[], int]
+
+    def __post_init__(self) -> None:
+        self._peer_reports: dict[str, tuple[float, NodeStatusReport]] = {}  # with arrival times
+        self._peers_queried_s = float("-inf")
+        self._backlog_ages = BacklogAgeCalculator(self.engine)
+        self._reasons = DeadLetterReasonCache(self.engine.ledger)
 
     def refresh(self) -> Deferred[None]:
-        """Refresh the peers' statuses and the leader's progress; fire when both are done."""
-        refreshed = gatherResults(
-            [self._queries.refresh_delivery_progress(), self._nodes.refresh()]
-        )
-        return refreshed.addCallback(lambda _: None)
+        """Fetch the leader's progress and the peers' reports, at most once a second."""
+        replies = [self.queries.refresh_delivery_progress()]
+        membership, now_s = self.engine.membership, self.clock.seconds()
+        if now_s >= self._peers_queried_s + REFRESH_INTERVAL_S:
+            self._peers_queried_s = now_s
+            replies += [
+                self.queries.fetch_node_report_json(peer).addCallback(self._store_peer_report, peer)
+                for peer in membership.member_names
+                if peer != self.engine.member.node and membership.is_connected(peer)
+            ]
+        return gatherResults(replies).addCallback(lambda _: None)
+
+    def _store_peer_report(self, document: bytes, peer: str) -> None:
+        try:
+            report = msgspec.json.decode(document, type=NodeStatusReport)
+            self._peer_reports[peer] = self.clock.seconds(), report
+        except msgspec.MsgspecError:
+            # The peer timed out or is too old for this query. Its previous report is stale.
+            self._peer_reports.pop(peer, None)
 
     def time_series(self, span_s: int) -> dict[str, Any]:
         """Return this node's throughput history for the dashboard, over the last `span_s`."""
-        return {"node": self._engine.member.node, **self._history.time_series(span_s)}
+        return {"node": self.engine.member.node, **self.history.time_series(span_s)}
 
-    def describe(self) -> dict[str, Any]:
-        engine, ledger = self._engine, self._engine.ledger
-        accepted_per_s, rates = self._history.current_rates()
+    def to_json(self) -> dict[str, Any]:
+        engine, ledger = self.engine, self.engine.ledger
+        accepted_per_s, rates = self.history.current_rates()
         consumers, alerts_for_consumers = self._describe_consumers(rates)
         nodes, alerts_for_nodes = self._describe_members()
         alerts = [
             *idempotency_eviction_alerts(ledger),
-            *config_alerts(self._config_warnings()),
+            *config_alerts(self.config_warnings()),
             *alerts_for_consumers,
             *alerts_for_nodes,
         ]
@@ -102,19 +136,17 @@ class ClusterOverview:
         self, rates: dict[Any, tuple[float, float]]
     ) -> tuple[list[dict[str, Any]], list[Alert]]:
         """Return a description of each consumer, and the consumers' alerts."""
-        ledger, ages_s = self._engine.ledger, self._backlog_ages.backlog_age_s_by_consumer()
+        ledger, ages_s = self.engine.ledger, self._backlog_ages.backlog_age_s_by_consumer()
         reasons = self._reasons.by_consumer()
-        by_consumer = {each.consumer: each for each in self._queries.delivery_progress()}
+        by_consumer = {each.consumer: each for each in self.queries.delivery_progress()}
         found: list[dict[str, Any]] = []
         open_breakers = {
             each.name: each.do for each in by_consumer.values() if "held" in each.troubles
         }
-        alerts = backlog_full_alerts(self._engine, open_breakers)
+        alerts = backlog_full_alerts(self.engine, open_breakers)
         for consumer in ledger.consumers.values():
-            name, letters = (
-                consumer.definition.name,
-                ledger.dead_letters.counts_by_state(consumer.id),
-            )
+            name = consumer.definition.name
+            letters = ledger.dead_letters.counts_by_state(consumer.id)
             progress, oldest_s = by_consumer[consumer.id], ages_s.get(name)
             alerts += consumer_alerts(
                 progress, dead_letter_count=letters["dead"], backlog_age_s=oldest_s or 0.0
@@ -141,7 +173,7 @@ class ClusterOverview:
 
         Without a leader, absent nodes get no alert of their own.
         """
-        engine, membership = self._engine, self._engine.membership
+        engine, membership = self.engine, self.engine.membership
         found: list[dict[str, Any]] = []
         alerts = []
         names = membership.member_names
@@ -149,18 +181,18 @@ class ClusterOverview:
             names = (engine.member.node,)  # a non-member's list of members is outdated
             alerts.append(node_not_a_member_alert(engine.member.node))
         elif engine.raft.leader is None:
-            unavailable = self._queries.leader_unavailable_reason
+            unavailable = self.queries.leader_unavailable_reason
             alerts.append(no_leader_alert(engine, unavailable.why, unavailable.do))
         for name in names:
             is_connected = membership.is_connected(name)
-            is_self = name == engine.member.node
-            age_s, report = (
-                (0.0, self.local_node_report()) if is_self else self._nodes.latest_report(name)
-            )
+            received_s, report = self._peer_reports.get(name, (None, None))
+            age_s = None if received_s is None else self.clock.seconds() - received_s
+            if name == engine.member.node:
+                age_s, report = 0.0, self.local_node_report()
             member = engine.ledger.members.get(name)
             address = member.address if member is not None else ""
             left_s = None if is_connected else engine.peers.disconnected_at_s.get(name)
-            away_s = None if left_s is None else self._clock.seconds() - left_s
+            away_s = None if left_s is None else self.clock.seconds() - left_s
             if is_connected:
                 alerts += () if report is None else report.alerts
             elif engine.raft.leader is not None:
@@ -178,8 +210,8 @@ class ClusterOverview:
         return found, alerts
 
     def local_node_report(self) -> NodeStatusReport:
-        engine, space = self._engine, self._engine.backpressure.disk_space
-        checks = {name: (is_ok, detail) for name, is_ok, detail in self._readiness()}
+        engine, space = self.engine, self.engine.backpressure.disk_space
+        checks = {name: (is_ok, detail) for name, is_ok, detail in self.readiness()}
         return NodeStatusReport(
             name=engine.member.node,
             version=__version__,
@@ -187,7 +219,7 @@ class ClusterOverview:
             ready=all(is_ok for is_ok, _ in checks.values()),
             alerts=() if engine.raft.leader is None else tuple(local_node_alerts(engine, checks)),
             applied_index=engine.raft.applied_index,
-            connections=self._connections(),
+            connections=self.connections(),
             disk_bytes=space.total_bytes,
             disk_free_bytes=space.free_bytes,
             disk_floor_bytes=engine.backpressure.reserved_disk_bytes(space),

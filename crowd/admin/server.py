@@ -101,13 +101,8 @@ class AdminServer:
             lambda: node.ingress.connections,
         )
         explainer = DeliveryStateExplainer(reactor, engine, node.dispatcher, queries)
-        StatusQueryResponder(
-            reactor,
-            engine,
-            progress,
-            explainer.explain_from_local_state,
-            overview.local_node_report,
-        )
+        explain = explainer.explain_from_local_state
+        StatusQueryResponder(reactor, engine, progress, explain, overview.local_node_report)
 
         commands = OperatorCommandProposer(engine, reactor.seconds, rng)
         self._jobs = DeadLetterJobRunner(reactor, commands)
@@ -128,7 +123,7 @@ class AdminServer:
             MessageSearchApi(self._searches, auth),
             MessageExplanationApi(explainer, auth),
             EraseApi(engine, commands, auth),
-            BackupApi(reactor, engine, auth, record=save_backup_time),
+            BackupApi(reactor, engine, auth, save_backup_time),
         )
         peer_host = "localhost" if cluster is None else split_address(cluster.peers[name])[0]
         self.site = create_admin_site(apis, AuditLog(), peer_host)

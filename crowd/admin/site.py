@@ -83,10 +83,13 @@ class AdminApp:
                 return problem_reply(FOREIGN_HOST)
             return handler(request, **path_values)
 
+        def respond(reply: Reply | None, request: Any) -> bytes | None:
+            body = _write_response(reply, request)
+            self._audit_log.record(request, body)
+            return body
+
         def serve(request: Any, **path_values: Any) -> Deferred[bytes | None]:
-            response = maybeDeferred(dispatch, request, path_values)
-            body = response.addCallback(_write_response, request)
-            return body.addCallback(self._audit_log.record, request)
+            return maybeDeferred(dispatch, request, path_values).addCallback(respond, request)
 
         self.app.route(path, endpoint=path)(serve)
 

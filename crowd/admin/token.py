@@ -23,7 +23,7 @@ _TOKEN: Final = re.compile(rb"[0-9a-f]{%d}" % (2 * TOKEN_BYTES))
 
 
 def read_token(path: Path) -> str:
-    """Read a token file; raise DirectoryError if it is unreadable or invalid."""
+    """Read a token file; raise DataDirectoryError if it is unreadable or invalid."""
     try:
         with path.open("rb") as file:
             found = file.read(4 * TOKEN_BYTES).strip()
@@ -42,7 +42,7 @@ def read_token(path: Path) -> str:
 def load_or_create_token(directory: str) -> str:
     """Return the token in a node's directory, creating it if it does not exist.
 
-    The caller must hold the directory's lock. Raises DirectoryError.
+    The caller must hold the directory's lock. Raises DataDirectoryError.
     """
     path = Path(directory) / FILE_NAME
     if path.exists():

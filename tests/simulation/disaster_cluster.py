@@ -137,7 +137,7 @@ class SimulatedSource:
         self.recorded = []
         self._pages = BackupApi(
             process.clock, process.engine, AdminAuth(TOKEN), wall_us=cluster.wall_us,
-            record=lambda taken_us: succeed(self.recorded.append(taken_us)),
+            save_backup_time=lambda taken_us: succeed(self.recorded.append(taken_us)),
         )  # fmt: skip
 
     def download(self, query):

@@ -15,7 +15,7 @@ DISASTERS = (
     ),
     Mutation(
         "backup without a quorum", "a current backup has every acknowledged write",
-        "crowd/admin/api/backup.py", "                await wait_until_up_to_date(self._clock, self._engine)\n",
+        "crowd/admin/api/backup.py", "                await wait_until_up_to_date(self.clock, self.engine)\n",
         "                pass\n", test=SIMULATION,
     ),
     Mutation(

@@ -268,7 +268,7 @@ class Operators:
         if ending == "leave" and is_held:
             ending = "purge"
         counts = ledger.dead_letters.counts_by_state(known.id)
-        busy = any(not order["ended"] for order in leader.orders.describe_all())
+        busy = any(not order["ended"] for order in leader.orders.describe_jobs())
         if ending == "leave" or not counts["dead"] or busy:
             return
         wanted = DeadLetterFilter(consumer=definition.name)

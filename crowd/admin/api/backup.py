@@ -13,6 +13,7 @@ allows stale data.
 from __future__ import annotations
 
 import time
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.raft.read_index import ReadIndexRound
     from crowd.replica.engine import Engine
-    from crowd.storage.checkpoints import Checkpoint
 
 FORMAT: Final = 1
 CHUNK_BYTES: Final = 256 << 10
@@ -45,7 +45,6 @@ CHUNK_BYTES: Final = 256 << 10
 
 _pack = msgspec.msgpack.Encoder().encode
 _END: Final[Any] = object()
-
 
 PAYLOAD_TIMEOUT_S: Final = 10.0
 """How long to wait for a missing dead letter to be fetched from a peer before aborting the backup."""
@@ -66,14 +65,10 @@ class BackupUnavailableError(CrowdError):
 
 
 class BackupVerifiedRequest(msgspec.Struct, frozen=True):
-    """Request body that identifies a stored and verified backup by its cluster tag and time."""
+    """Request body that reports a stored and verified backup: the cluster's ID and the time."""
 
     tag: str
     taken_us: Counted
-
-
-def _unix_time_us() -> int:
-    return time.time_ns() // 1_000
 
 
 async def wait_until_up_to_date(clock: Clock, engine: Engine) -> None:
@@ -84,19 +79,16 @@ async def wait_until_up_to_date(clock: Clock, engine: Engine) -> None:
         if waited_s >= len(rounds) * PROBE_ROUND_S:
             rounds.append((engine.membership.config.index, engine.raft.start_read_index()))
         last_index = min(engine.raft.applied_index, engine.journal.durable_index)
-        for members_index, round_ in rounds:
+        for members_index, read_round in rounds:
             # A quorum counts only if it was one of the members that the log ends with.
             is_quorum_valid = members_index == engine.ledger.last_membership_change_index > 0
-            if (
-                is_quorum_valid
-                and round_.linearizable_read_index is not None
-                and last_index >= round_.linearizable_read_index
-            ):
+            read_index = read_round.linearizable_read_index
+            if is_quorum_valid and read_index is not None and last_index >= read_index:
                 return
         pause: Deferred[None] = Deferred()
         clock.callLater(POLL_S, pause.callback, None)
         await pause
-    is_behind = any(round_.linearizable_read_index is not None for _, round_ in rounds)
+    is_behind = any(read_round.linearizable_read_index is not None for _, read_round in rounds)
     reason = "is still catching up" if is_behind else "cannot reach a leader and a quorum"
     newest_us = engine.ledger.log_time_us
     age = f"; its newest entry is from {format_utc_time(newest_us)}" if newest_us else ""
@@ -109,9 +101,9 @@ class BackupFrameGenerator:
     """Generator of one backup's frames: log entries and, in a full backup, the state before them."""
 
     def __init__(
-        self, engine: Engine, after: int, term: int, *, taken_us: int, is_current: bool
+        self, engine: Engine, after_index: int, after_term: int, *, taken_us: int, is_current: bool
     ) -> None:
-        """Start an incremental backup after log index `after` if its term is `term`, or else a full one.
+        """Start an incremental backup if the log has the given entry, or else a full one.
 
         Raises BackupUnavailableError if this node cannot serve one.
         """
@@ -126,22 +118,23 @@ class BackupFrameGenerator:
             )
         self._taken_us, self._is_current = taken_us, is_current
         self._engine = engine
-        journal, floor = engine.journal, engine.store.base
+        journal, base_checkpoint = engine.journal, engine.store.base
         last_index = min(engine.raft.applied_index, journal.durable_index)
         is_incremental = (
-            journal.first_index <= after <= last_index and journal.term_at(after) == term
+            journal.first_index <= after_index <= last_index
+            and journal.term_at(after_index) == after_term
         )
-        if not is_incremental and floor is None and journal.first_index > 1:
+        if not is_incremental and base_checkpoint is None and journal.first_index > 1:
             raise BackupUnavailableError(
                 "this node has no checkpoint to start a full backup from; use another node, or retry in a few minutes"
             )
-        self.checkpoint = None if is_incremental else floor
-        self._pinned = floor
-        if floor is not None:
-            engine.store.pin(floor)
+        self.checkpoint = None if is_incremental else base_checkpoint
+        self._pinned = base_checkpoint
+        if base_checkpoint is not None:
+            engine.store.pin(base_checkpoint)
         begins = 1 if self.checkpoint is None else self.checkpoint.index
-        self.first_index = (after if is_incremental else begins) + 1
-        self.term = term if is_incremental else 0
+        self.first_index = (after_index if is_incremental else begins) + 1
+        self.term = after_term if is_incremental else 0
 
     def close(self) -> None:
         """Allow log compaction again, by unpinning the checkpoint that this backup needed."""
@@ -166,16 +159,19 @@ class BackupFrameGenerator:
                 "ancestors": {origin.tag: origin.index for origin in ledger.ids.origins},
             },
         ]  # fmt: skip
-        letters = 0
-        if self.checkpoint is not None:
-            yield from self._generate_checkpoint_frames(self.checkpoint)
+        dead_letter_count = 0
+        if (checkpoint := self.checkpoint) is not None:
+            for offset in range(0, checkpoint.size_bytes, CHUNK_BYTES):
+                size_bytes = min(CHUNK_BYTES, checkpoint.size_bytes - offset)
+                chunk = engine.store.read(checkpoint, offset, size_bytes)
+                yield ["checkpoint", checkpoint.index, chunk]
             for number in list(ledger.dead_letters):
                 while (
                     message := engine.letters.get_or_load_payload(number)
                 ) is None and number in ledger.dead_letters:
                     yield None
                 if message is not None:
-                    letters += 1
+                    dead_letter_count += 1
                     yield ["letter", number, message]
         # Read this after the dead letters, so that the entries cover any dead letter removed in the meantime.
         last_index = min(engine.raft.applied_index, engine.journal.durable_index)
@@ -183,21 +179,12 @@ class BackupFrameGenerator:
             raise BackupUnavailableError("the cluster ID changed during the backup; retry")
         index = self.first_index
         while index <= last_index:
-            for command, at, term in engine.journal.entries(index, CHUNK_BYTES):
-                if at > last_index:
+            for command, entry_index, term in engine.journal.entries(index, CHUNK_BYTES):
+                if entry_index > last_index:
                     break
-                yield ["entry", at, term, command]
-                index = at + 1
-        yield ["end", last_index, engine.journal.term_at(last_index), letters]
-
-    def _generate_checkpoint_frames(self, checkpoint: Checkpoint) -> Iterator[list[Any]]:
-        for offset in range(0, checkpoint.size_bytes, CHUNK_BYTES):
-            size_bytes = min(CHUNK_BYTES, checkpoint.size_bytes - offset)
-            yield [
-                "checkpoint",
-                checkpoint.index,
-                self._engine.store.read(checkpoint, offset, size_bytes),
-            ]
+                yield ["entry", entry_index, term, command]
+                index = entry_index + 1
+        yield ["end", last_index, engine.journal.term_at(last_index), dead_letter_count]
 
 
 @implementer(IPullProducer)
@@ -211,9 +198,9 @@ class BackupStream:
     ) -> None:
         self.done: Deferred[None] = Deferred()
         self._request, self._source, self._engine, self._clock = request, source, engine, clock
-        self._chunks = source.frames()
+        self._frames = source.frames()
         self._waiting_since_s: float | None = None
-        self._idle: Timer | None = None
+        self._idle_timer: Timer | None = None
 
     def start(self) -> None:
         self._request.setHeader("Content-Type", "application/octet-stream")
@@ -223,24 +210,24 @@ class BackupStream:
     def resumeProducing(self) -> None:  # noqa: N802  Twisted interface
         if self._request is None:
             return  # the response ended while waiting for a dead letter
-        if self._idle is not None:
-            self._idle.cancel()
-        self._idle = self._clock.callLater(
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = self._clock.callLater(
             IDLE_TIMEOUT_S, self._abort, "the client stopped reading"
         )
-        sent = bytearray()
+        chunk_bytes = bytearray()
         try:
-            while len(sent) < CHUNK_BYTES:
-                chunk = next(self._chunks, _END)
-                if chunk is _END:
-                    self._request.write(bytes(sent))
+            while len(chunk_bytes) < CHUNK_BYTES:
+                frame = next(self._frames, _END)
+                if frame is _END:
+                    self._request.write(bytes(chunk_bytes))
                     self._finish_response()
                     return
-                if chunk is None:
+                if frame is None:
                     self._schedule_payload_poll()
                     break
                 self._waiting_since_s = None
-                sent += encode_frame(_pack(chunk))
+                chunk_bytes += encode_frame(_pack(frame))
         except CrowdError as error:
             if isinstance(error, CorruptEntryError):
                 # The entry is repaired from a peer, so a retry can succeed.
@@ -250,8 +237,8 @@ class BackupStream:
         except IndexError:
             self._abort("the log was truncated during the backup")
             return
-        if sent:
-            self._request.write(bytes(sent))
+        if chunk_bytes:
+            self._request.write(bytes(chunk_bytes))
 
     def _schedule_payload_poll(self) -> None:
         """Poll again for a dead letter's payload from a peer; BackupUnavailableError on timeout."""
@@ -281,57 +268,53 @@ class BackupStream:
         """Release the backup's resources when the response ends or the client disconnects."""
         self._source.close()
         self._request = None
-        if self._idle is not None and self._idle.active():
-            self._idle.cancel()
-        self._idle = None
+        if self._idle_timer is not None and self._idle_timer.active():
+            self._idle_timer.cancel()
+        self._idle_timer = None
 
 
+@dataclass(eq=False)
 class BackupApi:
     """HTTP handlers for ``/api/backup``. Every request needs the admin token.
 
-    `record` stores the time of a verified backup, outside the reactor.
+    `save_backup_time` stores the time of a verified backup, outside the reactor.
     """
 
-    def __init__(
-        self,
-        clock: Clock,
-        engine: Engine,
-        auth: AdminAuth,
-        *,
-        record: Callable[[int], Deferred[None]],
-        wall_us: Callable[[], int] = _unix_time_us,
-    ) -> None:
-        self._clock = clock
-        self._engine = engine
-        self._auth = auth
-        self._record = record
+    clock: Clock
+    engine: Engine
+    auth: AdminAuth
+    save_backup_time: Callable[[int], Deferred[None]]
+    wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000
+
+    def __post_init__(self) -> None:
         self._recording = DeferredLock()
-        self._unix_time_us = wall_us
 
     @route("GET", "/api/backup", BAD_QUERY)
     def get_backup(self, request: Any) -> Deferred[Reply | None]:
-        self._auth.require_token(request)
+        self.auth.require_token(request)
         query = QueryParams(request.args)
-        after = query.get_int("after", 0, 0, INTEGER_MAX)
-        term = query.get_int("term", 0, 0, INTEGER_MAX)
-        is_current = query.get_choice("stale", ("allow",)) is None
+        after_index = query.get_int("after", 0, 0, INTEGER_MAX)
+        after_term = query.get_int("term", 0, 0, INTEGER_MAX)
+        must_be_current = query.get_choice("stale", ("allow",)) is None
         query.reject_unknown_keys()
-        stream = self._stream_backup(request, after, term, is_current=is_current)
+        stream = self._stream_backup(
+            request, after_index, after_term, must_be_current=must_be_current
+        )
         return Deferred.fromCoroutine(stream)
 
     async def _stream_backup(
-        self, request: Any, after: int, term: int, *, is_current: bool
+        self, request: Any, after_index: int, after_term: int, *, must_be_current: bool
     ) -> Reply | None:
-        taken_us = self._unix_time_us()
+        taken_us = self.wall_us()
         try:
-            if is_current:
-                await wait_until_up_to_date(self._clock, self._engine)
+            if must_be_current:
+                await wait_until_up_to_date(self.clock, self.engine)
             source = BackupFrameGenerator(
-                self._engine, after, term, taken_us=taken_us, is_current=is_current
+                self.engine, after_index, after_term, taken_us=taken_us, is_current=must_be_current
             )
         except BackupUnavailableError as error:
             return problem_reply(NO_BACKUP, str(error))
-        stream = BackupStream(request, source, self._engine, self._clock)
+        stream = BackupStream(request, source, self.engine, self.clock)
         stream.start()
         await stream.done
         return None
@@ -340,10 +323,10 @@ class BackupApi:
     def record_verified_backup(self, request: Any) -> Deferred[Reply]:
         """Record that `crowd backup` has stored and verified an up-to-date backup."""
         example = '{"tag": "5f0c21aa", "taken_us": 1795521600000000}'
-        backup = self._auth.read_json_body(request, BackupVerifiedRequest, example)
-        if backup.tag != self._engine.ledger.tag:
+        backup = self.auth.read_json_body(request, BackupVerifiedRequest, example)
+        if backup.tag != self.engine.ledger.tag:
             raise AdminRequestError(CHANGE_REFUSED, "the backup belongs to another cluster")
         # A future time would silence the alert.
-        taken_us = min(backup.taken_us, self._unix_time_us())
-        recorded = self._recording.run(self._record, taken_us)
+        taken_us = min(backup.taken_us, self.wall_us())
+        recorded = self._recording.run(self.save_backup_time, taken_us)
         return recorded.addCallback(lambda _: json_response(200, {"asked": "record backup"}))

@@ -6,6 +6,7 @@ None needs the admin token, but without it consumers' URLs are redacted.
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -31,23 +32,14 @@ _METRICS_HEADERS: Final = ((b"Content-Type", b"text/plain;version=0.0.4;charset=
 _OVERVIEW_HEADERS: Final = ((b"Content-Type", b"application/json"), NO_STORE)
 
 
+@dataclass(frozen=True)
 class NodeApi:
-    """HTTP handlers for this node's health checks, metrics and status.
+    """HTTP handlers for this node's health checks, metrics and status."""
 
-    `refresh` fetches the delivery progress from the leader.
-    """
-
-    def __init__(
-        self,
-        view: NodeStatusView,
-        auth: AdminAuth,
-        refresh: Callable[[], Deferred[None]],
-        run_in_thread: Callable[..., Deferred[Any]],
-    ) -> None:
-        self._view = view
-        self._auth = auth
-        self._refresh = refresh
-        self._run_in_thread = run_in_thread
+    view: NodeStatusView
+    auth: AdminAuth
+    refresh_delivery_progress: Callable[[], Deferred[None]]
+    run_in_thread: Callable[..., Deferred[Any]]
 
     @route("GET", "/livez")
     def get_liveness(self, _request: Any) -> Reply:
@@ -55,45 +47,45 @@ class NodeApi:
 
     @route("GET", "/readyz")
     def get_readiness(self, _request: Any) -> Reply:
-        checks = self._view.readiness_checks()
+        checks = self.view.readiness_checks()
         lines = [f"{'ok ' if ok else 'NOT'} {name}: {detail}\n" for name, ok, detail in checks]
         status = 200 if all(ok for _, ok, _ in checks) else 503
         return make_reply(status, _TEXT_HEADERS, "".join(lines).encode("utf-8"))
 
     @route("GET", "/metrics")
     def get_metrics(self, _request: Any) -> Deferred[Reply]:
-        rendered = self._run_in_thread(render_metrics, self._view.collect_metrics())
+        rendered = self.run_in_thread(render_metrics, self.view.collect_metrics())
         return rendered.addCallback(lambda text: make_reply(200, _METRICS_HEADERS, text))
 
     @route("GET", "/api/status")
     def get_status(self, request: Any) -> Deferred[Reply]:
         def render(_: None) -> Reply:
-            status = self._auth.redact_consumer_secrets(request, self._view.status())
+            status = self.auth.redact_consumer_secrets(request, self.view.status())
             return make_reply(200, JSON_HEADERS, json.dumps(status, indent=2).encode() + b"\n")
 
-        return self._refresh().addCallback(render)
+        return self.refresh_delivery_progress().addCallback(render)
 
 
+@dataclass(frozen=True)
 class ClusterApi:
     """HTTP handlers for the cluster overview and throughput history that the dashboard polls.
 
     They are polled every second; encoding a response takes at most 1 ms.
     """
 
-    def __init__(self, overview: ClusterOverview, auth: AdminAuth) -> None:
-        self._overview = overview
-        self._auth = auth
+    overview: ClusterOverview
+    auth: AdminAuth
 
     @route("GET", "/api/cluster")
     def get_overview(self, request: Any) -> Deferred[Reply]:
         def render(_: None) -> Reply:
-            overview = self._auth.redact_consumer_secrets(request, self._overview.describe())
+            overview = self.auth.redact_consumer_secrets(request, self.overview.to_json())
             return make_reply(200, _OVERVIEW_HEADERS, msgspec.json.encode(overview))
 
-        return self._overview.refresh().addCallback(render)
+        return self.overview.refresh().addCallback(render)
 
     @route("GET", "/api/history", BAD_QUERY)
     def get_throughput_history(self, request: Any) -> Reply:
         span_s = QueryParams(request.args).get_int("seconds", SPAN_MAX_S, 1, SPAN_MAX_S)
-        series = self._overview.time_series(span_s)
+        series = self.overview.time_series(span_s)
         return make_reply(200, _OVERVIEW_HEADERS, msgspec.json.encode(series))

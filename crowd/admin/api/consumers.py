@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import msgspec
@@ -30,45 +31,40 @@ class RemoveConsumerRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=T
     backlog: Literal["drop"] | None = None
 
 
+@dataclass(frozen=True)
 class ConsumerApi:
-    """HTTP handlers that list and change consumers.
+    """HTTP handlers that list and change consumers."""
 
-    `refresh` fetches the delivery progress from the leader.
-    """
-
-    def __init__(
-        self, consumers: ConsumerAdmin, auth: AdminAuth, refresh: Callable[[], Deferred[None]]
-    ) -> None:
-        self._consumers = consumers
-        self._auth = auth
-        self._refresh = refresh
+    consumers: ConsumerAdmin
+    auth: AdminAuth
+    refresh_delivery_progress: Callable[[], Deferred[None]]
 
     @route("GET", "/api/consumers")
     def list_consumers(self, request: Any) -> Deferred[Reply]:
         def render(_: None) -> Reply:
-            report = {"consumers": self._consumers.describe_all()}
-            return json_response(200, self._auth.redact_consumer_secrets(request, report))
+            report = {"consumers": self.consumers.describe_all()}
+            return json_response(200, self.auth.redact_consumer_secrets(request, report))
 
-        return self._refresh().addCallback(render)
+        return self.refresh_delivery_progress().addCallback(render)
 
     @route("POST", "/api/consumers", BAD_CHANGE)
     def create_or_update(self, request: Any) -> Reply:
-        table = self._auth.read_json_body(request, dict[str, Any], _EXAMPLE)
-        return json_response(202, {"asked": "apply", **self._consumers.create_or_update(table)})
+        table = self.auth.read_json_body(request, dict[str, Any], _EXAMPLE)
+        return json_response(202, {"asked": "apply", **self.consumers.create_or_update(table)})
 
     @route("POST", "/api/consumers/<name>/<action>", BAD_CHANGE)
     def pause_resume_skip_or_remove(self, request: Any, name: str, action: str) -> Reply:
         result: dict[str, Any] = {"asked": action, "name": name}
         match action:
             case "pause" | "resume":
-                self._auth.read_json_body(request, EmptyRequest)
-                self._consumers.pause_or_resume(name, action)
+                self.auth.read_json_body(request, EmptyRequest)
+                self.consumers.pause_or_resume(name, action)
             case "skip":
-                through = self._auth.read_json_body(request, SkipMessagesRequest).through
-                result["through"] = self._consumers.skip_messages(name, through)
+                through = self.auth.read_json_body(request, SkipMessagesRequest).through
+                result["through"] = self.consumers.skip_messages(name, through)
             case "remove":
-                backlog = self._auth.read_json_body(request, RemoveConsumerRequest).backlog
-                self._consumers.remove(name, drop=backlog == "drop")
+                backlog = self.auth.read_json_body(request, RemoveConsumerRequest).backlog
+                self.consumers.remove(name, drop=backlog == "drop")
                 if backlog is not None:
                     result["backlog"] = backlog
             case _:

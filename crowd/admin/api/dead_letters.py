@@ -9,18 +9,14 @@ from __future__ import annotations
 import base64
 import re
 from codecs import getincrementaldecoder
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
 
 import msgspec
 from msgspec import Meta
 
 from crowd.admin.api.query_string import QueryParams, parse_since_and_until
-from crowd.admin.api.routing import (
-    error_response,
-    json_response,
-    quote_untrusted_input,
-    route,
-)
+from crowd.admin.api.routing import error_response, json_response, quote_untrusted_input, route
 from crowd.admin.ops.dead_letters import DeadLetterFilter, Reason
 from crowd.admin.ops.search_filter import State
 from crowd.http.server.problems import BAD_CHANGE, BAD_QUERY, NOT_HERE, problem_reply
@@ -72,17 +68,15 @@ class DeadLetterJobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
     to: str | None = None
 
 
+@dataclass(frozen=True)
 class DeadLetterApi:
-    def __init__(
-        self, letters: DeadLetterAdmin, jobs: DeadLetterJobRunner, auth: AdminAuth
-    ) -> None:
-        self._letters = letters
-        self._jobs = jobs
-        self._auth = auth
+    letters: DeadLetterAdmin
+    jobs: DeadLetterJobRunner
+    auth: AdminAuth
 
     @route("GET", "/api/dead", BAD_QUERY)
     def list_dead_letters(self, request: Any) -> Reply:
-        self._auth.require_token(request)
+        self.auth.require_token(request)
         query = QueryParams(request.args)
         selection = self._parse_filter(
             query.get_text("consumer"),
@@ -94,26 +88,23 @@ class DeadLetterApi:
         after = query.get_int("after", 0, 0, INTEGER_MAX)
         limit = query.get_int("limit", PAGE_DEFAULT, 1, PAGE_MAX)
         query.reject_unknown_keys()
-        letters, cursor = self._letters.list_dead_letter_page(selection, after, limit)
+        letters, cursor = self.letters.list_dead_letter_page(selection, after, limit)
         return json_response(200, {"letters": letters, "next": cursor})
 
     @route("GET", "/api/dead/<int:number>")
     def get_dead_letter(self, request: Any, number: int) -> Deferred[Reply]:
-        self._auth.require_token(request)
+        self.auth.require_token(request)
         # Raises if the dead letter does not exist, instead of waiting for its payload.
-        self._letters.describe_dead_letter_by_number(number)
-        return self._letters.fetch_payload(number).addCallback(
-            self._build_dead_letter_response, number
-        )
+        self.letters.describe_dead_letter_by_number(number)
+        fetched = self.letters.fetch_payload(number)
+        return fetched.addCallback(self._build_dead_letter_response, number)
 
     def _build_dead_letter_response(self, stored: bytes | None, number: int) -> Reply:
         try:
-            letter = self._letters.describe_dead_letter_by_number(number)
+            letter = self.letters.describe_dead_letter_by_number(number)
             if stored is None:
-                return problem_reply(
-                    NOT_HERE,
-                    f"dead letter {number} has not been replicated to this node yet; retry",
-                )
+                detail = f"dead letter {number} has not been replicated to this node yet; retry"
+                return problem_reply(NOT_HERE, detail)
             return json_response(200, {"letter": letter, "message": stored_message_to_json(stored)})
         except UnknownDeadLetterError as error:  # delivered or purged during the fetch
             return error_response(error)
@@ -122,36 +113,36 @@ class DeadLetterApi:
 
     @route("GET", "/api/dead/orders")
     def list_jobs(self, request: Any) -> Reply:
-        self._auth.require_token(request)
-        return json_response(200, {"orders": self._jobs.describe_all()})
+        self.auth.require_token(request)
+        return json_response(200, {"orders": self.jobs.describe_jobs()})
 
     @route("DELETE", "/api/dead/orders/<int:job>")
     def stop_job(self, request: Any, job: int) -> Reply:
-        self._auth.require_token(request)
-        self._jobs.stop_job(job)
+        self.auth.require_token(request)
+        self.jobs.stop_job(job)
         return json_response(202, {"asked": "stop", "order": job})
 
     @route("POST", "/api/dead/replay", BAD_CHANGE)
     def start_replay_job(self, request: Any) -> Reply:
-        body = self._auth.read_json_body(request, DeadLetterJobRequest, _EXAMPLE)
+        body = self.auth.read_json_body(request, DeadLetterJobRequest, _EXAMPLE)
         letters, rate = self._parse_dead_letter_selection(body), _parse_rate(body.rate)
-        job = self._letters.start_replay_job(letters, to=body.to, rate=rate)
+        job = self.letters.start_replay_job(letters, to=body.to, rate=rate)
         return json_response(202, {"asked": "replay", "order": job})
 
     @route("POST", "/api/dead/purge", BAD_CHANGE)
     def start_purge_job(self, request: Any) -> Reply:
-        body = self._auth.read_json_body(request, DeadLetterJobRequest, _EXAMPLE)
+        body = self.auth.read_json_body(request, DeadLetterJobRequest, _EXAMPLE)
         letters, rate = self._parse_dead_letter_selection(body), _parse_rate(body.rate)
         if body.to is not None:
             raise ValueError("to: valid only for a replay, not for a purge")
-        job = self._letters.start_purge_job(letters, rate=rate)
+        job = self.letters.start_purge_job(letters, rate=rate)
         return json_response(202, {"asked": "purge", "order": job})
 
     def _parse_filter(
         self, consumer: str | None, reason: Reason | None, state: State | None,
         since: str | None, until: str | None,
     ) -> DeadLetterFilter:  # fmt: skip
-        period = parse_since_and_until(since, until, self._letters.message_position)
+        period = parse_since_and_until(since, until, self.letters.message_position)
         return DeadLetterFilter(consumer, reason, state, **msgspec.structs.asdict(period))
 
     def _parse_dead_letter_selection(
@@ -182,7 +173,7 @@ def stored_message_to_json(stored: bytes) -> dict[str, Any]:
     ``body`` is the first `BODY_PREVIEW_BYTES_MAX` bytes in base64, and ``body_bytes`` the full
     size. ``text`` is added if the body is UTF-8 without control characters, and ``decoded`` if a
     compressed body decompresses to such text. The request line and headers are decoded as Latin-1.
-    crowd's internal headers (`MARKS`) are omitted.
+    crowd's internal headers are omitted.
     """
     message = decode_message(stored)
     headers = [header for header in message.headers if header[0] not in INTERNAL_HEADER_NAMES]
@@ -197,19 +188,15 @@ def stored_message_to_json(stored: bytes) -> dict[str, Any]:
         "body_bytes": len(message.body),
         "body": base64.b64encode(body).decode("ascii"),
     }
-    if (coding := content_encoding_of(message)) and (
-        decoded := _decompress_text(message.body, coding)
-    ) is not None:
+    coding = content_encoding_of(message)
+    if coding and (decoded := _decompressed_preview_to_json(message.body, coding)):
         described["decoded"] = decoded
-    text = (
-        _decode_printable_text(message.body)
-        if len(message.body) <= BODY_PREVIEW_BYTES_MAX
-        else None
-    )
-    return described if text is None else described | {"text": text}
+    if len(body) == len(message.body) and (text := _decode_printable_text(body)) is not None:
+        described["text"] = text
+    return described
 
 
-def _decompress_text(body: bytes, coding: bytes) -> dict[str, Any] | None:
+def _decompressed_preview_to_json(body: bytes, coding: bytes) -> dict[str, Any] | None:
     """Decompress up to `BODY_PREVIEW_BYTES_MAX` bytes of a body as text; None if that fails.
 
     ``is_whole`` in the result is false if the text was truncated.

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
@@ -40,18 +41,18 @@ def has_pending_erasure(engine: Engine) -> bool:
     return bool(engine.eraser.entries_left_to_scan) or not (is_reconciled and is_durable)
 
 
+@dataclass(frozen=True)
 class EraseApi:
-    def __init__(self, engine: Engine, commands: OperatorCommandProposer, auth: AdminAuth) -> None:
-        self._engine = engine
-        self._commands = commands
-        self._auth = auth
+    engine: Engine
+    commands: OperatorCommandProposer
+    auth: AdminAuth
 
     @route("POST", "/api/erase", BAD_CHANGE)
     def erase_messages(self, request: Any) -> Reply:
         """Propose erasing messages. A 202 response means proposed, not yet committed."""
-        ids = self._auth.read_json_body(request, EraseRequest, _EXAMPLE).messages
+        ids = self.auth.read_json_body(request, EraseRequest, _EXAMPLE).messages
         positions = sorted({self._parse_message_id(each) for each in ids})
-        ledger = self._engine.ledger
+        ledger = self.engine.ledger
         if not ledger.erasures.has_capacity:
             raise ChangeRefusedError(
                 "the log holds too many erased messages; retry after it has been compacted"
@@ -64,7 +65,7 @@ class EraseApi:
             for each in positions
         ]
         # A proposal replaces a pending one of the same name, so only identical ones may share it.
-        request_id = self._commands.propose(
+        request_id = self.commands.propose(
             f"erasure of {positions}", EraseMessages(tuple(positions))
         )
         return json_response(
@@ -75,28 +76,28 @@ class EraseApi:
     def get_erasure_progress(self, _request: Any, erasure: str) -> Reply:
         """Report whether this node has applied an erase request, and how much is left to erase."""
         try:
-            name = bytes.fromhex(erasure)
+            request_id = bytes.fromhex(erasure)
         except ValueError:
             detail = (
                 "invalid erasure ID; expected the `order` field of the response to POST /api/erase"
             )
             raise AdminRequestError(NOT_FOUND, detail) from None
-        is_applied = self._engine.ledger.has_applied_request(name)
+        is_applied = self.engine.ledger.has_applied_request(request_id)
         return json_response(200, {
             "heard": is_applied,
-            "entries_left": self._engine.eraser.entries_left_to_scan,
-            "done": is_applied and not has_pending_erasure(self._engine),
-            "unreadable_entries": self._engine.eraser.unreadable_entries,
-            "full": not self._engine.ledger.erasures.has_capacity,
-            "empty_members": self._members_with_nothing_to_erase(),
+            "entries_left": self.engine.eraser.entries_left_to_scan,
+            "done": is_applied and not has_pending_erasure(self.engine),
+            "unreadable_entries": self.engine.eraser.unreadable_entries,
+            "full": not self.engine.ledger.erasures.has_capacity,
+            "empty_members": self._members_that_never_received_data(),
         })  # fmt: skip
 
-    def _members_with_nothing_to_erase(self) -> list[str]:
+    def _members_that_never_received_data(self) -> list[str]:
         """Return the members that never received any data, and so have nothing to erase.
 
         Only a leader can know: they were added in its current term, and never connected to it.
         """
-        engine = self._engine
+        engine = self.engine
         return [
             name
             for name, member in engine.ledger.members.items()
@@ -110,21 +111,21 @@ class EraseApi:
             and engine.journal.term_at(member.since) == engine.raft.term
         ]
 
-    def _parse_message_id(self, name: str) -> Position:
-        ledger = self._engine.ledger
+    def _parse_message_id(self, message_id: str) -> Position:
+        ledger = self.engine.ledger
         try:
-            position = ledger.ids.position_for_id(name)
+            position = ledger.ids.position_for_id(message_id)
         except ValueError:
             raise ChangeRefusedError(
-                f"invalid message ID {name[:80]!a}; expected 8 hex digits, a hyphen and 16 hex digits"
+                f"invalid message ID {message_id[:80]!a}; expected 8 hex digits, a hyphen and 16 hex digits"
             ) from None
         if position is None or not 0 < position <= ledger.last_position:
-            raise ChangeRefusedError(f"message {name} does not exist in this cluster")
+            raise ChangeRefusedError(f"message {message_id} does not exist in this cluster")
         return position
 
     def _consumers_yet_to_receive(self, position: Position) -> list[str]:
         """Return the names of the consumers that will miss a message if it is erased now."""
-        ledger = self._engine.ledger
+        ledger = self.engine.ledger
         return [
             known.definition.name
             for known in ledger.consumers.values()

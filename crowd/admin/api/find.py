@@ -6,6 +6,7 @@ return what producers sent.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from twisted.internet.defer import Deferred
@@ -89,16 +90,16 @@ class _SearchResponseStream:
             search.cancel()
 
 
+@dataclass(frozen=True)
 class MessageSearchApi:
-    def __init__(self, searches: SearchManager, auth: AdminAuth) -> None:
-        self._searches = searches
-        self._auth = auth
+    searches: SearchManager
+    auth: AdminAuth
 
     @route("GET", "/api/find", BAD_QUERY)
     def search_messages(self, request: Any) -> Deferred[None]:
-        self._auth.require_token(request)
+        self.auth.require_token(request)
         stream = _SearchResponseStream(request)
-        search = self._searches.start_search(*self._parse_query(request), stream.write_line)
+        search = self.searches.try_start_search(*self._parse_query(request), stream.write_line)
         if search is None:
             raise AdminRequestError(
                 TOO_MANY_READS, "too many searches are running on this node; retry in a few seconds"
@@ -136,14 +137,14 @@ class MessageSearchApi:
         return criteria, limit, within_s
 
     def _parse_message_id(self, text: str) -> Position:
-        position = self._searches.message_ids.position_for_id(text)
+        position = self.searches.message_ids.position_for_id(text)
         if position is None:
             raise ValueError(f"the message ID {text} belongs to another cluster")
         return position
 
     @route("GET", "/api/find/<message>", UNKNOWN_MESSAGE)
     def get_message(self, request: Any, message: str) -> Deferred[Reply]:
-        self._auth.require_token(request)
+        self.auth.require_token(request)
 
         def render(found: tuple[dict[str, Any], bytes] | None) -> Reply:
             if found is None:
@@ -153,4 +154,4 @@ class MessageSearchApi:
                 return problem_reply(UNKNOWN_MESSAGE, f"message {message} was erased")
             return json_response(200, {"found": summary, "message": stored_message_to_json(stored)})
 
-        return self._searches.fetch_message(self._parse_message_id(message)).addCallback(render)
+        return self.searches.fetch_message(self._parse_message_id(message)).addCallback(render)

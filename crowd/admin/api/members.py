@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -26,28 +27,28 @@ class AddMemberRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     address: str
 
 
+@dataclass(frozen=True)
 class MemberApi:
-    def __init__(self, members: MemberAdmin, auth: AdminAuth) -> None:
-        self._members = members
-        self._auth = auth
+    members: MemberAdmin
+    auth: AdminAuth
 
     @route("POST", "/api/members", BAD_CHANGE)
     def add_member(self, request: Any) -> Reply:
-        member = self._auth.read_json_body(request, AddMemberRequest, _EXAMPLE)
+        member = self.auth.read_json_body(request, AddMemberRequest, _EXAMPLE)
         _validate_new_member(member.name, member.address)
-        self._members.add_member(member.name, member.address)
+        self.members.add_member(member.name, member.address)
         return json_response(202, {"asked": "enroll", **msgspec.structs.asdict(member)})
 
     @route("DELETE", "/api/members/<name>", BAD_CHANGE)
     def remove_member(self, request: Any, name: str) -> Reply:
-        self._auth.require_token(request)
-        self._members.remove_member(name)
+        self.auth.require_token(request)
+        self.members.remove_member(name)
         return json_response(202, {"asked": "expel", "name": name})
 
     @route("POST", "/api/format", BAD_CHANGE)
     def upgrade_log_format(self, request: Any) -> Reply:
-        self._auth.require_token(request)
-        return json_response(202, {"asked": "raise", "format": self._members.upgrade_log_format()})
+        self.auth.require_token(request)
+        return json_response(202, {"asked": "raise", "format": self.members.upgrade_log_format()})
 
 
 def _validate_new_member(name: str, address: str) -> None:
@@ -57,16 +58,13 @@ def _validate_new_member(name: str, address: str) -> None:
         raise ValueError(
             f"name: found {quote_untrusted_input(name)}; expected {NAME.expected}"
         ) from None
-    if not _is_valid_address(address):
+    try:
+        split_address(address)
+        is_valid = len(address) <= ADDRESS_CHARACTERS_MAX
+    except ValueError:
+        is_valid = False
+    if not is_valid:
         raise ValueError(
             f"address: found {quote_untrusted_input(address)}; expected host:port, at most "
             f"{ADDRESS_CHARACTERS_MAX} characters"
         )
-
-
-def _is_valid_address(text: str) -> bool:
-    try:
-        split_address(text)
-    except ValueError:
-        return False
-    return len(text) <= ADDRESS_CHARACTERS_MAX

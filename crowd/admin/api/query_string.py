@@ -73,16 +73,20 @@ class TimeAndPositionRange(msgspec.Struct, frozen=True):
 
 
 def parse_since_and_until(
-    since: str | None, until: str | None, position_of: Callable[[str], int | None]
+    since: str | None, until: str | None, position_for_message_id: Callable[[str], int | None]
 ) -> TimeAndPositionRange:
-    """Parse ``since`` and ``until``, each a time or a message id. Raises ValueError."""
+    """Parse the ``since`` and ``until`` parameters, each a time or a message ID.
+
+    `position_for_message_id` returns an ID's sequence number, or None for another cluster's ID.
+    Raises ValueError.
+    """
 
     def parse_limit(key: str, text: str | None, default: int) -> tuple[int, int]:
         try:
             parse_message_id(text or "")
         except ValueError:
-            return parse_time_us(key, text, default), default
-        position = position_of(text or "")
+            return _parse_time_us(key, text, default), default
+        position = position_for_message_id(text or "")
         if position is None:
             raise ValueError(f"{key}: the message ID {text} belongs to another cluster")
         return default, position
@@ -92,7 +96,7 @@ def parse_since_and_until(
     return TimeAndPositionRange(since_us, until_us, first, end)
 
 
-def parse_time_us(key: str, text: str | None, default: int) -> int:
+def _parse_time_us(key: str, text: str | None, default: int) -> int:
     """Parse an ISO 8601 time with a zone into microseconds since 1970. Raises ValueError."""
     if text is None:
         return default

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,54 +23,49 @@ if TYPE_CHECKING:
 _EXAMPLE: Final = '{"consumer": "crm", "since": "2026-11-24T10:00:00Z"}'
 
 
+@dataclass(frozen=True)
 class ReplayApi:
-    """HTTP handlers that list, start and control replays.
-
-    `refresh` fetches the delivery progress from the leader.
-    """
+    """HTTP handlers that list, start and control replays."""
 
     _log = Logger()
 
-    def __init__(
-        self, replays: ReplayAdmin, auth: AdminAuth, refresh: Callable[[], Deferred[None]]
-    ) -> None:
-        self._replays = replays
-        self._auth = auth
-        self._refresh = refresh
+    replays: ReplayAdmin
+    auth: AdminAuth
+    refresh_delivery_progress: Callable[[], Deferred[None]]
 
     @route("GET", "/api/replays")
     def list_replays(self, request: Any) -> Deferred[Reply]:
         def render(_: None) -> Reply:
-            report = self._replays.describe_all()
-            if not self._auth.is_authenticated(request):
+            report = self.replays.describe_all()
+            if not self.auth.is_authenticated(request):
                 for replay in report["replays"]:
                     replay["text"] = replay["text"] and REDACTED
             return json_response(200, report)
 
-        return self._refresh().addCallback(render)
+        return self.refresh_delivery_progress().addCallback(render)
 
     @route("POST", "/api/replays/count", BAD_CHANGE)
     def preview_replay(self, request: Any) -> Deferred[Reply]:
-        body = self._auth.read_json_body(request, ReplayRequest, _EXAMPLE)
-        preview = self._replays.preview_and_count_text_matches(body)
+        body = self.auth.read_json_body(request, ReplayRequest, _EXAMPLE)
+        preview = self.replays.preview_and_count_text_matches(body)
         return preview.addCallback(partial(json_response, 200))
 
     @route("POST", "/api/replays", BAD_CHANGE)
     def start_replay(self, request: Any) -> Reply:
-        started = self._replays.start(self._auth.read_json_body(request, ReplayRequest, _EXAMPLE))
+        started = self.replays.start(self.auth.read_json_body(request, ReplayRequest, _EXAMPLE))
         loggable = {name: value for name, value in started.items() if name != "text"}
         self._log.info("operator requested a replay: {begun}", begun=loggable)
         return json_response(202, {"asked": "replay", **started})
 
     @route("POST", "/api/replays/<name>/<action>", BAD_CHANGE)
     def pause_resume_or_cancel(self, request: Any, name: str, action: str) -> Reply:
-        self._auth.read_json_body(request, EmptyRequest)
+        self.auth.read_json_body(request, EmptyRequest)
         result: dict[str, Any] = {"asked": action, "name": name}
         match action:
             case "cancel":
-                result |= self._replays.cancel(name)
+                result |= self.replays.cancel(name)
             case "pause" | "resume":
-                self._replays.pause_or_resume(name, action)
+                self.replays.pause_or_resume(name, action)
             case _:
                 detail = "unknown action; expected one of pause, resume, cancel"
                 raise AdminRequestError(NOT_FOUND, detail)

@@ -5,6 +5,7 @@ The producer's request and the consumers' response bodies are shown only with th
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from crowd.admin.api.routing import json_response, route
@@ -17,33 +18,27 @@ if TYPE_CHECKING:
     from crowd.admin.ops.why import DeliveryStateExplainer
     from crowd.http.server.response import Reply
 
-_ABSENT: Final = {"unknown": UNKNOWN_MESSAGE, "gone": MESSAGE_GONE}
+_PROBLEM_BY_STATE: Final = {"unknown": UNKNOWN_MESSAGE, "gone": MESSAGE_GONE}
 
 
+@dataclass(frozen=True)
 class MessageExplanationApi:
-    def __init__(self, explanations: DeliveryStateExplainer, auth: AdminAuth) -> None:
-        self._explanations = explanations
-        self._auth = auth
+    explanations: DeliveryStateExplainer
+    auth: AdminAuth
 
     @route("GET", "/api/why/<name>")
     def explain_message(self, request: Any, name: str) -> Deferred[Reply]:
-        return self._explanations.explain(name).addCallback(
-            self._build_explanation_response, request
-        )
+        def render(explanation: dict[str, Any]) -> Reply:
+            if (problem := _PROBLEM_BY_STATE.get(explanation["state"])) is not None:
+                return problem_reply(problem, f"{explanation['why']}. {explanation['do']}")
+            if not self.auth.is_authenticated(request):
+                explanation = _redact_request_and_responses(explanation)
+            return json_response(200, explanation)
 
-    def _build_explanation_response(self, explanation: dict[str, Any], request: Any) -> Reply:
-        absent = _ABSENT.get(explanation["state"])
-        if absent is not None:
-            return problem_reply(absent, f"{explanation['why']}. {explanation['do']}")
-        return json_response(
-            200,
-            explanation
-            if self._auth.is_authenticated(request)
-            else _redact_explanation(explanation),
-        )
+        return self.explanations.explain(name).addCallback(render)
 
 
-def _redact_explanation(explanation: dict[str, Any]) -> dict[str, Any]:
+def _redact_request_and_responses(explanation: dict[str, Any]) -> dict[str, Any]:
     """Redact the producer's request and the consumers' response bodies."""
     accepted = explanation["accepted"]
     return explanation | {

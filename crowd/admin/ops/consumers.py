@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -28,74 +29,69 @@ if TYPE_CHECKING:
     from crowd.ledger import Consumer, Ledger
 
 
+@dataclass(frozen=True)
 class ConsumerAdmin:
     """Describes consumers and proposes changes to them. Reactor thread only.
 
     Methods return as soon as the change is proposed; `describe_all` shows whether it took effect.
     They raise ChangeRefusedError if the current state rules the change out, and
     UnknownConsumerError if the consumer does not exist.
+
+    `own_routes` returns the routes in this node's configuration file.
     """
 
-    def __init__(
-        self,
-        commands: OperatorCommandProposer,
-        node: str,
-        progress: Callable[[], Iterable[DeliveryProgress]],
-        own_routes: Callable[[], Iterable[str]],
-    ) -> None:
-        """`node` is this node's name; `own_routes` returns the routes in its configuration file."""
-        self._own_routes = own_routes
-        self._commands = commands
-        self._node = node
-        self._progress = progress
+    commands: OperatorCommandProposer
+    node_name: str
+    delivery_progress: Callable[[], Iterable[DeliveryProgress]]
+    own_routes: Callable[[], Iterable[str]]
 
     def describe_all(self) -> list[dict[str, Any]]:
-        delivering = {progress.consumer: progress for progress in self._progress()}
-        ledger = self._commands.ledger
+        delivering = {progress.consumer: progress for progress in self.delivery_progress()}
+        ledger = self.commands.ledger
         return [
             describe_consumer(ledger, consumer, delivering.get(consumer.id))
             | {"definition": definition_to_json(consumer.definition)}
             for consumer in ledger.consumers.values()
         ]
 
-    def create_or_update(self, table: dict[str, Any]) -> dict[str, Any]:
+    def create_or_update(self, consumer_config: dict[str, Any]) -> dict[str, Any]:
         """Propose adding or changing a consumer, given as a ``[[consumer]]`` table.
 
         Returns its ``name``. For a new consumer, ``left_behind`` counts the earlier messages that
         no other consumer has received. ``unserved`` lists its routes that are missing from this
         node's configuration file. Raises ConfigurationError with every problem in the table.
         """
-        require_cluster_bootstrapped(self._commands.ledger)
-        definition = read_consumer(table, "request body", self._commands.ledger.routes)
-        name, ledger = definition.name, self._commands.ledger
+        require_cluster_bootstrapped(self.commands.ledger)
+        definition = read_consumer(consumer_config, "request body", self.commands.ledger.routes)
+        name, ledger = definition.name, self.commands.ledger
         change: dict[str, Any] = {"name": name}
         if ledger.consumer_id(name) is None:
             change["left_behind"] = count_messages_no_consumer_will_get(ledger, definition)
-        if unserved := sorted({*definition.routes}.difference(self._own_routes())):
+        if unserved := sorted({*definition.routes}.difference(self.own_routes())):
             change["unserved"] = unserved
-        command = ApplyConfig(self._node, NO_FILE_HASH, routes=(), consumers=(definition,))
-        self._commands.propose(f"definition of {name}", command)
+        command = ApplyConfig(self.node_name, NO_FILE_HASH, routes=(), consumers=(definition,))
+        self.commands.propose(f"definition of {name}", command)
         return change
 
     def pause_or_resume(self, name: str, action: Literal["pause", "resume"]) -> None:
         consumer = self._get_consumer_or_raise(name).id
-        self._commands.propose(f"control of {name}", PauseOrResumeConsumer(consumer, action))
+        self.commands.propose(f"control of {name}", PauseOrResumeConsumer(consumer, action))
 
-    def skip_messages(self, name: str, through: int | None) -> int:
-        """Propose skipping a backlog up to position `through` (None: all); return the position."""
+    def skip_messages(self, name: str, through_position: int | None) -> int:
+        """Propose skipping pending messages (None: all); return the last position to be skipped."""
         consumer = self._get_consumer_or_raise(name)
-        last_position = self._commands.ledger.last_position
-        last = last_position if through is None else through
-        if last > last_position:
+        last_position = self.commands.ledger.last_position
+        last_skipped = last_position if through_position is None else through_position
+        if last_skipped > last_position:
             raise ChangeRefusedError(
-                f"cannot skip through position {last}: the newest message is at position {last_position}"
+                f"cannot skip through position {last_skipped}: the newest message is at position {last_position}"
             )
-        if last <= consumer.watermark:
+        if last_skipped <= consumer.watermark:
             raise ChangeRefusedError(
                 f"nothing to skip: {name} has no pending messages up to position {consumer.watermark}"
             )
-        self._commands.propose(f"skip of {name}", SkipMessages(consumer.id, Position(last)))
-        return last
+        self.commands.propose(f"skip of {name}", SkipMessages(consumer.id, Position(last_skipped)))
+        return last_skipped
 
     def remove(self, name: str, *, drop: bool) -> None:
         """Propose removing a consumer.
@@ -111,11 +107,11 @@ class ConsumerAdmin:
             )
         # Messages may arrive before this commits, so "refuse" makes the ledger check again.
         command = RemoveConsumer(consumer=consumer.id, backlog="drop" if drop else "refuse")
-        self._commands.propose(f"removal of {name}", command)
+        self.commands.propose(f"removal of {name}", command)
 
     def _get_consumer_or_raise(self, name: str) -> Consumer:
-        known = self._commands.consumers
-        return known[get_consumer_id_or_raise(self._commands.ledger, name)]
+        known = self.commands.consumers
+        return known[get_consumer_id_or_raise(self.commands.ledger, name)]
 
 
 def get_consumer_id_or_raise(ledger: Ledger, name: str) -> ConsumerId:
@@ -129,7 +125,10 @@ def get_consumer_id_or_raise(ledger: Ledger, name: str) -> ConsumerId:
 
 
 def consumer_ids_by_name(ledger: Ledger, name: str) -> set[ConsumerId]:
-    """Return the ids of all consumers, current or removed, called `name`; UnknownConsumerError."""
+    """Return the IDs of the current and removed consumers called `name`.
+
+    Raises UnknownConsumerError if there is none.
+    """
     ids = {each.id for each in ledger.removed_consumers.values() if each.name == name}
     if not ids or ledger.consumer_id(name) is not None:
         ids.add(get_consumer_id_or_raise(ledger, name))
@@ -158,10 +157,8 @@ def count_undelivered_messages(ledger: Ledger, consumer: Consumer) -> dict[str, 
     ``dead``, ``parked`` and ``replay`` count dead, parked and replaying messages, and ``bytes`` is
     their size. ``purged``, ``expired`` and ``skipped`` are totals since the consumer was created.
     """
-    counts, totals = (
-        ledger.dead_letters.counts_by_state(consumer.id),
-        ledger.dead_letters.consumer_counters(consumer.id),
-    )
+    counts = ledger.dead_letters.counts_by_state(consumer.id)
+    totals = ledger.dead_letters.consumer_counters(consumer.id)
     return {
         "dead": counts["dead"],
         "parked": counts["parked"],

@@ -10,22 +10,23 @@ selects dead letters by their current state.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
-import msgspec
 from twisted.logger import Logger
 
 from crowd.admin.ops.proposals import PROPOSAL_TIMEOUT_S
-from crowd.model.command import ReplayDeadLetters
+from crowd.model.command import PurgeDeadLetters, ReplayDeadLetters
 from crowd.model.errors import ChangeRefusedError, UnknownJobError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from crowd.admin.ops.proposals import OperatorCommandProposer
+    from crowd.ledger import Ledger
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.clock import Clock, Timer
-    from crowd.model.command import PurgeDeadLetters
+    from crowd.model.message import ConsumerId
 
 BATCH_MAX: Final = 500
 """Maximum dead letters per batch. Each blocks the reactor for about 10 microseconds."""
@@ -36,48 +37,70 @@ JOBS_MAX: Final = 16
 POLL_INTERVAL_S: Final = 0.1
 """Interval between checks whether a job's batch has been applied, which takes about one commit."""
 
-LetterBatch: TypeAlias = "dict[int, DeadLetterEntry]"
-"""Dead letters by number, in processing order."""
+JobCommand: TypeAlias = ReplayDeadLetters | PurgeDeadLetters
 
 
-class DeadLetterJobAction(Protocol):
-    """Interface of a replay or purge job: it selects dead letters and builds their log commands."""
+@dataclass(eq=False)
+class DeadLetterJob:
+    """One background job that replays or purges dead letters, and its progress.
 
-    @property
-    def problem(self) -> str | None:
-        """Why the job failed to process some selected dead letters; None if it skipped none."""
-
-    def next_batch(self, after: int, limit: int) -> tuple[LetterBatch, int | None]:
-        """Examine up to `limit` dead letters from offset `after`.
-
-        Returns those that match, and the next offset or None at the end.
-        """
-
-    def build_commands(
-        self, batch: LetterBatch
-    ) -> list[ReplayDeadLetters] | list[PurgeDeadLetters]:
-        """Return the log commands that replay or purge a batch of dead letters."""
-
-    def is_applied(self, command: ReplayDeadLetters | PurgeDeadLetters, number: int) -> bool:
-        """Return whether the replay or purge `command` has taken effect on dead letter `number`."""
-
-
-class _DeadLetterJob(msgspec.Struct):
-    """Progress of one background job that replays or purges dead letters.
-
-    ``problem`` is the reason why it did not complete.
+    It processes those of `dead_letter_numbers` that still exist and pass `matches`. The list is
+    fixed when the job starts, so the job ends even if replayed dead letters fail again. A replay
+    goes to `target_consumer`, or else to each dead letter's own consumer.
     """
 
-    number: int
-    kind: str
-    work: DeadLetterJobAction
-    rate: float | None
-    commands: deque[ReplayDeadLetters | PurgeDeadLetters] = msgspec.field(default_factory=deque)
-    after: int | None = 0
-    done: int = 0
-    ended: bool = False
-    problem: str | None = None
+    kind: Literal["replay", "purge"]
+    ledger: Ledger
+    dead_letter_numbers: Sequence[int]
+    matches: Callable[[DeadLetterEntry], bool]
+    rate_per_s: float | None
+    target_consumer: ConsumerId | None = None
+
+    job_number: int = 0
+    unproposed: deque[JobCommand] = field(default_factory=deque)
+    examined_count: int = 0
+    done_count: int = 0
+    orphaned_count: int = 0  # not replayed because their consumer was removed
+    has_ended: bool = False
+    error: str | None = None
     timer: Timer | None = None
+
+    def queue_next_batch(self) -> None:
+        """Examine the next dead letters, and add the log commands for them to `unproposed`."""
+        size = (
+            BATCH_MAX if self.rate_per_s is None else max(1, min(BATCH_MAX, int(self.rate_per_s)))
+        )
+        numbers = self.dead_letter_numbers[self.examined_count : self.examined_count + size]
+        self.examined_count += len(numbers)
+        existing = filter(None, map(self.ledger.dead_letters.get, numbers))
+        batch = list(filter(self.matches, existing))
+        if self.kind == "replay":
+            self._queue_replay_per_consumer(batch)
+        elif batch:
+            numbers = tuple(sorted(letter.number for letter in batch))
+            self.unproposed.append(PurgeDeadLetters("operator", numbers))
+
+    def _queue_replay_per_consumer(self, batch: Sequence[DeadLetterEntry]) -> None:
+        by_target: dict[ConsumerId, list[int]] = {}
+        for letter in batch:
+            target = letter.consumer if self.target_consumer is None else self.target_consumer
+            if target not in self.ledger.consumers:
+                self.orphaned_count += 1
+            elif letter.state != "parked":  # a parked message is still being retried
+                by_target.setdefault(target, []).append(letter.number)
+        for target, numbers in by_target.items():
+            self.unproposed.append(ReplayDeadLetters(target, tuple(sorted(numbers))))
+
+    def has_taken_effect(self, command: JobCommand) -> bool:
+        """Return whether each of a command's dead letters is gone or queued for its replay.
+
+        A replayed one is gone once it was delivered, or failed again and got a new number.
+        """
+        return all(
+            isinstance(command, ReplayDeadLetters)
+            and (letter.state, letter.target) == ("replay", command.consumer)
+            for letter in filter(None, map(self.ledger.dead_letters.get, command.letters))
+        )
 
 
 class DeadLetterJobRunner:
@@ -88,121 +111,112 @@ class DeadLetterJobRunner:
     def __init__(self, clock: Clock, commands: OperatorCommandProposer) -> None:
         self._clock = clock
         self._commands = commands
-        self._jobs: dict[int, _DeadLetterJob] = {}
+        self._jobs: dict[int, DeadLetterJob] = {}
         self._last_number = 0
 
-    def start_job(self, kind: str, action: DeadLetterJobAction, *, rate: float | None) -> int:
-        """Start a job, limited to `rate` dead letters per second; return its number.
+    def start_job(self, job: DeadLetterJob) -> int:
+        """Start a job and return the number by which it is listed and stopped.
 
         Raises ChangeRefusedError if `JOBS_MAX` jobs are running.
         """
-        running = [job for job in self._jobs.values() if not job.ended]
+        running = [each for each in self._jobs.values() if not each.has_ended]
         if len(running) >= JOBS_MAX:
             raise ChangeRefusedError(
                 f"{len(running)} dead-letter jobs are already running; wait for one to finish, or stop one"
             )
-        ended = [job.number for job in self._jobs.values() if job.ended]
+        ended = [number for number, each in self._jobs.items() if each.has_ended]
         for number in ended[: max(0, len(ended) - JOBS_MAX + 1)]:
             del self._jobs[number]
-        self._last_number += 1
-        job = self._jobs[self._last_number] = _DeadLetterJob(self._last_number, kind, action, rate)
+        job.job_number = self._last_number = self._last_number + 1
+        self._jobs[job.job_number] = job
         self._run_next_job_step(job)
-        return job.number
+        return job.job_number
 
-    def describe_all(self) -> list[dict[str, Any]]:
+    def describe_jobs(self) -> list[dict[str, Any]]:
         """Return JSON-ready descriptions of the jobs, oldest first."""
         return [
             {
-                "order": job.number,
+                "order": job.job_number,
                 "kind": job.kind,
-                "rate": job.rate,
-                "done": job.done,
-                "ended": job.ended,
-                "problem": job.problem,
+                "rate": job.rate_per_s,
+                "done": job.done_count,
+                "ended": job.has_ended,
+                "problem": job.error,
             }
             for job in self._jobs.values()
         ]
 
-    def stop_job(self, number: int) -> None:
+    def stop_job(self, job_number: int) -> None:
         """Stop a job without undoing its work. Raises UnknownJobError."""
-        job = self._jobs.get(number)
+        job = self._jobs.get(job_number)
         if job is None:
             raise UnknownJobError(
-                f"job {number} does not exist on this node; jobs run on the node that started them"
+                f"job {job_number} does not exist on this node; jobs run on the node that started them"
             )
-        if not job.ended:
+        if not job.has_ended:
             self._finish_job(job, "stopped")
 
     def close(self) -> None:
         for job in self._jobs.values():
-            if not job.ended:
+            if not job.has_ended:
                 self._finish_job(job, "the node is shutting down")
 
-    def _run_next_job_step(self, job: _DeadLetterJob) -> None:
+    def _run_next_job_step(self, job: DeadLetterJob) -> None:
         """Propose the next command, schedule the next batch, or finish the job."""
         job.timer = None
-        if not job.commands and job.after is not None:
-            limit = BATCH_MAX if job.rate is None else max(1, min(BATCH_MAX, int(job.rate)))
-            batch, job.after = job.work.next_batch(job.after, limit)
-            job.commands.extend(job.work.build_commands(batch))
-        if job.commands:
-            self._propose_job_command(job, job.commands.popleft())
-        elif job.after is None:
-            self._finish_job(job, job.work.problem)
-        else:
+        if not job.unproposed:
+            job.queue_next_batch()
+        if job.unproposed:
+            self._propose_job_command(job, job.unproposed.popleft())
+        elif job.examined_count < len(job.dead_letter_numbers):
             job.timer = self._clock.callLater(0, self._run_next_job_step, job)
+        elif job.orphaned_count:
+            error = f"{job.orphaned_count} more were not replayed because their consumer was removed; choose another one with --to"
+            self._finish_job(job, error)
+        else:
+            self._finish_job(job, None)
 
-    def _propose_job_command(
-        self, job: _DeadLetterJob, command: ReplayDeadLetters | PurgeDeadLetters
-    ) -> None:
-        def is_done() -> bool:
-            return all(job.work.is_applied(command, number) for number in command.letters)
-
+    def _propose_job_command(self, job: DeadLetterJob, command: JobCommand) -> None:
+        name = f"order {job.job_number}"
         try:
-            name = f"order {job.number}"
-            self._commands.propose(name, command, lambda: job.ended or is_done())
+            self._commands.propose(
+                name, command, lambda: job.has_ended or job.has_taken_effect(command)
+            )
         except ChangeRefusedError as error:
             self._finish_job(job, str(error))
             return
-        self._poll_until_applied(job, command, is_done, self._clock.seconds())
+        self._poll_until_applied(job, command, self._clock.seconds())
 
     def _poll_until_applied(
-        self,
-        job: _DeadLetterJob,
-        command: ReplayDeadLetters | PurgeDeadLetters,
-        is_done: Callable[[], bool],
-        proposed_s: float,
+        self, job: DeadLetterJob, command: JobCommand, proposed_s: float
     ) -> None:
         """Poll until a batch's `command` is applied, then continue the job at its rate limit."""
         waited_s = self._clock.seconds() - proposed_s
         count = len(command.letters)
-        if is_done():
-            job.done += count
-            pace_s = 0.0 if job.rate is None else count / job.rate
-            job.timer = self._clock.callLater(
-                max(0.0, pace_s - waited_s), self._run_next_job_step, job
-            )
+        if job.has_taken_effect(command):
+            job.done_count += count
+            delay_s = 0.0 if job.rate_per_s is None else max(0.0, count / job.rate_per_s - waited_s)
+            job.timer = self._clock.callLater(delay_s, self._run_next_job_step, job)
         elif (
             isinstance(command, ReplayDeadLetters)
             and command.consumer not in self._commands.consumers
         ):
             self._finish_job(job, "the consumer was removed")
         elif waited_s >= PROPOSAL_TIMEOUT_S:
-            self._finish_job(
-                job, f"timed out after {PROPOSAL_TIMEOUT_S:g} s; repeat the command to continue"
-            )
+            error = f"timed out after {PROPOSAL_TIMEOUT_S:g} s; repeat the command to continue"
+            self._finish_job(job, error)
         else:
             job.timer = self._clock.callLater(
-                POLL_INTERVAL_S, self._poll_until_applied, job, command, is_done, proposed_s
+                POLL_INTERVAL_S, self._poll_until_applied, job, command, proposed_s
             )
 
-    def _finish_job(self, job: _DeadLetterJob, problem: str | None) -> None:
-        job.ended, job.problem = True, problem
+    def _finish_job(self, job: DeadLetterJob, error: str | None) -> None:
+        job.has_ended, job.error = True, error
         if job.timer is not None and job.timer.active():
             job.timer.cancel()
         job.timer = None
         self._log.info(
             "dead-letter job {order} ({kind}) ended after {done} messages{problem}",
-            order=job.number, kind=job.kind, done=job.done,
-            problem="" if problem is None else f"; {problem}",
+            order=job.job_number, kind=job.kind, done=job.done_count,
+            problem="" if error is None else f"; {error}",
         )  # fmt: skip

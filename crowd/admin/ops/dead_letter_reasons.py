@@ -31,17 +31,12 @@ class DeadLetterReasonCache:
         """
         ledger, samples_left, found = self._ledger, SAMPLES_MAX, {}
         for consumer in ledger.consumers:
-            cache_key = (
-                ledger.dead_letters.consumer_counters(consumer),
-                ledger.dead_letters.counts_by_state(consumer),
-            )
+            counts = ledger.dead_letters.counts_by_state(consumer)
+            cache_key = ledger.dead_letters.consumer_counters(consumer), counts
             known = self._cache.get(consumer)
             if samples_left and (known is None or known[0] != cache_key):
                 samples_left -= 1
-                known = (
-                    cache_key,
-                    self._count_reasons_in_sample(consumer) if cache_key[1]["dead"] else [],
-                )
+                known = cache_key, self._count_reasons_in_sample(consumer) if counts["dead"] else []
             if known is not None:
                 found[consumer] = known
         self._cache = found
@@ -50,7 +45,7 @@ class DeadLetterReasonCache:
     def _count_reasons_in_sample(self, consumer: ConsumerId) -> list[dict[str, Any]]:
         letters = self._ledger.dead_letters
         answers: dict[str, Counter[str]] = defaultdict(Counter)
-        for number in self._ledger.dead_letters.dead_letter_numbers_of(consumer, 0, LETTERS_MAX):
+        for number in letters.dead_letter_numbers_of(consumer, 0, LETTERS_MAX):
             letter = letters[number]
             if letter.state == "dead":
                 answers[letter.reason][str(letter.status) if letter.status else "no answer"] += 1

@@ -12,17 +12,17 @@ import msgspec
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.ops.consumers import consumer_ids_by_name, get_consumer_id_or_raise
+from crowd.admin.ops.dead_letter_jobs import DeadLetterJob
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
-from crowd.model.command import PurgeDeadLetters, ReplayDeadLetters
+from crowd.admin.ops.search_filter import dead_letter_has_state
 from crowd.model.errors import ChangeRefusedError, UnknownDeadLetterError
 from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
-    from crowd.admin.ops.dead_letter_jobs import DeadLetterJobRunner, LetterBatch
+    from crowd.admin.ops.dead_letter_jobs import DeadLetterJobRunner
     from crowd.admin.ops.search_filter import State
-    from crowd.ledger import Ledger
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId
@@ -60,6 +60,10 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     end: int = INTEGER_MAX
 
 
+DeadLetterSelection: TypeAlias = tuple[int, ...] | DeadLetterFilter
+"""The dead letters for a job: their numbers, or a filter that names a consumer."""
+
+
 class DeadLetterAdmin:
     """Lists dead letters and starts jobs that replay or purge them. Reactor thread only.
 
@@ -73,8 +77,8 @@ class DeadLetterAdmin:
         self._engine = engine
         self._ledger = engine.ledger
         self._jobs = jobs
-        self._waiting: list[Callable[[], None]] = []
-        engine.letter_hooks.append(self._on_payload_available)
+        self._payload_waiters: list[Callable[[], None]] = []
+        engine.letter_hooks.append(self._recheck_awaited_payloads)
 
     def list_dead_letter_page(
         self, selection: DeadLetterFilter, after: int, limit: int
@@ -108,25 +112,25 @@ class DeadLetterAdmin:
         Waits up to `FETCH_TIMEOUT_S` for a read from the disk or a fetch from a peer.
         """
         stored = self._engine.letters.get_or_load_payload(number)
-        if stored is not None or len(self._waiting) >= WAITING_MAX:
+        if stored is not None or len(self._payload_waiters) >= WAITING_MAX:
             return succeed(stored)
         fetched: Deferred[bytes | None] = Deferred()
 
         def check_payload() -> None:
             message = self._engine.letters.get_or_load_payload(number)
             if message is not None or self._clock.seconds() >= until_s:
-                self._waiting.remove(check_payload)
+                self._payload_waiters.remove(check_payload)
                 if timer.active():
                     timer.cancel()
                 fetched.callback(message)
 
         until_s = self._clock.seconds() + FETCH_TIMEOUT_S
-        self._waiting.append(check_payload)
+        self._payload_waiters.append(check_payload)
         timer = self._clock.callLater(FETCH_TIMEOUT_S, check_payload)
         return fetched
 
-    def _on_payload_available(self) -> None:
-        for waiter in list(self._waiting):
+    def _recheck_awaited_payloads(self) -> None:
+        for waiter in list(self._payload_waiters):
             waiter()
 
     def _dead_letter_to_json(self, letter: DeadLetterEntry) -> dict[str, Any]:
@@ -172,8 +176,7 @@ class DeadLetterAdmin:
             return (
                 (consumer_ids is None or letter.consumer in consumer_ids)
                 and selection.reason in {None, letter.reason}
-                and selection.state
-                in {None, letter.state, "dead" if letter.state == "dead" else "waiting"}
+                and dead_letter_has_state(letter.state, selection.state)
                 and selection.first <= letter.position < selection.end
                 and selection.since_us <= letter.created_us < selection.until_us
             )
@@ -181,7 +184,7 @@ class DeadLetterAdmin:
         return matches
 
     def start_replay_job(
-        self, letters: tuple[int, ...] | DeadLetterFilter, *, to: str | None, rate: float | None
+        self, letters: DeadLetterSelection, *, to: str | None, rate: float | None
     ) -> int:
         """Start a job that redelivers dead letters; return its number.
 
@@ -189,22 +192,24 @@ class DeadLetterAdmin:
         """
         require_cluster_bootstrapped(self._ledger)
         target = None if to is None else get_consumer_id_or_raise(self._ledger, to)
-        if isinstance(letters, DeadLetterFilter):
-            if target is None:
-                self._require_consumer_not_removed(letters)
-        else:
+        if not isinstance(letters, DeadLetterFilter):
             for number in letters:
                 self._require_replayable(self._get_dead_letter_or_raise(number), target)
-        work = _ReplayJobAction(self._select_dead_letters_for_job(letters), self._ledger, target)
-        return self._jobs.start_job("replay", work, rate=rate)
+        elif target is None:
+            assert letters.consumer is not None
+            if (
+                not consumer_ids_by_name(self._ledger, letters.consumer)
+                & self._ledger.consumers.keys()
+            ):
+                raise ChangeRefusedError(
+                    f'consumer {letters.consumer} was removed; choose another one with --to ("to" in the API)'
+                )
+        return self._start_job("replay", letters, rate, target)
 
-    def start_purge_job(
-        self, letters: tuple[int, ...] | DeadLetterFilter, *, rate: float | None
-    ) -> int:
+    def start_purge_job(self, letters: DeadLetterSelection, *, rate: float | None) -> int:
         """Start a job that permanently deletes dead letters; return its number."""
         require_cluster_bootstrapped(self._ledger)
-        work = _PurgeJobAction(self._select_dead_letters_for_job(letters), self._ledger)
-        return self._jobs.start_job("purge", work, rate=rate)
+        return self._start_job("purge", letters, rate, None)
 
     def _require_replayable(self, letter: DeadLetterEntry, target: ConsumerId | None) -> None:
         if letter.state == "parked":
@@ -217,108 +222,23 @@ class DeadLetterAdmin:
                 'was removed; choose another one with --to ("to" in the API)'
             )
 
-    def _require_consumer_not_removed(self, selection: DeadLetterFilter) -> None:
-        assert selection.consumer is not None
-        consumer_ids_by_name(self._ledger, selection.consumer)
-        if self._ledger.consumer_id(selection.consumer) is None:
-            raise ChangeRefusedError(
-                f'consumer {selection.consumer} was removed; choose another one with --to ("to" in the API)'
-            )
-
-    def _select_dead_letters_for_job(
-        self, letters: tuple[int, ...] | DeadLetterFilter
-    ) -> _DeadLetterSelection:
-        if not isinstance(letters, DeadLetterFilter):
-            known = (
-                (self._get_dead_letter_or_raise(number).position, number) for number in letters
-            )
-            return _DeadLetterSelection(self._ledger, [number for _, number in sorted(known)])
-        # Default to dead letters, so that those still awaiting delivery are left alone.
-        selection = msgspec.structs.replace(letters, state=letters.state or "dead")
-        assert selection.consumer is not None, "a dead-letter job's filter must name a consumer"
-        numbers = self._ledger.dead_letters.dead_letter_numbers_by_position(
-            consumer_ids_by_name(self._ledger, selection.consumer)
-        )
-        return _DeadLetterSelection(self._ledger, numbers, self._build_filter_predicate(selection))
-
-
-class _DeadLetterSelection:
-    """The dead letters that a job selected, sorted by message position for ordered redelivery.
-
-    The list is fixed when the job starts, so the job ends even if replayed dead letters fail again.
-    """
-
-    def __init__(
-        self, ledger: Ledger, numbers: Sequence[int],
-        matches: Callable[[DeadLetterEntry], bool] = lambda _: True,
-    ) -> None:  # fmt: skip
-        self._ledger = ledger
-        self._numbers = numbers
-        self._matches = matches
-
-    def next_batch(self, after: int, limit: int) -> tuple[LetterBatch, int | None]:
-        through = after + limit
-        found = (
-            (number, self._ledger.dead_letters.get(number))
-            for number in self._numbers[after:through]
-        )
-        batch = {number: letter for number, letter in found if letter and self._matches(letter)}
-        return batch, through if through < len(self._numbers) else None
-
-
-class _ReplayJobAction:
-    """Job action that redelivers dead letters to `target`, or else to their original consumer."""
-
-    def __init__(
-        self, source: _DeadLetterSelection, ledger: Ledger, target: ConsumerId | None
-    ) -> None:
-        self.next_batch = source.next_batch
-        self._ledger = ledger
-        self._target = target
-        self._orphaned = 0
-
-    @property
-    def problem(self) -> str | None:
-        if not self._orphaned:
-            return None
-        return f"{self._orphaned} more were not replayed because their consumer was removed; choose another one with --to"
-
-    def build_commands(self, batch: LetterBatch) -> list[ReplayDeadLetters]:
-        """Return one command per consumer. Parked messages are skipped: they are still retried."""
-        by_target: dict[ConsumerId, list[int]] = {}
-        for number, letter in batch.items():
-            target = letter.consumer if self._target is None else self._target
-            if target not in self._ledger.consumers:
-                self._orphaned += 1
-            elif letter.state != "parked":
-                by_target.setdefault(target, []).append(number)
-        return [
-            ReplayDeadLetters(consumer=target, letters=tuple(sorted(numbers)))
-            for target, numbers in by_target.items()
-        ]
-
-    def is_applied(self, command: ReplayDeadLetters | PurgeDeadLetters, number: int) -> bool:
-        """Return whether a dead letter is queued for the target, or no longer exists.
-
-        It no longer exists if it was delivered, or failed again and became a new dead letter.
-        """
-        assert isinstance(command, ReplayDeadLetters)
-        letter = self._ledger.dead_letters.get(number)
-        if letter is None:
-            return True
-        return letter.state == "replay" and letter.target == command.consumer
-
-
-class _PurgeJobAction:
-    problem = None
-
-    def __init__(self, source: _DeadLetterSelection, ledger: Ledger) -> None:
-        self.next_batch = source.next_batch
-        self._ledger = ledger
-
-    def build_commands(self, batch: LetterBatch) -> list[PurgeDeadLetters]:
-        return [PurgeDeadLetters(reason="operator", letters=tuple(sorted(batch)))] if batch else []
-
-    def is_applied(self, command: ReplayDeadLetters | PurgeDeadLetters, number: int) -> bool:
-        del command
-        return number not in self._ledger.dead_letters
+    def _start_job(
+        self,
+        kind: Literal["replay", "purge"],
+        letters: DeadLetterSelection,
+        rate_per_s: float | None,
+        target: ConsumerId | None,
+    ) -> int:
+        """Start a job on dead letters in message order, so that redelivery keeps that order."""
+        if isinstance(letters, DeadLetterFilter):
+            assert letters.consumer is not None, "a dead-letter job's filter must name a consumer"
+            consumer_ids = consumer_ids_by_name(self._ledger, letters.consumer)
+            numbers = self._ledger.dead_letters.dead_letter_numbers_by_position(consumer_ids)
+            # Default to dead letters, so that those still awaiting delivery are left alone.
+            criteria = msgspec.structs.replace(letters, state=letters.state or "dead")
+        else:
+            numbers = sorted(letters, key=lambda n: (self._get_dead_letter_or_raise(n).position, n))
+            criteria = DeadLetterFilter()
+        matches = self._build_filter_predicate(criteria)
+        job = DeadLetterJob(kind, self._ledger, numbers, matches, rate_per_s, target)
+        return self._jobs.start_job(job)

@@ -60,7 +60,7 @@ class OperatorCommandProposer:
 
     def propose(
         self,
-        name: str,
+        proposal_name: str,
         command: ApplyConfig
         | PauseOrResumeConsumer
         | ReplayDeadLetters
@@ -73,7 +73,7 @@ class OperatorCommandProposer:
         """Propose `command` until it is applied, `is_redundant` is true or it times out.
 
         Returns the request id, for `Ledger.has_applied_request`. Replaces any pending proposal with
-        the same `name`. Raises ChangeRefusedError if the command is invalid, or a member would not
+        the same `proposal_name`. Raises ChangeRefusedError if the command is invalid, or a member would not
         understand it.
         """
         request = OperatorRequest(self._rng.randbytes(REQUEST_ID_BYTES), command)
@@ -92,5 +92,5 @@ class OperatorCommandProposer:
                 or is_redundant()
             )
 
-        self._engine.housekeeper.propose_until(name, done, lambda: request)
+        self._engine.housekeeper.propose_until(proposal_name, done, lambda: request)
         return request.request_id

@@ -1,4 +1,4 @@
-"""Risks that an operator must see before confirming a replay, for the CLI and the dashboard."""
+"""Warnings that an operator must see before old messages are redelivered to a consumer."""
 
 from __future__ import annotations
 
@@ -8,25 +8,22 @@ from crowd.model.units import format_count
 
 
 class ReplayRisks(msgspec.Struct, frozen=True):
-    """Risks of a replay: first-time deliveries, overwriting newer state, and incomplete history.
-
-    Attributes:
-        new: Replayed messages that the consumer never received.
-        maybe_new: Replayed messages from before its routes last changed, which may be new to it.
-        later: Messages that it has received since the first replayed one, and that are not replayed.
-        is_estimate: Whether a text filter has yet to be applied. It lowers `new` and raises `later`.
-        is_ordered: Whether the consumer has an ``order``.
-        is_truncated: Whether the period starts before the oldest message that can be replayed.
-        has_filter: Whether the consumer has ``only`` or ``unless``.
-    """
+    """What can go wrong when old messages are redelivered (replayed) to a consumer."""
 
     new: int
+    """Replayed messages that the consumer never received."""
     maybe_new: int
+    """Replayed messages from before the consumer's routes last changed, which may be new to it."""
     later: int
+    """Messages that the consumer received after the first replayed one, and that are not replayed."""
     is_estimate: bool
+    """Whether a text filter has yet to be applied. It lowers `new` and raises `later`."""
     is_ordered: bool
+    """Whether the consumer receives its messages in order."""
     is_truncated: bool
+    """Whether the time range starts before the oldest message that can be replayed."""
     has_filter: bool = False
+    """Whether the consumer's configuration filters its messages."""
 
     def warnings(self, consumer: str) -> list[str]:
         found = []

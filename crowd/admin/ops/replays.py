@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_left, bisect_right
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
@@ -75,24 +76,21 @@ class ReplayRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     text: str | None = None
 
 
+@dataclass(frozen=True)
 class ReplayAdmin:
     """Previews, starts, controls and describes replays. Reactor thread only.
 
     Invalid requests raise ValueError or ChangeRefusedError. Methods return as soon as the change is
     proposed; `describe_all` shows whether it took effect.
+
+    `rng` generates the names of replays, and `searches` counts a text filter's matches.
     """
 
-    def __init__(
-        self, engine: Engine, commands: OperatorCommandProposer,
-        progress: Callable[[], Iterable[DeliveryProgress]], rng: random.Random,
-        searches: SearchManager | None = None,
-    ) -> None:  # fmt: skip
-        """Use `rng` to name replays, and `searches` to count a text filter's matches."""
-        self._searches = searches
-        self._engine = engine
-        self._commands = commands
-        self._progress = progress
-        self._rng = rng
+    engine: Engine
+    commands: OperatorCommandProposer
+    delivery_progress: Callable[[], Iterable[DeliveryProgress]]
+    rng: random.Random
+    searches: SearchManager | None = None
 
     def preview_and_count_text_matches(self, request: ReplayRequest) -> Deferred[dict[str, Any]]:
         """Fire with a replay's size and risks, counting the text filter's matches if time allows."""
@@ -102,7 +100,7 @@ class ReplayAdmin:
             return succeed(found)
 
         def add_text_match_count(matches: list[int] | None) -> dict[str, Any]:
-            if matches is None or self._engine.ledger.consumer_id(request.consumer) is None:
+            if matches is None or self.engine.ledger.consumer_id(request.consumer) is None:
                 return found
             sending_s = len(matches) / parse_rate_per_s(found["rate"])
             return found | self._assess_replay_risks(request, definition, matches) | {
@@ -110,15 +108,14 @@ class ReplayAdmin:
                 "takes_s": max(sending_s, found["messages"] / SCANNED_PER_S),
             }  # fmt: skip
 
-        return self._find_positions_containing_text(definition, request.text).addCallback(
-            add_text_match_count
-        )
+        matches = self._find_positions_containing_text(definition, request.text)
+        return matches.addCallback(add_text_match_count)
 
     def _find_positions_containing_text(
         self, definition: ConsumerDefinition, text: str
     ) -> Deferred[list[int] | None]:
         """Fire with the replay's positions whose messages contain `text`; None on timeout."""
-        ledger, routes = self._engine.ledger, definition.routes
+        ledger, routes = self.engine.ledger, definition.routes
         after = ledger.build_dry_run_consumer(definition).watermark
         last = options.REPLAY_THROUGH.value_in(definition)
         assert last is not None, "a replay has an end"
@@ -142,17 +139,15 @@ class ReplayAdmin:
 
         until_us = self._read_accepted_time_us(last) + 1
         criteria = SearchCriteria(text=text, until_us=until_us, after=after)
-        searches = self._searches
-        if searches is None or not searches.start_search(
+        search = self.searches and self.searches.try_start_search(
             criteria, COUNTED_MAX, COUNT_TIMEOUT_S, on_line
-        ):
-            return succeed(None)
-        return done
+        )
+        return done if search else succeed(None)
 
     def start(self, request: ReplayRequest) -> dict[str, Any]:
         """Propose a replay; return its name and its preview."""
         definition = self._build_replay_definition(request)
-        if self._engine.backpressure.is_disk_nearly_full:
+        if self.engine.backpressure.is_disk_nearly_full:
             raise ChangeRefusedError(
                 "cannot start a replay: the disk is nearly full, and a replay delays log compaction; free up disk space first"
             )
@@ -161,23 +156,19 @@ class ReplayAdmin:
             raise ChangeRefusedError(
                 f"nothing to replay: the log has no messages from that period that {request.consumer} has already processed"
             )
-        command = ApplyConfig(self._engine.member.node, NO_FILE_HASH, (), (definition,))
-        self._commands.propose(f"definition of {definition.name}", command)
+        command = ApplyConfig(self.engine.member.node, NO_FILE_HASH, (), (definition,))
+        self.commands.propose(f"definition of {definition.name}", command)
         return {"name": definition.name, **preview}
 
     def pause_or_resume(self, name: str, action: Literal["pause", "resume"]) -> None:
         """Propose pausing or resuming a replay. Raises UnknownConsumerError."""
         replay = self._get_replay_or_raise(name)
-        self._commands.propose(
-            f"control of {name}", PauseOrResumeConsumer(consumer=replay.id, action=action)
-        )
+        self.commands.propose(f"control of {name}", PauseOrResumeConsumer(replay.id, action))
 
     def cancel(self, name: str) -> dict[str, Any]:
         """Propose cancelling a replay; return the unsent count and a request to replay the rest."""
         replay = self._get_replay_or_raise(name)
-        self._commands.propose(
-            f"removal of {name}", RemoveConsumer(consumer=replay.id, backlog="drop")
-        )
+        self.commands.propose(f"removal of {name}", RemoveConsumer(replay.id, backlog="drop"))
         return {
             "left": replay.backlog,
             "again": {
@@ -191,7 +182,8 @@ class ReplayAdmin:
         }
 
     def _get_replay_or_raise(self, name: str) -> Consumer:
-        found = {known.definition.name: known for known in self._all_replays()}
+        consumers = self.commands.consumers.values()
+        found = {each.definition.name: each for each in consumers if each.replay_of is not None}
         if name not in found:
             names = ", ".join(found) or "none"
             raise UnknownConsumerError(
@@ -199,13 +191,9 @@ class ReplayAdmin:
             )
         return found[name]
 
-    def _all_replays(self) -> list[Consumer]:
-        known = self._commands.consumers.values()
-        return [each for each in known if each.replay_of is not None]
-
     def _build_replay_definition(self, request: ReplayRequest) -> ConsumerDefinition:
-        ledger = self._engine.ledger
-        consumer = self._commands.consumers[get_consumer_id_or_raise(ledger, request.consumer)]
+        ledger = self.engine.ledger
+        consumer = self.commands.consumers[get_consumer_id_or_raise(ledger, request.consumer)]
         if consumer.replay_of is not None:
             raise ChangeRefusedError(
                 f"{request.consumer} is a replay, not a consumer; specify the consumer {consumer.replay_of}"
@@ -220,11 +208,9 @@ class ReplayAdmin:
             raise ChangeRefusedError(
                 f"{request.consumer} subscribes to only some of these routes; replay subscribed and other routes separately"
             )
-        first = (
-            ledger.last_position_too_old_to_replay + 1
-            if request.since is None
-            else self._position_for_id_or_time(request.since)
-        )
+        first = ledger.last_position_too_old_to_replay + 1
+        if request.since is not None:
+            first = self._position_for_id_or_time(request.since)
         # Stop before the pending messages, which are delivered anyway, unless the routes are ones
         # that the consumer does not subscribe to.
         last = int(ledger.last_position if is_subscribed == {0} else consumer.last_settled_position)
@@ -233,12 +219,10 @@ class ReplayAdmin:
         if last < 1:
             first, last = 2, 1  # an empty range
         routes = tuple(request.routes) or consumer.definition.routes
-        own = consumer.definition.rate or DEFAULT_RATE
-        rate = (
-            normalize_rate_unit(request.rate)
-            if request.rate
-            else min(own, DEFAULT_RATE, key=parse_rate_per_s)
-        )
+        if request.rate:
+            rate = normalize_rate_unit(request.rate)
+        else:
+            rate = min(consumer.definition.rate or DEFAULT_RATE, DEFAULT_RATE, key=parse_rate_per_s)
         return build_replay_consumer(
             consumer.definition, self._generate_replay_name(request.consumer), routes, rate, Position(max(1, first)),
             Position(last), _validate_filter_text(request.text),
@@ -246,21 +230,19 @@ class ReplayAdmin:
 
     def _generate_replay_name(self, consumer: str) -> str:
         """Return an unused replay name. It is random because other nodes also generate names."""
-        ledger = self._engine.ledger
+        ledger = self.engine.ledger
         known = {each.name for each in ledger.removed_consumers.values()}
         while True:
-            name = f"{consumer}{NAME_INFIX}{self._rng.randrange(16**4):04x}"
+            name = f"{consumer}{NAME_INFIX}{self.rng.randrange(16**4):04x}"
             if name not in known and ledger.consumer_id(name) is None:
                 return name
 
     def _build_replay_preview(
         self, request: ReplayRequest, definition: ConsumerDefinition
     ) -> dict[str, Any]:
-        ledger = self._engine.ledger
-        replay, rate = (
-            ledger.build_dry_run_consumer(definition),
-            definition.rate or DEFAULT_RATE,
-        )
+        ledger = self.engine.ledger
+        replay = ledger.build_dry_run_consumer(definition)
+        rate = definition.rate or DEFAULT_RATE
         has_messages = bool(replay.backlog)
         return {
             "consumer": replay.replay_of,
@@ -280,33 +262,32 @@ class ReplayAdmin:
         self,
         request: ReplayRequest,
         definition: ConsumerDefinition,
-        matches: list[int] | None = None,
+        text_match_positions: list[int] | None = None,
     ) -> dict[str, Any]:
-        """Return a replay's risks as JSON. `matches` are the positions that pass its text filter."""
-        ledger = self._engine.ledger
+        """Return, as JSON, a replay's counts of first-time and omitted messages, with warnings."""
+        ledger = self.engine.ledger
         consumer = ledger.consumers[get_consumer_id_or_raise(ledger, request.consumer)]
         last = options.REPLAY_THROUGH.value_in(definition) or 0
-        first = matches[0] if matches else ledger.build_dry_run_consumer(definition).watermark + 1
+        first = (
+            text_match_positions[0]
+            if text_match_positions
+            else ledger.build_dry_run_consumer(definition).watermark + 1
+        )
 
         def count_replayed_up_to(position: int) -> int:
-            if matches is not None:
-                return bisect_right(matches, position)
+            if text_match_positions is not None:
+                return bisect_right(text_match_positions, position)
             return self._count_replayable_messages(
                 consumer, definition.routes, first, min(position, last)
             )
 
         # `_build_replay_definition` allows only routes that the consumer subscribes to, or only others.
-        is_foreign = bool(
-            request.routes
-        ) and not consumer.route_mask & ledger.route_bitmask_for_paths(request.routes)
+        requested_mask = ledger.route_bitmask_for_paths(request.routes)
+        is_foreign = bool(request.routes) and not consumer.route_mask & requested_mask
         replayed = count_replayed_up_to(last)
         before_it_existed = count_replayed_up_to(consumer.from_position)
-        maybe_new = (
-            count_replayed_up_to(
-                max(consumer.from_position, consumer.position_of_last_route_change)
-            )
-            - before_it_existed
-        )
+        routes_changed_at = max(consumer.from_position, consumer.position_of_last_route_change)
+        maybe_new = count_replayed_up_to(routes_changed_at) - before_it_existed
         new = replayed - maybe_new if is_foreign else before_it_existed
         own_first = max(first, consumer.from_position + 1)
         had = self._count_replayable_messages(
@@ -316,7 +297,7 @@ class ReplayAdmin:
             new=new,
             maybe_new=maybe_new,
             later=had - (0 if is_foreign else replayed - before_it_existed) if replayed else 0,
-            is_estimate=request.text is not None and matches is None,
+            is_estimate=request.text is not None and text_match_positions is None,
             is_ordered=consumer.definition.order != "none",
             is_truncated=self._predates_replayable_messages(request.since),
             has_filter=options.message_filter_of(definition) is not None,
@@ -338,32 +319,30 @@ class ReplayAdmin:
         replay = build_replay_consumer(
             consumer.definition, "count", routes, DEFAULT_RATE, Position(first), Position(last)
         )
-        return self._engine.ledger.build_dry_run_consumer(replay).backlog
+        return self.engine.ledger.build_dry_run_consumer(replay).backlog
 
     def _predates_replayable_messages(self, since: str | None) -> bool:
         """Return whether `since`, a time or message id, predates the oldest replayable message."""
-        ledger = self._engine.ledger
+        ledger = self.engine.ledger
         if since is None or not ledger.last_position_too_old_to_replay:
             return False
         try:
-            return (
-                ledger.ids.position_for_id(since) or 0
-            ) <= ledger.last_position_too_old_to_replay
+            position = ledger.ids.position_for_id(since) or 0
         except ValueError:  # `since` is a time, not an id
-            return parse_iso_time_us(since) < (
-                self._oldest_replayable_time_us or ledger.log_time_us
-            )
+            oldest_us = self._oldest_replayable_time_us or ledger.log_time_us
+            return parse_iso_time_us(since) < oldest_us
+        return position <= ledger.last_position_too_old_to_replay
 
     @property
     def _oldest_replayable_time_us(self) -> int | None:
         """The acceptance time of the oldest replayable message, or None if there is none."""
-        ledger = self._engine.ledger
+        ledger = self.engine.ledger
         first = ledger.last_position_too_old_to_replay + 1
         return self._read_accepted_time_us(first) if first <= ledger.last_position else None
 
     def _position_for_id_or_time(self, text: str) -> int:
         """Return the position of a message id, or the first position at or after a time."""
-        ledger = self._engine.ledger
+        ledger = self.engine.ledger
         try:
             position = ledger.ids.position_for_id(text)
         except ValueError:
@@ -377,8 +356,8 @@ class ReplayAdmin:
 
     def _read_accepted_time_us(self, position: int) -> int:
         """Read a message's acceptance time from the log, in microseconds since 1970."""
-        journal = self._engine.journal
-        index = self._engine.ledger.locate_message(Position(position)).index
+        journal = self.engine.journal
+        index = self.engine.ledger.locate_message(Position(position)).index
         if index < journal.first_index:
             raise ChangeRefusedError(
                 "that message is older than the first entry in this node's log; run the command against the leader"
@@ -386,19 +365,19 @@ class ReplayAdmin:
         try:
             command, _, _ = journal.entry(index)
         except CorruptEntryError as error:
-            self._engine.repairs.on_corrupt_entry(error)
+            self.engine.repairs.on_corrupt_entry(error)
             raise ChangeRefusedError(
                 "a log entry is corrupt and is being repaired from a peer; retry in a few seconds"
             ) from None
         return split_time_and_command(command, len(REGULAR))[0]
 
     def _message_id(self, position: int) -> str:
-        return self._engine.ledger.ids.id_for_position(Position(position))
+        return self.engine.ledger.ids.id_for_position(Position(position))
 
     def describe_all(self) -> dict[str, Any]:
         """Return JSON-ready descriptions of the current and the recently ended replays."""
-        delivering = {progress.consumer: progress for progress in self._progress()}
-        ledger = self._engine.ledger
+        delivering = {progress.consumer: progress for progress in self.delivery_progress()}
+        ledger = self.engine.ledger
         active = [each for each in ledger.consumers.values() if each.replay_of is not None]
         ended = [each for each in ledger.removed_consumers.values() if NAME_INFIX in each.name]
         return {
@@ -426,7 +405,7 @@ class ReplayAdmin:
             "state": state,
             "messages": messages,
             "left": replay.backlog,
-            "dead": self._engine.ledger.dead_letters.counts_by_state(replay.id)["dead"],
+            "dead": self.engine.ledger.dead_letters.counts_by_state(replay.id)["dead"],
             "rate": replay.definition.rate,
             "routes": replay.definition.routes,
             "text": options.REPLAY_TEXT.value_in(replay.definition),

@@ -1,6 +1,6 @@
 """Message search over this node's log and dead-letter queue, for `crowd find`.
 
-A child process (`crowd.admin.ops.search_process`) scans the log files one extent at a time, so the
+A child process (`crowd.admin.ops.search_process`) scans the log files one range at a time, so the
 reactor stays free. There is no search index, and any node can search, leader or not.
 
 Results are in position order. A dead letter whose message is still in the log is found there. Dead
@@ -23,6 +23,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from crowd.admin.ops.consumers import consumer_ids_by_name
+from crowd.admin.ops.search_filter import dead_letter_has_state
 from crowd.admin.ops.search_process import SearchRequest, SearchResult
 from crowd.model.command import Index
 from crowd.model.errors import CorruptEntryError, StorageFailedError
@@ -36,10 +37,10 @@ if TYPE_CHECKING:
 
     from crowd.admin.ops.dead_letters import DeadLetterAdmin
     from crowd.admin.ops.search_filter import MessageSummary, SearchCriteria
+    from crowd.admin.ops.search_process import MatchingMessage
     from crowd.ledger import Ledger
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.clock import Clock
-    from crowd.model.message import ConsumerId
     from crowd.replica.engine import Engine
 
 EXTENT_BYTES: Final = 4 << 20
@@ -64,6 +65,10 @@ _LETTER_STATES: Final = frozenset({"dead", "parked", "replay"})
 
 ConsumerState: TypeAlias = tuple[str, str, int | None]
 """A consumer's name, a message's state for that consumer, and its dead-letter number if any."""
+
+
+LineWriter: TypeAlias = "Callable[[bytes | None], None]"
+"""Receives each JSON line of a search's output, and finally None."""
 
 
 class _SearchEndedError(Exception):
@@ -98,7 +103,11 @@ def delivery_states_to_json(states: list[ConsumerState]) -> list[dict[str, Any]]
 
 
 class MessageSearch:
-    """One running search of stored messages. It passes JSON lines to `emit`, and None at the end."""
+    """One running search of stored messages, which writes up to `limit` results as JSON lines.
+
+    `spawn` starts the child process and returns a function that kills it. The constructor raises
+    UnknownConsumerError.
+    """
 
     _log = Logger()
 
@@ -110,36 +119,35 @@ class MessageSearch:
         spawn: Callable[[HelperProcessConnection], Callable[[], None]],
         criteria: SearchCriteria,
         limit: int,
-        emit: Callable[[bytes | None], None],
+        write_line: LineWriter,
     ) -> None:
-        """Prepare the search. Raises UnknownConsumerError."""
         self._clock, self._engine, self._letters = clock, engine, letters
         self._ledger = ledger = engine.ledger
         self._spawn, self._criteria = spawn, criteria
-        self._hits_left, self._emit = limit, emit
-        self._consumers, self._removed = self._select_consumer_ids()
+        self._hits_left, self._write_line = limit, write_line
+        self._consumers, self._removed_consumers = (
+            list(ledger.consumers),
+            list(ledger.removed_consumers),
+        )
+        if criteria.consumer is not None:
+            ids = consumer_ids_by_name(ledger, criteria.consumer)
+            self._consumers = sorted(ids & ledger.consumers.keys())
+            self._removed_consumers = sorted(ids & ledger.removed_consumers.keys())
         has_consumers = bool(self._consumers or criteria.consumer is None)
         self._scans_log = has_consumers and criteria.state not in _LETTER_STATES
         self._window_hits: deque[dict[str, Any]] = deque(maxlen=limit)  # only for `newest_first`
         self._letter_numbers: list[int] = []
         self._letter_cursor = 0  # index into `_letter_numbers`
+        # The last position searched outside the log, and the last one searched anywhere.
         self._letters_through = self._through = criteria.after
         self._last_position: int = max(0, min(ledger.last_position, criteria.before - 1))
-        self._log_from = self._log_from_us = self._through_us = self._unread = 0
-        self._link: Any = None
-        self._kill: Callable[[], None] = lambda: None
-        self._end: tuple[str, str] | None = None
+        self._log_start = self._log_from_us = self._through_us = self._unreadable_count = 0
+        self._process: Any = None
+        self._kill_process: Callable[[], None] = lambda: None
+        self._ending: tuple[str, str] | None = None
         self._waiter: Deferred[Any] | None = None
         self._paused = self._is_yielding = self._has_client = False
         self._slice_s = self._reported_s = 0.0
-
-    def _select_consumer_ids(self) -> tuple[list[ConsumerId], list[ConsumerId]]:
-        """Return the ids of the selected consumers: the current ones and the removed ones."""
-        ledger, name = self._ledger, self._criteria.consumer
-        if name is None:
-            return list(ledger.consumers), list(ledger.removed_consumers)
-        ids = consumer_ids_by_name(ledger, name)
-        return sorted(ids & ledger.consumers.keys()), sorted(ids & ledger.removed_consumers.keys())
 
     def start(self, timeout_s: float) -> Deferred[None]:
         """Start the search; return a Deferred that fires when it ends."""
@@ -150,21 +158,21 @@ class MessageSearch:
         def on_finished(result: Any) -> None:
             if timeout.active():
                 timeout.cancel()
-            self._kill()
+            self._kill_process()
             if isinstance(result, Failure) and not isinstance(result.value, _SearchEndedError):
                 self._log.failure("search failed", failure=result)
-                self._end = "broken", "internal error; see the node's log"
+                self._ending = "broken", "internal error; see the node's log"
             if self._has_client:
                 self._has_client = False
-                self._emit_progress(*(self._end or ("all", "")))
-                self._emit(None)
+                self._emit_progress(*(self._ending or ("all", "")))
+                self._write_line(None)
 
         return running.addBoth(on_finished)
 
     def end_search_early(self, reason: str, problem: str = "") -> None:
         """Stop the search. `reason` is ``time`` (timeout), ``limit`` (results) or ``broken``."""
-        if self._end is None:
-            self._end = reason, problem
+        if self._ending is None:
+            self._ending = reason, problem
             self._resume_search_coroutine(None)
 
     def cancel(self) -> None:
@@ -189,7 +197,7 @@ class MessageSearch:
         self._waiter = waiter
         start_operation()
         value = await waiter
-        if self._end is not None:
+        if self._ending is not None:
             raise _SearchEndedError
         self._slice_s = self._clock.seconds()
         return value
@@ -221,22 +229,21 @@ class MessageSearch:
 
     async def _run(self) -> None:
         await self._sleep(0)
-        self._link = HelperProcessConnection(
+        self._process = HelperProcessConnection(
             self._resume_search_coroutine, self._on_search_process_exited, SearchResult
         )
         try:
-            self._kill = self._spawn(self._link)
+            self._kill_process = self._spawn(self._process)
         except OSError as error:
-            raise self._end_search_with_error(
-                f"cannot start the search process: {error}"
-            ) from error
-        self._log_from = first = self._first_readable_position()
+            problem = f"cannot start the search process: {error}"
+            raise self._end_search_with_error(problem) from error
+        self._log_start = first = self._first_readable_position()
         self._load_dead_letter_numbers()
         if first <= self._ledger.last_position:
             index = self._ledger.locate_message(Position(first)).index
             await self._wait_until_durable(index)
             if index >= self._engine.journal.first_index:
-                self._log_from_us = (await self._search_log_extent(index, 0, index)).from_us
+                self._log_from_us = (await self._search_log_entries(index, 0, index)).from_us
         if self._criteria.newest_first:
             await self._search_newest_first()
         else:
@@ -259,19 +266,18 @@ class MessageSearch:
     async def _search_oldest_first(self) -> None:
         if self._scans_log:
             earliest = self._ledger.position_before_time(self._criteria.since_us)
-            after = max(self._through, earliest, self._log_from - 1)
+            after = max(self._through, earliest, self._log_start - 1)
             while span := await self._next_position_range_to_scan(after):
-                if await self._scan_position_range(*span):
+                if await self._scan_log_until_past_time_range(*span):
                     break
                 after = span[1]
-        await self._search_dead_letters(self._last_position + 1)
+        await self._search_messages_outside_log(self._last_position + 1)
         self._through = self._last_position
 
     def _first_readable_position(self) -> int:
-        """Return the lowest position that can be read from this node's log.
+        """Return the sequence number of the oldest message that is still in this node's log files.
 
-        The ledger forgets positions in chunks, so it may still know some that compaction has
-        removed.
+        The position index is trimmed in chunks, so it may still list compacted messages.
         """
         ledger, first_index = self._ledger, Index(self._engine.journal.first_index)
         first = Position(ledger.position_index.first)
@@ -279,11 +285,11 @@ class MessageSearch:
             return ledger.position_index.first_position_from_log_location(first_index, 0)
         return first
 
-    def _fall_back_to_dead_letters(self) -> None:
+    def _handle_log_compaction(self) -> None:
         """If the log was compacted during the search, search the lost range in the dead letters."""
         first = self._first_readable_position()
-        if first > self._log_from:
-            self._log_from = first
+        if first > self._log_start:
+            self._log_start = first
             self._letters_through = max(self._letters_through, self._through)
             self._load_dead_letter_numbers()
 
@@ -291,7 +297,7 @@ class MessageSearch:
         self._letter_cursor = 0
         if self._criteria.state not in {"delivered", "rejected"}:
             self._letter_numbers = self._ledger.dead_letters.dead_letter_numbers_by_position(
-                [*self._consumers, *self._removed]
+                [*self._consumers, *self._removed_consumers]
             )
 
     async def _wait_until_durable(self, index: int) -> None:
@@ -321,27 +327,27 @@ class MessageSearch:
             last = position
         return positions[0], last
 
-    async def _scan_position_range(self, first: int, last: int) -> bool:
+    async def _scan_log_until_past_time_range(self, first: int, last: int) -> bool:
         """Search messages `first` to `last`; return True if later ones are past the time range."""
         ledger, journal = self._ledger, self._engine.journal
-        self._fall_back_to_dead_letters()
-        first = max(first, self._log_from)
+        self._handle_log_compaction()
+        first = max(first, self._log_start)
         if first > last:
             return False
         begin, end = ledger.locate_message(Position(first)), ledger.locate_message(Position(last))
-        index, skipped = begin.index, begin.offset
+        index, start_offset = begin.index, begin.offset
         while index <= end.index:
             await self._wait_until_durable(index)
             await self._yield_to_reactor_if_due()
             if index < journal.first_index:
-                self._fall_back_to_dead_letters()
-                index, skipped = Index(journal.first_index), 0
+                self._handle_log_compaction()
+                index, start_offset = Index(journal.first_index), 0
                 continue
-            result = await self._search_log_extent(index, skipped, end.index)
-            if result.unread:
+            result = await self._search_log_entries(index, start_offset, end.index)
+            if result.unreadable_count:
                 if index < journal.first_index:
                     continue  # compacted during the read
-                self._unread += result.unread
+                self._unreadable_count += result.unreadable_count
             for hit in result.hits:
                 position = ledger.position_index.first_position_from_log_location(
                     Index(hit.index), hit.offset
@@ -350,33 +356,38 @@ class MessageSearch:
                     continue
                 location = ledger.locate_message(position)
                 if (location.index, location.offset) == (hit.index, hit.offset):
-                    await self._search_dead_letters(position)
+                    await self._search_messages_outside_log(position)
                     await self._yield_to_reactor_if_due()
-                    self._emit_matching_message(position, hit.accepted_us, hit.route, hit.found)
-            index, skipped = Index(result.index), result.skipped
+                    self._emit_matching_message(position, hit.accepted_us, hit.route, hit.summary)
+            index, start_offset = Index(result.index), result.start_offset
             through = min(
-                last, ledger.position_index.first_position_from_log_location(index, skipped) - 1
+                last,
+                ledger.position_index.first_position_from_log_location(index, start_offset) - 1,
             )
-            await self._search_dead_letters(through + 1)
+            await self._search_messages_outside_log(through + 1)
             self._through, self._through_us = through, result.through_us or self._through_us
-            if result.is_over:
+            if result.is_past_time_range:
                 return True
         return False
 
-    async def _search_log_extent(self, index: int, skipped: int, last_index: int) -> SearchResult:
+    async def _search_log_entries(
+        self, index: int, start_offset: int, last_index: int
+    ) -> SearchResult:
         try:
             extent = self._engine.journal.locate_entries(index, last_index, EXTENT_BYTES)
         except (CorruptEntryError, StorageFailedError) as error:
             raise self._end_search_with_error(str(error)) from error
-        return await self._send_to_search_process(SearchRequest(self._criteria, extent, skipped))
+        return await self._send_to_search_process(
+            SearchRequest(self._criteria, extent, start_offset)
+        )
 
     async def _send_to_search_process(self, request: SearchRequest) -> SearchResult:
         frame = encode_frame(msgspec.msgpack.encode(request))
         result: SearchResult = await self._suspend_until_callback(
-            lambda: self._link.transport.write(frame)
+            lambda: self._process.transport.write(frame)
         )
-        if result.broken:
-            raise self._end_search_with_error(result.broken)
+        if result.internal_error:
+            raise self._end_search_with_error(result.internal_error)
         return result
 
     def _end_search_with_error(self, problem: str) -> _SearchEndedError:
@@ -384,17 +395,17 @@ class MessageSearch:
         self.end_search_early("broken", problem)
         return _SearchEndedError()
 
-    async def _search_dead_letters(self, before: int) -> None:
-        """Search the dead letters and undelivered messages below `before` that left the log."""
+    async def _search_messages_outside_log(self, before_position: int) -> None:
+        """Search the dead letters and pending messages that the log scan does not cover."""
         letters = self._ledger.dead_letters
         while self._letter_cursor < len(self._letter_numbers):
             number = self._letter_numbers[self._letter_cursor]
             letter = letters.get(number)
-            if letter is not None and letter.position >= before:
+            if letter is not None and letter.position >= before_position:
                 break
             self._letter_cursor += 1
             if letter is not None:
-                await self._search_compacted_pending_messages(letter.position)
+                await self._search_pending_message_copies(letter.position)
             await self._yield_to_reactor_if_due()
             if (
                 letter is None
@@ -407,22 +418,18 @@ class MessageSearch:
                 partial(self._fetch_dead_letter_payload, number)
             )
             if stored is None:
-                self._unread += 1
+                self._unreadable_count += 1
                 continue
-            result = await self._send_to_search_process(
-                SearchRequest(self._criteria, message=stored)
-            )
-            self._unread += result.unread
-            for hit in result.hits:
+            for hit in await self._search_one_message(stored):
                 if self._criteria.since_us <= hit.accepted_us < self._criteria.until_us:
-                    self._emit_matching_message(letter.position, hit.accepted_us, None, hit.found)
+                    self._emit_matching_message(letter.position, hit.accepted_us, None, hit.summary)
             self._through = max(self._through, letter.position)
-        await self._search_compacted_pending_messages(before)
+        await self._search_pending_message_copies(before_position)
 
-    async def _search_compacted_pending_messages(self, before: int) -> None:
-        """Search undelivered messages below position `before` that log compaction relocated."""
+    async def _search_pending_message_copies(self, before_position: int) -> None:
+        """Search the undelivered messages that log compaction copied to the end of the log."""
         relocations, criteria = self._ledger.relocations, self._criteria
-        last = min(before, self._log_from) - 1
+        last = min(before_position, self._log_start) - 1
         while self._scans_log:
             await self._yield_to_reactor_if_due()
             position = next(relocations.positions_on_routes(self._letters_through + 1, last), None)
@@ -433,22 +440,25 @@ class MessageSearch:
                 try:
                     stored = self._engine.reader.read_message(copy.entry, copy.offset)
                 except (LookupError, CorruptEntryError):
-                    self._unread += 1
+                    self._unreadable_count += 1
                     continue
-                result = await self._send_to_search_process(SearchRequest(criteria, message=stored))
-                self._unread += result.unread
-                for hit in result.hits:
-                    self._emit_matching_message(position, copy.accepted_us, copy.route, hit.found)
+                for hit in await self._search_one_message(stored):
+                    self._emit_matching_message(position, copy.accepted_us, copy.route, hit.summary)
             self._through = max(self._through, position)
 
     def _fetch_dead_letter_payload(self, number: int) -> None:
         self._letters.fetch_payload(number).addCallback(self._resume_search_coroutine)
 
+    async def _search_one_message(self, stored: bytes) -> list[MatchingMessage]:
+        result = await self._send_to_search_process(SearchRequest(self._criteria, message=stored))
+        self._unreadable_count += result.unreadable_count
+        return result.hits
+
     def _is_dead_letter_outside_log_scan(self, letter: DeadLetterEntry) -> bool:
         state = self._criteria.state
-        if state not in {None, letter.state, "dead" if letter.state == "dead" else "waiting"}:
+        if not dead_letter_has_state(letter.state, state):
             return False
-        if not self._scans_log or letter.position < self._log_from:
+        if not self._scans_log or letter.position < self._log_start:
             return True
         current = self._ledger.consumers.keys() & set(self._consumers)
         return state == "waiting" and all(
@@ -490,13 +500,15 @@ class MessageSearch:
         else:
             self._emit_search_result(result)
 
-    def _is_message_on_route(self, position: Position, route: int | None, target: str) -> bool:
-        if route is None:
+    def _is_message_on_route(
+        self, position: Position, route_id: int | None, request_target: str
+    ) -> bool:
+        if route_id is None:
             try:
-                route = self._ledger.locate_message(position).route
+                route_id = self._ledger.locate_message(position).route
             except LookupError:  # only its dead letter is left, which does not record the route
-                return target.startswith(self._criteria.route.partition("<")[0])
-        return self._ledger.route_path(RouteId(route)) == self._criteria.route
+                return request_target.startswith(self._criteria.route.partition("<")[0])
+        return self._ledger.route_path(RouteId(route_id)) == self._criteria.route
 
     def _emit_search_result(self, result: dict[str, Any]) -> None:
         self._emit_json_line(result)
@@ -506,11 +518,11 @@ class MessageSearch:
             self.end_search_early("limit")
             raise _SearchEndedError
 
-    def _emit_progress(self, end: str | None, problem: str = "") -> None:
-        """Write a progress line. `end` is the reason why the search ended, if it has."""
+    def _emit_progress(self, end_reason: str | None, problem: str = "") -> None:
+        """Write a progress line. `end_reason` is None while the search is running."""
         self._reported_s = self._clock.seconds()
         ledger = self._ledger
-        start = max(self._criteria.after, self._log_from - 1)
+        start = max(self._criteria.after, self._log_start - 1)
         share = (self._through - start) / ((self._last_position - start) or 1)
         known = self._through and ledger.tag is not None
         if self._criteria.newest_first:  # `_through` is only the progress within one window
@@ -519,13 +531,13 @@ class MessageSearch:
             "looked": {
                 "log_from_us": self._log_from_us or None,
                 "through_us": self._through_us or None,
-                "share": 1.0 if end == "all" else round(min(max(share, 0.0), 1.0), 3),
+                "share": 1.0 if end_reason == "all" else round(min(max(share, 0.0), 1.0), 3),
                 "after": ledger.ids.id_for_position(Position(self._through)) if known else None,
-                "unread": self._unread,
-                "end": end,
+                "unread": self._unreadable_count,
+                "end": end_reason,
                 "problem": problem or None,
             }
         })  # fmt: skip
 
     def _emit_json_line(self, value: dict[str, Any]) -> None:
-        self._emit(json.dumps(value).encode("ascii") + b"\n")
+        self._write_line(json.dumps(value).encode("ascii") + b"\n")

@@ -43,6 +43,11 @@ TARGET_MAX: Final = 200
 _KEY: Final = b"idempotency-key"
 
 
+def dead_letter_has_state(letter_state: str, wanted: State | None) -> bool:
+    """Return whether a dead letter matches a state filter. Unless it is dead, it is also waiting."""
+    return wanted in {None, letter_state, "dead" if letter_state == "dead" else "waiting"}
+
+
 class SearchCriteria(msgspec.Struct, frozen=True, array_like=True):
     """Search criteria. A message must match every criterion that is set.
 
@@ -81,30 +86,34 @@ class MessageMatcher:
 
     def __init__(self, criteria: SearchCriteria) -> None:
         name, _, value = criteria.header.partition(":")
-        self._name = name.strip().lower().encode("latin-1", "replace")
-        self._value = search_text_encodings(value.strip()) if value.strip() else ()
+        self._header_name = name.strip().lower().encode("latin-1", "replace")
+        self._header_text = search_text_encodings(value.strip()) if value.strip() else ()
         self._text = search_text_encodings(criteria.text) if criteria.text else ()
         self._path = search_text_encodings(criteria.path) if criteria.path else ()
         self._key = criteria.key.encode("utf-8")
-        self._needed: list[tuple[bytes, ...]] = [
-            each for each in ((self._name,) if name else (), self._value, self._path) if each
+        self._required_spellings: list[tuple[bytes, ...]] = [
+            each
+            for each in ((self._header_name,) if name else (), self._header_text, self._path)
+            if each
         ]
         if self._text:
-            self._needed.append((*self._text, CONTENT_ENCODING_HEADER))
+            self._required_spellings.append((*self._text, CONTENT_ENCODING_HEADER))
         if criteria.key:
             is_plain = not {'"', "\\"} & set(criteria.key)  # these two may be stored escaped
-            self._needed.append((_KEY,))
-            self._needed += [(self._key.lower(),)] if is_plain else []
+            self._required_spellings.append((_KEY,))
+            self._required_spellings += [(self._key.lower(),)] if is_plain else []
 
     @property
     def has_content_criteria(self) -> bool:
         """Whether the search filters by body text, header, path or idempotency key."""
-        return bool(self._needed)
+        return bool(self._required_spellings)
 
     def may_match(self, lowercase_data: bytes, start: int, end: int) -> bool:
         """Prefilter lowercased log bytes: return False if no message in ``[start:end]`` can match."""
         find = lowercase_data.find
-        return all(any(find(one, start, end) >= 0 for one in each) for each in self._needed)
+        return all(
+            any(find(one, start, end) >= 0 for one in each) for each in self._required_spellings
+        )
 
     def match(self, stored: bytes) -> MessageSummary | None:
         """Return the summary of an encoded message, or None if it does not match.
@@ -113,7 +122,7 @@ class MessageMatcher:
         """
         if is_tombstone(stored):
             return None
-        if self._needed:
+        if self._required_spellings:
             lowered = stored.lower()
             if not self.may_match(lowered, 0, len(lowered)):
                 return None
@@ -141,11 +150,11 @@ class MessageMatcher:
             return False
         if self._key and parse_idempotency_key(list(_header_values(message, _KEY))) != self._key:
             return False
-        if not self._name:
+        if not self._header_name:
             return True
-        values = _header_values(message, self._name)
+        values = _header_values(message, self._header_name)
         return any(
-            not self._value or _find_first_occurrence(value.lower(), self._value) >= 0
+            not self._header_text or _find_first_occurrence(value.lower(), self._header_text) >= 0
             for value in values
         )
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
 
 from crowd.admin.ops.search import (
+    LineWriter,
     MessageSearch,
     delivery_states_to_json,
     message_states_by_consumer,
@@ -27,43 +29,38 @@ SEARCHES_MAX: Final = 2
 """Maximum concurrent searches per node. Each needs a 40 MB process; two people may be on call."""
 
 
+@dataclass(eq=False)
 class SearchManager:
-    """Starts and tracks this node's searches. Reactor thread only.
+    """Starts and tracks this node's searches of stored messages. Reactor thread only.
 
     `spawn` starts the child process and returns a function that kills it.
     """
 
-    def __init__(
-        self, clock: Clock, engine: Engine, letters: DeadLetterAdmin,
-        spawn: Callable[[HelperProcessConnection], Callable[[], None]],
-    ) -> None:  # fmt: skip
-        self._clock = clock
-        self._engine = engine
-        self._letters = letters
-        self.spawn = spawn
+    clock: Clock
+    engine: Engine
+    letters: DeadLetterAdmin
+    spawn: Callable[[HelperProcessConnection], Callable[[], None]]
+
+    def __post_init__(self) -> None:
         self._running: set[MessageSearch] = set()
 
     @property
     def message_ids(self) -> MessageIds:
         """The converter between the cluster's message ids and positions."""
-        return self._engine.ledger.ids
+        return self.engine.ledger.ids
 
-    def start_search(
-        self,
-        criteria: SearchCriteria,
-        limit: int,
-        timeout_s: float,
-        emit: Callable[[bytes | None], None],
+    def try_start_search(
+        self, criteria: SearchCriteria, limit: int, timeout_s: float, write_line: LineWriter
     ) -> MessageSearch | None:
         """Start a search for up to `limit` messages; None if `SEARCHES_MAX` are running.
 
-        The search ends after `timeout_s` at the latest. `emit` is called with each output line and
-        finally with None, never from within this call. Raises UnknownConsumerError.
+        The search ends after `timeout_s` at the latest. `write_line` is never called from within
+        this call. Raises UnknownConsumerError.
         """
         if len(self._running) >= SEARCHES_MAX:
             return None
         search = MessageSearch(
-            self._clock, self._engine, self._letters, self.spawn, criteria, limit, emit
+            self.clock, self.engine, self.letters, self.spawn, criteria, limit, write_line
         )
         self._running.add(search)
         search.start(timeout_s).addBoth(lambda _: self._running.discard(search))
@@ -78,16 +75,16 @@ class SearchManager:
         return Deferred.fromCoroutine(self._fetch_message(position))
 
     async def _fetch_message(self, position: Position) -> tuple[dict[str, Any], bytes] | None:
-        ledger = self._engine.ledger
+        ledger = self.engine.ledger
         states = message_states_by_consumer(ledger, position)
         stored: bytes | None = None
         try:
             run = ledger.message_run_containing(position)
-            stored = self._engine.reader.read_message(run.index, run.offset + position - run.first)
+            stored = self.engine.reader.read_message(run.index, run.offset + position - run.first)
         except (LookupError, CorruptEntryError):
             number = next((each for _, _, each in states if each), None)
             if number is not None:
-                stored = await self._letters.fetch_payload(number)
+                stored = await self.letters.fetch_payload(number)
         if stored is None:
             return None
         summary = {

@@ -1,7 +1,7 @@
 """Child process that searches the log, and its request and result types.
 
 ``crowd.admin.ops.search`` starts it as ``python -m crowd.admin.ops.search_process``. It reads the
-log files directly, one extent per request, so reading and decoding cost the reactor no time. It
+log files directly, one range of entries per request, so reading and decoding cost the reactor no time. It
 runs at the lowest priority, and exits when its standard input closes.
 """
 
@@ -32,14 +32,14 @@ _ACCEPT: Final = 3
 
 
 class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request to the search process to scan a range of log entries, or one encoded message.
+    """Request to the search process to scan some `entries` of a log file, or one `message`.
 
-    The first `skipped` messages of the extent's first entry were already searched.
+    In the first entry the scan begins at message `start_offset`; earlier ones were searched before.
     """
 
     criteria: SearchCriteria
-    extent: EntryFileRange | None = None
-    skipped: int = 0
+    entries: EntryFileRange | None = None
+    start_offset: int = 0
     message: bytes = b""
 
 
@@ -50,27 +50,26 @@ class MatchingMessage(msgspec.Struct, frozen=True, array_like=True):
     offset: int
     route: int
     accepted_us: int
-    found: MessageSummary
+    summary: MessageSummary
 
 
 class SearchResult(msgspec.Struct, array_like=True):
     """Reply of the search process: the matching messages, and where the scan continues.
 
-    It continues at message offset `skipped` of log entry `index`.
-
-    ``from_us`` and ``through_us`` are the times of the first and last entries with messages, or 0.
-    ``is_over`` means that all later entries are past the period. ``unread`` counts missing or
-    corrupt entries. ``broken`` describes an unexpected error in this process.
+    It continues at message `start_offset` of log entry `index`. ``from_us`` and ``through_us`` are
+    the times of the first and last entries with messages, or 0. ``is_past_time_range`` means that
+    all later entries are newer than the search asks for. ``unreadable_count`` counts missing or
+    corrupt entries.
     """
 
     index: int = 0
-    skipped: int = 0
+    start_offset: int = 0
     hits: list[MatchingMessage] = []
     from_us: int = 0
     through_us: int = 0
-    is_over: bool = False
-    unread: int = 0
-    broken: str = ""
+    is_past_time_range: bool = False
+    unreadable_count: int = 0
+    internal_error: str = ""
 
 
 @lru_cache(maxsize=1)
@@ -81,39 +80,39 @@ def _cached_matcher(criteria: SearchCriteria) -> MessageMatcher:
 def execute_search(request: SearchRequest) -> SearchResult:
     """Execute one search request. Errors are reported in the result."""
     try:
-        if request.extent is not None:
-            return _search_log_extent(request.extent, request.skipped, request.criteria)
-        found = _cached_matcher(request.criteria).match(request.message)
+        if request.entries is not None:
+            return _search_log_file_range(request.entries, request.start_offset, request.criteria)
+        summary = _cached_matcher(request.criteria).match(request.message)
         return SearchResult(
-            hits=[] if found is None else [MatchingMessage(0, 0, 0, found.received_us, found)]
+            hits=[] if summary is None else [MatchingMessage(0, 0, 0, summary.received_us, summary)]
         )
     except MalformedError:
-        return SearchResult(unread=1)
+        return SearchResult(unreadable_count=1)
     except (Exception, MemoryError) as error:  # noqa: BLE001 - the node logs it
-        return SearchResult(broken=describe_internal_error(error))
+        return SearchResult(internal_error=describe_internal_error(error))
 
 
-def _search_log_extent(
-    extent: EntryFileRange, skipped: int, criteria: SearchCriteria
+def _search_log_file_range(
+    entries: EntryFileRange, start_offset: int, criteria: SearchCriteria
 ) -> SearchResult:
     starts = array("I")
-    starts.frombytes(extent.starts)
-    result = SearchResult(extent.index + len(starts))
+    starts.frombytes(entries.starts)
+    result = SearchResult(entries.index + len(starts))
     first = starts[0]
     try:
-        descriptor = os.open(extent.path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(entries.path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        result.unread = len(starts)
+        result.unreadable_count = len(starts)
         return result
     try:
-        data = os.pread(descriptor, extent.end - first, first)
+        data = os.pread(descriptor, entries.end - first, first)
     finally:
         os.close(descriptor)
     matcher = _cached_matcher(criteria)
     lowered = data.lower() if matcher.has_content_criteria else b""
     may_match = matcher.may_match(lowered, 0, len(lowered))
-    ends = [*starts[1:], extent.end]
-    # If the extent cannot match, only the times of its first and last entries are needed.
+    ends = [*starts[1:], entries.end]
+    # If no entry can match, only the times of the first and last ones are needed.
     for step in range(len(starts)) if may_match else sorted({0, len(starts) - 1}):
         here, following = starts[step] - first, ends[step] - first
         accepted_us = _read_accepted_time_us(data, here + RECORD_HEADER_BYTES)
@@ -121,17 +120,17 @@ def _search_log_extent(
             continue
         result.from_us = result.from_us or accepted_us
         if accepted_us >= criteria.until_us:
-            result.is_over = True
+            result.is_past_time_range = True
             break
         result.through_us = accepted_us
         if accepted_us < criteria.since_us or not matcher.may_match(lowered, here, following):
             continue
-        entry = decode_entry(data, extent.salt, here)
-        if entry is None or entry[1] != extent.index + step:
-            result.unread += 1
+        entry = decode_entry(data, entries.salt, here)
+        if entry is None or entry[1] != entries.index + step:
+            result.unreadable_count += 1
             continue
-        _search_log_entry(
-            entry[0], extent.index + step, skipped if not step else 0, matcher, result
+        _add_matches_in_log_entry(
+            entry[0], entries.index + step, start_offset if not step else 0, matcher, result
         )
         if len(result.hits) >= HITS_MAX:
             break
@@ -149,21 +148,21 @@ def _read_accepted_time_us(data: bytes, start: int) -> int:
     return time_us if ahead[1:2] == bytes((_ACCEPT,)) else 0
 
 
-def _search_log_entry(
-    entry: bytes, index: int, skipped: int, matcher: MessageMatcher, result: SearchResult
+def _add_matches_in_log_entry(
+    entry: bytes, index: int, start_offset: int, matcher: MessageMatcher, result: SearchResult
 ) -> None:
-    """Search a log entry, except its first `skipped` messages; add up to `HITS_MAX` to `result`."""
+    """Add an entry's matching messages from `start_offset` on to `result`, up to `HITS_MAX`."""
     accepted_us, body = split_time_and_command(entry, len(REGULAR))
     command = decode_logged_command(body)
     assert isinstance(command, AcceptMessages)
-    for offset in range(skipped, len(command.messages)):
-        found = matcher.match(command.messages[offset])
-        if found is not None:
+    for offset in range(start_offset, len(command.messages)):
+        summary = matcher.match(command.messages[offset])
+        if summary is not None:
             result.hits.append(
-                MatchingMessage(index, offset, command.routes[offset], accepted_us, found)
+                MatchingMessage(index, offset, command.routes[offset], accepted_us, summary)
             )
             if len(result.hits) >= HITS_MAX:
-                result.index, result.skipped = index, offset + 1
+                result.index, result.start_offset = index, offset + 1
                 break
 
 

@@ -9,6 +9,7 @@ incomplete.
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, succeed
@@ -62,33 +63,31 @@ _ID_HINT: Final = (
 )
 
 
+@dataclass(frozen=True)
 class DeliveryStateExplainer:
     """Builder of the explanation of a message's delivery state. Reactor thread only.
 
     It queries the leader if possible, and otherwise uses this node's state.
     """
 
-    def __init__(
-        self, clock: Clock, engine: Engine, dispatcher: Dispatcher, queries: StatusQueryClient
-    ) -> None:
-        self._clock = clock
-        self._engine = engine
-        self._dispatcher = dispatcher
-        self._queries = queries
+    clock: Clock
+    engine: Engine
+    dispatcher: Dispatcher
+    queries: StatusQueryClient
 
-    def explain(self, name: str) -> Deferred[dict[str, Any]]:
-        """Fire with a JSON-ready explanation of the message whose id is `name`.
+    def explain(self, message_id: str) -> Deferred[dict[str, Any]]:
+        """Fire with a JSON-ready explanation of a message's delivery state.
 
         ``state`` is ``unknown`` if there is no such message, and ``gone`` if it is no longer
         stored.
         """
         try:
-            position = self._engine.ledger.ids.position_for_id(name)
+            position = self.engine.ledger.ids.position_for_id(message_id)
         except ValueError:
             detail = "invalid message ID; expected 8 hex digits, a hyphen and 16 hex digits"
             return succeed(_not_found_explanation("unknown", detail, _ID_HINT))
-        if self._engine.ledger.tag is None:
-            detail = f"{self._engine.member.node} has not received the cluster's log yet"
+        if self.engine.ledger.tag is None:
+            detail = f"{self.engine.member.node} has not received the cluster's log yet"
             do = "Query another node, or retry in a few seconds"
             return succeed(_not_found_explanation("unknown", detail, do))
         if position is None:
@@ -97,15 +96,15 @@ class DeliveryStateExplainer:
         return Deferred.fromCoroutine(self._fetch_explanation_from_leader(position))
 
     async def _fetch_explanation_from_leader(self, position: Position) -> dict[str, Any]:
-        is_leader = self._engine.raft.is_leader
-        explanation = None if is_leader else await self._queries.fetch_explanation(position)
+        is_leader = self.engine.raft.is_leader
+        explanation = None if is_leader else await self.queries.fetch_delivery_explanation(position)
         return explanation or await self._build_explanation(position)
 
     def explain_from_local_state(self, position: Position) -> Deferred[dict[str, Any]]:
         return Deferred.fromCoroutine(self._build_explanation(position))
 
     async def _build_explanation(self, position: Position) -> dict[str, Any]:
-        engine, ledger = self._engine, self._engine.ledger
+        engine, ledger = self.engine, self.engine.ledger
         if not 0 < position <= ledger.last_position:
             detail = f"this message does not exist: the newest message on {engine.member.node} is at position {ledger.last_position}"
             return _not_found_explanation("unknown", detail, _ID_HINT)
@@ -118,25 +117,25 @@ class DeliveryStateExplainer:
         except LookupError:  # compacted, but its dead letters may remain
             route = None
         view = self._read_message_for_filter_check(position, route) if route is not None else None
-        found = await self._explain_for_all_consumers(position, view)
-        if route is None and not found:
+        per_consumer = await self._explain_for_all_consumers(position, view)
+        if route is None and not per_consumer:
             detail = "this message is no longer pending for any consumer, and has been removed from the log"
             do = "Search the consumers' logs for the message ID, which crowd sends in the `Crowd-Message-Id` header"
             return _not_found_explanation("gone", detail, do)
-        found.sort(key=lambda each: _RANKS[each["state"]])
+        per_consumer.sort(key=lambda each: _RANKS[each["state"]])
         explanation: dict[str, Any] = {
             "id": ledger.ids.id_for_position(position),
             "position": position,
-            "state": found[0]["state"] if found else "settled",
+            "state": per_consumer[0]["state"] if per_consumer else "settled",
             "route": route,
-            "accepted": self._describe_message_arrival(position, found),
+            "accepted": self._describe_message_arrival(position, per_consumer),
             "leader": engine.raft.leader,
             "told_by": engine.member.node,
-            "consumers": found[:CONSUMERS_MAX],
-            "consumers_left_out": len(found[CONSUMERS_MAX:]),
-            "attempts_kept": self._explain_gaps_in_attempt_history(),
+            "consumers": per_consumer[:CONSUMERS_MAX],
+            "consumers_left_out": len(per_consumer[CONSUMERS_MAX:]),
+            "attempts_kept": self._describe_attempt_history_limits(),
         }
-        if not found:
+        if not per_consumer:
             explanation |= {
                 "reason": "no_consumer",
                 "why": f"no consumer subscribes to route {route}",
@@ -147,7 +146,7 @@ class DeliveryStateExplainer:
 
     def _read_message_for_filter_check(self, position: Position, route: str) -> MessageView | None:
         """Read a message to test consumers' filters on it; None if unreadable or unneeded."""
-        engine = self._engine
+        engine = self.engine
         if any(each.filtered.count for each in engine.ledger.consumers.values()):
             with suppress(CorruptEntryError, LookupError, MalformedMessageError):
                 run = engine.ledger.message_run_containing(position)
@@ -159,8 +158,8 @@ class DeliveryStateExplainer:
         self, position: Position, view: MessageView | None
     ) -> list[dict[str, Any]]:
         """Explain a message for each consumer, yielding to the reactor every `TIME_SLICE_S`."""
-        ledger, clock = self._engine.ledger, self._clock
-        attempts, found = self._dispatcher.attempts.attempts_for(position), []
+        ledger, clock = self.engine.ledger, self.clock
+        attempts, found = self.dispatcher.attempts.attempts_for(position), []
         until_s = clock.seconds() + TIME_SLICE_S
         for consumer in (*ledger.consumers, *ledger.removed_consumers):
             if clock.seconds() > until_s:
@@ -169,16 +168,13 @@ class DeliveryStateExplainer:
                 await pause
                 until_s = clock.seconds() + TIME_SLICE_S
             if status := self._message_state(consumer, position):
-                found.append(
-                    self._explain_delivery_to_consumer(
-                        consumer, position, status, attempts.get(consumer, ()), view
-                    )
-                )
+                own = attempts.get(consumer, ())
+                found.append(self._explain_for_consumer(consumer, position, status, own, view))
         return found
 
     def _message_state(self, consumer: ConsumerId, position: Position) -> PerConsumerStatus | None:
         """Return a message's state for a consumer; None if it is not known to be a recipient."""
-        ledger = self._engine.ledger
+        ledger = self.engine.ledger
         has_letter = ledger.dead_letters.find_dead_letter_number(consumer, position) is not None
         if removed := ledger.removed_consumers.get(consumer):
             return PerConsumerStatus(removed.name, "dead") if has_letter else None
@@ -190,7 +186,7 @@ class DeliveryStateExplainer:
             is_own = False
         return consumer_status_of(ledger, consumer, position) if is_own else None
 
-    def _explain_delivery_to_consumer(
+    def _explain_for_consumer(
         self,
         consumer: ConsumerId,
         position: Position,
@@ -198,23 +194,17 @@ class DeliveryStateExplainer:
         attempts: Sequence[AttemptRecord],
         view: MessageView | None,
     ) -> dict[str, Any]:
-        ledger, now_s = self._engine.ledger, self._clock.seconds()
-        log_us = self._engine.log_time_us()
+        ledger, now_s = self.engine.ledger, self.clock.seconds()
+        log_us = self.engine.log_time_us()
         number = ledger.dead_letters.find_dead_letter_number(consumer, position)
         letter = None if number is None else ledger.dead_letters[number]
         is_done = bool(attempts) and attempts[-1].is_done and status.state != "rejected"
         state = "delivered" if is_done else status.state
         reason = _explain_final_outcome(status.name, state, letter, attempts)
         if state in {"filtered", "settled"}:
-            reason = (
-                _explain_filtered_message(ledger.consumers[consumer], position, state, view)
-                or reason
-            )
-        if (
-            reason is not None
-            and letter is not None
-            and self._is_dead_because_not_idempotent(letter)
-        ):
+            filtered = _explain_filtered_message(ledger.consumers[consumer], position, state, view)
+            reason = filtered or reason
+        if reason is not None and letter is not None and self._failed_without_retry(letter):
             reason = _explain_non_idempotent_failure(status.name, letter)
         if reason is None:
             queried = QueriedMessage(position, position, attempts)
@@ -224,15 +214,7 @@ class DeliveryStateExplainer:
                 consumer if letter is None else letter.target, queried
             )
         last = [
-            {
-                "at_us": log_us - round((now_s - each.at_s) * 1e6),
-                "status": each.result.status if isinstance(each.result, ConsumerResponse) else None,
-                "answer": describe_result(each.result)[:DETAIL_LENGTH_MAX],
-                "said": dead_letter_error_text(each.result)[:DETAIL_LENGTH_MAX]
-                if isinstance(each.result, ConsumerResponse)
-                else "",
-            }
-            for each in attempts
+            _attempt_to_json(each, log_us - round((now_s - each.at_s) * 1e6)) for each in attempts
         ]
         return {
             "name": status.name,
@@ -246,35 +228,35 @@ class DeliveryStateExplainer:
             "last": last or ([] if letter is None else [_describe_last_attempt(letter)]),
         }
 
-    def _is_dead_because_not_idempotent(self, letter: DeadLetterEntry) -> bool:
+    def _failed_without_retry(self, letter: DeadLetterEntry) -> bool:
         """Return whether a message was dead-lettered because its consumer has `idempotent = false`."""
-        known = self._engine.ledger.consumers.get(letter.consumer)
+        known = self.engine.ledger.consumers.get(letter.consumer)
         if known is None or letter.state != "dead" or options.IDEMPOTENT.value_in(known.definition):
             return False
         return letter.status >= 500 or (letter.reason == "attempts" and not letter.status)
 
     def _explain_why_pending(self, consumer: ConsumerId, queried: QueriedMessage) -> WaitReason:
-        engine, ledger = self._engine, self._engine.ledger
+        engine, ledger = self.engine, self.engine.ledger
         known = ledger.consumers[consumer]
         if known.paused:
             name = known.definition.name
             do = f"Resume delivery with `crowd consumer resume {name}`"
             return WaitReason("paused", f"an operator paused {name}", do)
         if not engine.raft.is_leader:
-            unavailable = self._queries.leader_unavailable_reason
+            unavailable = self.queries.leader_unavailable_reason
             return WaitReason(unavailable.kind, unavailable.why, unavailable.do)
-        pipeline = self._dispatcher.pipeline(consumer)
+        pipeline = self.dispatcher.pipeline(consumer)
         if pipeline is None or not engine.lease.is_valid():
             detail = f"{engine.member.node} is the leader, but cannot confirm that it has a quorum, so delivery is suspended"
             do = "Retry in a few seconds. If this persists, run `crowd status` to find the unreachable nodes"
             return WaitReason("no_majority", detail, do)
-        return explain_pending(pipeline, known, queried, ledger.ids, self._clock.seconds())
+        return explain_pending(pipeline, known, queried, ledger.ids, self.clock.seconds())
 
     def _describe_message_arrival(
-        self, position: Position, found: Sequence[dict[str, Any]]
+        self, position: Position, per_consumer: Sequence[dict[str, Any]]
     ) -> dict[str, Any] | None:
         """Return a message's arrival time, node and client; None if it is not readable here."""
-        engine = self._engine
+        engine = self.engine
         stored, node = None, None
         try:
             run = engine.ledger.message_run_containing(position)
@@ -283,20 +265,18 @@ class DeliveryStateExplainer:
                 stored = engine.reader.read_message(run.index, offset)
             else:
                 accepted = engine.reader.read_accept_command(run.index)
-                stored, node = (
-                    accepted.messages[offset],
-                    engine.ledger.sessions.node_name(accepted.session),
-                )
+                stored = accepted.messages[offset]
+                node = engine.ledger.sessions.node_name(accepted.session)
         except CorruptEntryError as error:
             engine.repairs.on_corrupt_entry(error)
         except LookupError:  # the entry was compacted
-            letters = (each["letter"] for each in found if each["letter"] is not None)
+            letters = (each["letter"] for each in per_consumer if each["letter"] is not None)
             stored = next(filter(None, map(engine.letters.get_or_load_payload, letters)), None)
+        if stored is None:
+            return None
         try:
-            message = None if stored is None else decode_message(stored)
+            message = decode_message(stored)
         except MalformedMessageError:
-            message = None
-        if message is None:
             return None
         return {
             "at_us": message.received_us,
@@ -307,13 +287,13 @@ class DeliveryStateExplainer:
             "body_bytes": len(message.body),
         }
 
-    def _explain_gaps_in_attempt_history(self) -> str:
-        if not self._engine.raft.is_leader:
+    def _describe_attempt_history_limits(self) -> str:
+        if not self.engine.raft.is_leader:
             return "none: only the leader keeps the history of delivery attempts"
-        since_s = self._clock.seconds() - self._dispatcher.since_s
+        since_s = self.clock.seconds() - self.dispatcher.since_s
         return (
             f"the last {PER_MESSAGE_MAX} failed attempts for each of the last {FAILED_MAX:,} failing messages, and the last "
-            f"{DELIVERED_MAX:,} deliveries, since {self._engine.member.node} became leader {since_s:,.0f} s ago"
+            f"{DELIVERED_MAX:,} deliveries, since {self.engine.member.node} became leader {since_s:,.0f} s ago"
         )
 
 
@@ -333,22 +313,27 @@ def _format_request_target(target: bytes) -> str:
 
 
 def _explain_final_outcome(
-    name: str, state: str, letter: DeadLetterEntry | None, attempts: Sequence[AttemptRecord]
+    consumer_name: str,
+    message_state: str,
+    dead_letter: DeadLetterEntry | None,
+    attempts: Sequence[AttemptRecord],
 ) -> WaitReason | None:
-    """Return a message's final outcome for a consumer, or None if it is still pending."""
-    if state == "delivered":
+    """Explain how delivery of a message to a consumer ended; None if it is still pending."""
+    if message_state == "delivered":
         answer = f": {describe_result(attempts[-1].result)[:DETAIL_LENGTH_MAX]}" if attempts else ""
-        do = f"If the message seems to be missing, search the logs of {name} for the message ID, which every delivery includes"
-        return WaitReason("delivered", f"delivered to {name}" + answer, do)
-    if state == "rejected":
+        do = f"If the message seems to be missing, search the logs of {consumer_name} for the message ID, which every delivery includes"
+        return WaitReason("delivered", f"delivered to {consumer_name}" + answer, do)
+    if message_state == "rejected":
         why = "the upstream rejected the request and the client received that response, so the request will not be retried or replayed"
         do = "No action is needed. The client can resend the request with the same idempotency key"
         return WaitReason("rejected", why, do)
-    if state == "settled":
-        detail = f"no longer pending for {name}: it was delivered, skipped, purged or filtered (crowd does not record which)"
-        return WaitReason("settled", detail, f"Search the logs of {name} for the message ID")
-    if letter is not None and letter.state == "dead":
-        return _explain_dead_letter(name, letter)
+    if message_state == "settled":
+        detail = f"no longer pending for {consumer_name}: it was delivered, skipped, purged or filtered (crowd does not record which)"
+        return WaitReason(
+            "settled", detail, f"Search the logs of {consumer_name} for the message ID"
+        )
+    if dead_letter is not None and dead_letter.state == "dead":
+        return _explain_dead_letter(consumer_name, dead_letter)
     return None
 
 
@@ -402,6 +387,16 @@ def _explain_dead_letter(name: str, letter: DeadLetterEntry) -> WaitReason:
         f"`crowd dead replay {letter.number}`"
     )
     return WaitReason("dead", f"{why}. It is dead letter {letter.number}", do)
+
+
+def _attempt_to_json(attempt: AttemptRecord, time_us: int) -> dict[str, Any]:
+    response = attempt.result if isinstance(attempt.result, ConsumerResponse) else None
+    return {
+        "at_us": time_us,
+        "status": None if response is None else response.status,
+        "answer": describe_result(attempt.result)[:DETAIL_LENGTH_MAX],
+        "said": "" if response is None else dead_letter_error_text(response)[:DETAIL_LENGTH_MAX],
+    }
 
 
 def _describe_last_attempt(letter: DeadLetterEntry) -> dict[str, Any]:

@@ -19,14 +19,7 @@ from crowd.admin.api.dead_letters import (
 from crowd.admin.ops.dead_letters import DeadLetterFilter
 from crowd.model.errors import ChangeRefusedError, UnknownDeadLetterError, UnknownJobError
 from crowd.model.message import ConsumerId, Message, encode_message, wait_for_consumer_header
-from tests.unit.admin.port import (
-    AUTH,
-    BEARER,
-    JSON,
-    admin_site,
-    http_client,
-    problem,
-)
+from tests.unit.admin.port import AUTH, BEARER, JSON, admin_site, http_client, problem
 
 MESSAGE = Message(
     b"POST", b"/leads?x=1", ((b"Host", b"h"), (b"X-Odd", b"\xe9")), b'{"a": "\xc3\xa9"}\n',
@@ -67,7 +60,7 @@ class Letters:
         self.calls.append(("purge", letters, rate))
         return 4
 
-    def describe_all(self):
+    def describe_jobs(self):
         return [{"order": 3}]
 
     def stop_job(self, order):

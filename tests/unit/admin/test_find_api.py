@@ -16,13 +16,7 @@ from crowd.admin.api.find import MessageSearchApi
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.model.errors import UnknownConsumerError
 from crowd.model.message import Message, MessageIds, encode_message
-from tests.unit.admin.port import (
-    AUTH,
-    BEARER,
-    admin_site,
-    http_client,
-    problem,
-)
+from tests.unit.admin.port import AUTH, BEARER, admin_site, http_client, problem
 
 ID = "0123abcd-0000000000000007"
 
@@ -36,7 +30,7 @@ class Finder:
         self.calls, self.did = [], []
         self.is_full = False
 
-    def start_search(self, selection, limit, within_s, emit):
+    def try_start_search(self, selection, limit, within_s, emit):
         if selection.consumer == "nobody":
             raise UnknownConsumerError("found no consumer 'nobody'")
         self.calls.append((selection, limit, within_s))

@@ -389,7 +389,7 @@ class DeadLetterSetup:
         self.clock.advance(seconds)
 
     def order(self):
-        return self.jobs.describe_all()[-1]
+        return self.jobs.describe_jobs()[-1]
 
 
 PARKED = {"state": "parked"}
@@ -546,7 +546,7 @@ def test_invalid_letter_replay_is_rejected_and_proposes_nothing(clock):
             setup.letters.start_replay_job(letters, to=to, rate=None)
     with pytest.raises(UnknownDeadLetterError):
         setup.letters.start_purge_job((4,), rate=None)
-    assert setup.jobs.describe_all() == []
+    assert setup.jobs.describe_jobs() == []
     assert setup.node.wanted == {}
 
 
@@ -590,7 +590,7 @@ def test_letter_jobs_are_limited_and_old_ones_are_evicted(clock):
     setup.jobs.close()
     for _ in range(JOBS_MAX):
         setup.jobs.stop_job(setup.letters.start_purge_job((1,), rate=None))
-    assert len(setup.jobs.describe_all()) == JOBS_MAX
+    assert len(setup.jobs.describe_jobs()) == JOBS_MAX
     assert setup.node.wanted != {}, "the proposals end themselves when next polled"
 
 
@@ -618,8 +618,8 @@ def test_letter_jobs_run_against_a_real_ledger(clock):
         for _ in range(3):
             node.commit()
             clock.advance(0.1)
-        assert jobs.describe_all()[-1]["ended"]
-        assert jobs.describe_all()[-1]["problem"] is None
+        assert jobs.describe_jobs()[-1]["ended"]
+        assert jobs.describe_jobs()[-1]["problem"] is None
 
     assert numbers(consumer="first", state="dead") == [1, 2, 3, 4, 5]
     assert consumers.describe_all()[0]["letters"]["dead"] == 5

@@ -37,7 +37,7 @@ def overview_on(cluster, name, seconds=1.1):
     for _ in range(2):
         cluster.overviews[name].refresh()
         cluster.run(seconds)
-    return cluster.overviews[name].describe()
+    return cluster.overviews[name].to_json()
 
 
 def alerts(found):

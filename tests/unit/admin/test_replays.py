@@ -15,15 +15,7 @@ from crowd.admin.ops.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
 from crowd.model.command import NO_FILE_HASH, AllowCompaction, ApplyConfig, SettleMessages
 from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
 from crowd.model.units import format_utc_time
-from tests.unit.admin.port import (
-    AUTH,
-    BEARER,
-    JSON,
-    admin_site,
-    http_client,
-    no_refresh,
-    problem,
-)
+from tests.unit.admin.port import AUTH, BEARER, JSON, admin_site, http_client, no_refresh, problem
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
 NAME = REST_API.name
@@ -67,7 +59,7 @@ def accepted_us(replays, position):
 def test_period_selects_the_messages_accepted_in_it(replays):
     """`since` is inclusive and `until` exclusive. The pending message is left to live delivery."""
     fifth, ninth = (format_utc_time(accepted_us(replays, position)) for position in (5, 9))
-    ids = replays._engine.ledger.ids.id_for_position
+    ids = replays.engine.ledger.ids.id_for_position
     for since, until, messages in (
         (None, None, 12), (fifth, None, 8), (None, ninth, 8), (fifth, ninth, 4), (ninth, fifth, 0),
         ("1970-01-01T00:00:00Z", "2999-01-01T00:00:00Z", 12), (ids(3), ids(5), 2), (ids(13), None, 0),
@@ -86,7 +78,7 @@ def test_replay_can_be_started_paused_cancelled_and_restarted(replays, cluster):
     begun = replays.start(ReplayRequest(NAME, rate="30 per min"))
     name = begun["name"]
     assert name.startswith(f"{NAME}.replay-")
-    ledger = replays._engine.ledger
+    ledger = replays.engine.ledger
     cluster.run_until(lambda: ledger.consumer_id(name))
     replays.pause_or_resume(name, "pause")
     cluster.run_until(lambda: replays.describe_all()["replays"][0]["state"] == "paused")
@@ -105,7 +97,7 @@ def test_replay_can_be_started_paused_cancelled_and_restarted(replays, cluster):
 def test_text_filter_is_kept_in_the_replay_and_its_restart_request(replays, cluster):
     begun = replays.start(ReplayRequest(NAME, text='Ana\'s "lead"'))
     assert (begun["messages"], begun["text"]) == (12, 'Ana\'s "lead"')
-    ledger, name = replays._engine.ledger, begun["name"]
+    ledger, name = replays.engine.ledger, begun["name"]
     cluster.run_until(lambda: ledger.consumer_id(name))
     (described,) = replays.describe_all()["replays"]
     assert described["text"] == 'Ana\'s "lead"'
@@ -123,7 +115,7 @@ class Searches:
         self.lines = [{"position": at, "route": "/leads"} for at in positions]
         self.wanted = None
 
-    def start_search(self, selection, limit, within_s, emit):
+    def try_start_search(self, selection, limit, within_s, emit):
         self.wanted = selection
         for line in (*self.lines, self.end):
             emit(json.dumps(line).encode())
@@ -141,8 +133,8 @@ class Searches:
 def test_filter_match_count_is_reported_if_the_search_ends_in_time(
     replays, searches, routes, meant
 ):
-    replays._searches = searches
-    ids = replays._engine.ledger.ids.id_for_position
+    replays.searches = searches
+    ids = replays.engine.ledger.ids.id_for_position
     selection = ReplayRequest(NAME, ids(5), ids(9), routes, "2/s", "anna")
     found = preview(replays, selection)
     assert (found["messages"], found["meant"]) == (4, meant)
@@ -167,15 +159,15 @@ def test_messages_from_before_the_consumer_existed_are_counted_as_new(replays, c
     define(
         cluster, msgspec.structs.replace(REST_API, name="late", from_="position:9", order="path")
     )
-    ledger = replays._engine.ledger
-    replays._engine.propose(SettleMessages(ledger.consumer_id("late"), ((9, 13),)))
+    ledger = replays.engine.ledger
+    replays.engine.propose(SettleMessages(ledger.consumer_id("late"), ((9, 13),)))
     cluster.run(0.5)
     figures, (warning,) = risks(replays, "late")
     assert figures == (13, 8, 0, 0)
     assert "late will receive 8 messages for the first time" in warning
     assert risks(replays, "late", since=ledger.ids.id_for_position(9)) == ((5, 0, 0, 0), [])
     assert "up to 8 messages for the first time" in risks(replays, "late", text="anna")[1][0]
-    replays._searches = Searches(2, 7, 12, 13)
+    replays.searches = Searches(2, 7, 12, 13)
     assert risks(replays, "late", text="anna")[0] == (13, 2, 0, 3)
 
 
@@ -190,7 +182,7 @@ def test_messages_of_unsubscribed_or_later_added_routes_count_as_new(replays, cl
 
 
 def test_replay_that_can_overwrite_newer_state_gets_a_warning(replays, cluster):
-    ids = replays._engine.ledger.ids.id_for_position
+    ids = replays.engine.ledger.ids.id_for_position
     assert "has no `order`" in risks(replays, NAME)[1][0]
     define(cluster, msgspec.structs.replace(REST_API, order="path"))
     assert risks(replays, NAME, since=ids(5)) == ((8, 0, 0, 0), [])
@@ -202,7 +194,7 @@ def test_replay_that_can_overwrite_newer_state_gets_a_warning(replays, cluster):
 
 
 def test_a_period_that_starts_before_the_log_is_reported_as_truncated(replays, cluster):
-    engine = replays._engine
+    engine = replays.engine
     ids, long_ago = engine.ledger.ids.id_for_position, "2000-01-01T00:00:00Z"
     assert not preview(replays, ReplayRequest(NAME, "1970-01-01T00:00:00Z"))["truncated"]
     fifth = format_utc_time(accepted_us(replays, 5))
@@ -238,7 +230,7 @@ def test_the_search_text_is_shown_only_with_the_token_and_never_logged(replays, 
 
 def test_invalid_replay_requests_are_rejected(replays, cluster):
     name = replays.start(ReplayRequest(NAME))["name"]
-    engine = replays._engine
+    engine = replays.engine
     engine.propose(ApplyConfig("a", NO_FILE_HASH, (OTHER,), (msgspec.structs.replace(REST_API, routes=("/leads",)),)))  # fmt: skip
     cluster.run_until(lambda: engine.ledger.consumer_id(name) and engine.ledger.route_id("/other"))
     for selection, text in (

@@ -99,7 +99,7 @@ class World:
 
     def begin(self, limit=1000, within_s=60, **selection):
         lines = []
-        return self.searches.start_search(
+        return self.searches.try_start_search(
             SearchCriteria(**selection), limit, within_s, lines.append
         ), lines
 
@@ -160,7 +160,7 @@ def test_waiting_filter_reads_only_entries_with_pending_messages(world):
         SettleMessages(one, ((Position(3), Position(99)), (Position(101), Position(200))))
     )
     assert world.find(state="waiting", consumer="one")[0] == [1, 2, 100]
-    assert sum(len(request.extent.starts) // 4 for request in world.calls) <= 5
+    assert sum(len(request.entries.starts) // 4 for request in world.calls) <= 5
     assert world.find(state="waiting")[0] == list(range(1, 201)), (
         "they are pending for the other consumer"
     )
@@ -252,11 +252,11 @@ def test_entries_compacted_during_a_search_are_skipped(world, monkeypatch):
     answer = search_process.execute_search
 
     def gone(request):
-        known = request.extent.index >= world.first_index
+        known = request.entries.index >= world.first_index
         return (
             answer(request)
             if known
-            else search_process.SearchResult(request.extent.index + 1, unread=1)
+            else search_process.SearchResult(request.entries.index + 1, unread=1)
         )
 
     monkeypatch.setattr(search_process, "execute_search", gone)

@@ -47,9 +47,9 @@ def create_sender(
 
         return AMQPSender(reactor, definition, may_send, spent)
     if scheme == "sqs":
-        from crowd.delivery.destinations import sqs  # noqa: PLC0415
+        from crowd.delivery.destinations.sqs import SQSSender  # noqa: PLC0415
 
-        return sqs.make_sender(reactor, definition, may_send, spent)
+        return SQSSender(reactor, definition, may_send, spent)
     if scheme == "postgresql":
         from crowd.delivery.destinations.postgresql import PostgreSQLSender  # noqa: PLC0415
 

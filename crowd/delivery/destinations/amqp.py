@@ -17,8 +17,7 @@ import math
 import re
 from hashlib import blake2b
 from itertools import takewhile
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from pika import BasicProperties, ConnectionParameters, PlainCredentials
 from pika.exceptions import ProtocolSyntaxError
@@ -26,32 +25,38 @@ from pika.spec import Basic
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.protocol import Factory
 
-from crowd.config.destinations.amqp import EXCHANGE, QUEUE, ROUTING_KEY
-from crowd.delivery.destinations.amqp_brokers import BrokerList, combine_connect_failures
+from crowd.config.destinations.amqp import EXCHANGE, QUEUE, ROUTING_KEY, Broker, parse_brokers
 from crowd.delivery.destinations.amqp_connection import AMQPConnection
-from crowd.delivery.destinations.credentials import CONNECTION_AGE_MAX_S, DestinationCredentials
-from crowd.delivery.destinations.pending_batch import FENCED, STOPPED, PendingBatch
-from crowd.delivery.destinations.record import RecordEncoder
+from crowd.delivery.destinations.record import combine_repeated_headers
+from crowd.delivery.destinations.sender import (
+    CONNECTION_AGE_MAX_S,
+    FENCED,
+    STOPPED,
+    DestinationLogin,
+    InFlightRecords,
+    RecordSender,
+    error_to_failure,
+)
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
-from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
+from crowd.http.client.egress_filter import EgressFilter
+from crowd.http.client.endpoint import (
+    CONNECT_TIMEOUT_S,
+    ClientEndpoint,
+    FilteredEndpoint,
+    TLSEndpoint,
+)
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.tls import describe_tls_error
+from crowd.http.client.tls import ConsumerTLS, describe_tls_error
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from twisted.python.failure import Failure
 
-    from crowd.config.destinations.amqp import Broker
-    from crowd.delivery.destinations.amqp_brokers import BrokerEndpoint
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
-    from crowd.model.message import Message
 
 _SHORT_STRING_MAX: Final = 255
 """Maximum bytes of an AMQP short string, the type of properties. Also applied to the ordering key,
@@ -83,17 +88,14 @@ _QUEUE_FULL: Final = AttemptFailure(
 
 
 def build_amqp_properties(record: QueueRecord) -> BasicProperties:
-    headers: dict[str, Any] = {}
-    content_type = None
+    content_type, others = None, []
     for header, value in record.headers:
         if header.lower() == "content-type" and value.isascii() and len(value) <= _SHORT_STRING_MAX:
             content_type = value
-            continue
-        name, text = (
-            _EVENT_PREFIX.sub("cloudEvents_", header.lower()),
-            _decode_utf8_lossy(value.encode("latin-1")),
-        )
-        headers[name] = f"{headers[name]}, {text}" if name in headers else text  # RFC 9110, 5.3
+        else:
+            name = _EVENT_PREFIX.sub("cloudEvents_", header.lower())
+            others.append((name, _decode_utf8_lossy(value.encode("latin-1"))))
+    headers: dict[str, Any] = combine_repeated_headers(others)
     headers.update(record.attributes)
     headers["crowd-position"] = record.position
     if record.replay:
@@ -112,6 +114,22 @@ def _decode_utf8_lossy(octets: bytes) -> str:
     return octets.decode("utf-8", "backslashreplace")
 
 
+class _BrokerEndpoint(NamedTuple):
+    address: Broker
+    endpoint: ClientEndpoint
+
+
+def _combine_connect_failures(
+    failures: list[tuple[_BrokerEndpoint, AttemptFailure]],
+) -> AttemptFailure:
+    """Merge the brokers' connection failures into one, listing those that responded first."""
+    if len(failures) == 1:
+        return failures[0][1]
+    ranked = sorted(failures, key=lambda each: each[1].kind is FailureKind.CONNECT)
+    reason = "; ".join(f"{broker.endpoint.authority}: {each.reason}" for broker, each in ranked)
+    return AttemptFailure(ranked[0][1].kind, reason)
+
+
 class _BrokerChannel:
     """One broker connection with one channel, and its messages in flight.
 
@@ -122,8 +140,8 @@ class _BrokerChannel:
     def __init__(self, sender: AMQPSender, login: tuple[str, str]) -> None:
         self._sender = sender
         self._channel: Any = None
-        self._waiting: list[PendingBatch[QueueRecord]] = []
-        self._unconfirmed: dict[int, tuple[PendingBatch[QueueRecord], int]] = {}
+        self._waiting: list[InFlightRecords[QueueRecord]] = []
+        self._unconfirmed: dict[int, tuple[InFlightRecords[QueueRecord], int]] = {}
         self._last_tag = 0
         self._returned: set[str] = set()  # ids of unroutable messages
         self._blocked_reason = ""  # the broker's reason while it blocks the connection
@@ -132,17 +150,19 @@ class _BrokerChannel:
         self._created_s = sender.reactor.seconds()
         self._age_max_s = CONNECTION_AGE_MAX_S
         self._login = login
-        self._brokers = sender.brokers.in_order_of_preference()  # the first is in use
-        self._connect_failures: list[tuple[BrokerEndpoint, AttemptFailure]] = []
+        self._brokers = [*sender.brokers]  # the first is in use
+        self._connect_failures: list[tuple[_BrokerEndpoint, AttemptFailure]] = []
         self._connect()
 
     def _connect(self) -> None:
         sender, broker = self._sender, self._brokers[0]
         timeout_s = min(CONNECT_TIMEOUT_S, sender.timeout_s)
         self._timer: Any = sender.reactor.callLater(timeout_s, self._on_timeout)
-        connection = sender.build_connection(
-            broker.address, self._login, self._on_connection_open, self._on_closed
-        )
+        parameters = ConnectionParameters(
+            broker.address.host, broker.address.port, broker.address.vhost, PlainCredentials(*self._login),
+            client_properties={"connection_name": f"crowd, consumer {sender.definition.name}"},
+        )  # fmt: skip
+        connection = AMQPConnection(sender, parameters, self._on_connection_open, self._on_closed)
         self._connection: Any = connection
         connection.add_on_connection_blocked_callback(self._on_connection_blocked)
         connection.add_on_connection_unblocked_callback(self._on_connection_unblocked)
@@ -156,20 +176,24 @@ class _BrokerChannel:
         if self.is_closed:
             return
         broker = self._brokers.pop(0)
-        self._sender.brokers.demote(broker)
+        self._sender.demote_broker(broker)
         if self._channel is not None:
             self.close_now(failure)
             return
         self._connect_failures.append((broker, failure))
         if not self._brokers:
-            self.close_now(combine_connect_failures(self._connect_failures))
+            self.close_now(_combine_connect_failures(self._connect_failures))
             return
-        if self._timer is not None:
-            self._timer.cancel()
+        self._cancel_timer()
         connection, self._connection = self._connection, None  # its callbacks are now ignored
         self._connecting.cancel()
         connection.abort()
         self._connect()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     @property
     def is_closed(self) -> bool:
@@ -182,12 +206,10 @@ class _BrokerChannel:
         Never while the broker blocks it: the broker would read more messages before blocking the
         new one too.
         """
-        return (
-            not self._blocked_reason
-            and self._created_s <= self._sender.reactor.seconds() - self._age_max_s
-        )
+        is_old = self._created_s <= self._sender.reactor.seconds() - self._age_max_s
+        return is_old and not self._blocked_reason
 
-    def send(self, batch: PendingBatch[QueueRecord]) -> None:
+    def send(self, batch: InFlightRecords[QueueRecord]) -> None:
         """Publish a batch now, or when the channel opens."""
         if self._close_failure is not None:  # the egress filter can fail the connection immediately
             batch.set_all_results(self._close_failure)
@@ -206,9 +228,7 @@ class _BrokerChannel:
         if self._close_failure is not None:
             return
         self._close_failure = result
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._cancel_timer()
         self._connecting.cancel()
         if self._unconfirmed or not self._connection.is_open:
             self._connection.abort()  # discards unsent data
@@ -224,9 +244,9 @@ class _BrokerChannel:
         for batch, index in unconfirmed.values():
             batch.set_result(index, result)
 
-    def _publish(self, batch: PendingBatch[QueueRecord]) -> None:
+    def _publish(self, batch: InFlightRecords[QueueRecord]) -> None:
         sender = self._sender
-        if not sender.may_send():  # the lease may expire during a connect or a process pause
+        if not sender.holds_leader_lease():  # it may expire during a connect or a process pause
             batch.set_all_results(FENCED)
             return
         if self._blocked_reason:
@@ -236,36 +256,27 @@ class _BrokerChannel:
         if self._timer is None:
             self._timer = sender.reactor.callLater(sender.timeout_s, self._on_timeout)
         for index, record in enumerate(batch.items):
-            if failure := sender.recent_size_rejection(len(record.body)):
+            if failure := sender.failure_if_oversized(len(record.body)):
                 batch.set_result(index, failure)
                 continue
+            properties = build_amqp_properties(record)
             self._channel.basic_publish(
-                sender.exchange,
-                sender.routing_key,
-                record.body,
-                build_amqp_properties(record),
-                mandatory=True,
+                sender.exchange, sender.routing_key, record.body, properties, mandatory=True
             )
             self._last_tag += 1
             self._unconfirmed[self._last_tag] = batch, index
 
-    def _on_message_returned(
-        self, _: Any, method: Any, properties: BasicProperties, body: bytes
-    ) -> None:
+    def _on_message_returned(self, _channel: Any, _method: Any, properties: Any, _: bytes) -> None:
         """Record a message that the broker returned as unroutable. The broker still acks it later."""
-        del method, body
         self._returned.add(str(properties.message_id))
 
     def _on_confirm(self, frame: Any) -> None:
         """Handle an ack or nack for one delivery tag, or for all tags up to it."""
-        method = frame.method
-        last, confirmation = (
-            method.delivery_tag,
-            CONFIRMED if isinstance(method, Basic.Ack) else _QUEUE_FULL,
-        )
+        method, last = frame.method, frame.method.delivery_tag
+        confirmation = CONFIRMED if isinstance(method, Basic.Ack) else _QUEUE_FULL
         if confirmation is not CONFIRMED and not self.is_closed:
             self._age_max_s = NACKED_CONNECTION_AGE_MAX_S
-            self._sender.brokers.demote(self._brokers[0])
+            self._sender.demote_broker(self._brokers[0])
         for tag in [*takewhile(last.__ge__, self._unconfirmed)] if method.multiple else [last]:
             batch, index = self._unconfirmed.pop(tag, (None, 0))
             if batch is None:  # it timed out while the connection was blocked
@@ -295,9 +306,8 @@ class _BrokerChannel:
         if self._blocked_reason:
             # Keep the connection: the broker will read these messages later, and on a new
             # connection it would read another one before blocking that too.
-            self._fail_in_flight(
-                AttemptFailure(FailureKind.TIMEOUT, f"{reason}: {self._blocked_reason}")
-            )
+            reason += f": {self._blocked_reason}"
+            self._fail_in_flight(AttemptFailure(FailureKind.TIMEOUT, reason))
         else:
             self._fail_over(AttemptFailure(FailureKind.TIMEOUT, reason))
 
@@ -309,9 +319,7 @@ class _BrokerChannel:
         channel.add_on_close_callback(self._on_closed)
         channel.add_on_return_callback(self._on_message_returned)
         channel.confirm_delivery(self._on_confirm)
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._cancel_timer()
         waiting, self._waiting = self._waiting, []
         for batch in waiting:
             self.send(batch)
@@ -325,9 +333,8 @@ class _BrokerChannel:
     def _on_connect_failed(self, reason: Failure, connection: AMQPConnection) -> None:
         if connection is not self._connection:
             return
-        error = reason.value
-        if isinstance(error, AttemptFailedError):
-            self._fail_over(AttemptFailure(FailureKind(error.kind), error.detail))
+        if isinstance(reason.value, AttemptFailedError):
+            self._fail_over(error_to_failure(reason.value))
         else:
             self._fail_over(AttemptFailure(FailureKind.CONNECT, describe_failure(reason)))
 
@@ -336,53 +343,50 @@ class _BrokerChannel:
         if source is not self._connection and source is not self._channel:
             return
         cause = error.__cause__ or error  # prefer the original error to pika's guess
-        code, reason = (
-            getattr(cause, "reply_code", 0),
-            getattr(cause, "reply_text", "") or str(error),
-        )
+        code = getattr(cause, "reply_code", 0)
+        reason = getattr(cause, "reply_text", "") or str(error)
         reason = reason.removesuffix(".")  # the text is embedded in a sentence
         if isinstance(cause, ProtocolSyntaxError) and self._channel is None:
             reason = "the server does not speak AMQP; if it requires TLS, use an amqps:// URL"
         if code in _TOO_LARGE_CODES and self._unconfirmed:
-            # The broker does not name the message, but if any is too large, the largest is.
-            batch, index = self._unconfirmed.pop(
-                max(self._unconfirmed, key=self._unconfirmed_body_bytes)
-            )
-            rejection = AttemptFailure(FailureKind.REFUSED, reason)
-            if "size" in reason:
-                self._sender.record_size_rejection(len(batch.items[index].body), rejection)
-            self.close_now(
-                AttemptFailure(
-                    FailureKind.BROKEN,
-                    "the broker closed the channel because it rejected a different message",
-                )
-            )
-            batch.set_result(index, rejection)
+            self._reject_largest_message(reason)
         elif code in _MISCONFIGURED_CODES:
             self._fail_over(AttemptFailure(FailureKind.MISPLACED, reason))
         elif self._channel is not None:
             self._fail_over(AttemptFailure(FailureKind.BROKEN, reason))
+        elif tls_reason := describe_tls_error(error):
+            self._fail_over(AttemptFailure(FailureKind.TLS, tls_reason))
         else:
-            tls = describe_tls_error(error)
-            self._fail_over(
-                AttemptFailure(FailureKind.TLS if tls else FailureKind.CONNECT, tls or reason)
+            self._fail_over(AttemptFailure(FailureKind.CONNECT, reason))
+
+    def _reject_largest_message(self, reason: str) -> None:
+        """Handle a size error. The broker names no message, but if any is too large, the largest is."""
+        sizes = {
+            tag: len(batch.items[index].body) for tag, (batch, index) in self._unconfirmed.items()
+        }
+        largest = max(sizes, key=sizes.__getitem__)
+        batch, index = self._unconfirmed.pop(largest)
+        rejection = AttemptFailure(FailureKind.REFUSED, reason)
+        if "size" in reason:
+            self._sender.remember_oversized_body(sizes[largest], rejection)
+        others = "the broker closed the channel because it rejected a different message"
+        self.close_now(AttemptFailure(FailureKind.BROKEN, others))
+        batch.set_result(index, rejection)
+
+
+class AMQPSender(RecordSender):
+    def _set_up_client(self, definition: ConsumerDefinition) -> None:
+        egress_filter = EgressFilter(definition.reach)
+        self.brokers: list[_BrokerEndpoint] = []  # in failover order
+        for broker in parse_brokers(definition.url):
+            endpoint: ClientEndpoint = FilteredEndpoint(
+                self.reactor, broker.host, broker.port, egress_filter
             )
-
-    def _unconfirmed_body_bytes(self, tag: int) -> int:
-        batch, index = self._unconfirmed[tag]
-        return len(batch.items[index].body)
-
-
-class AMQPSender:
-    def __init__(
-        self, reactor: Any, definition: ConsumerDefinition,
-        may_send: Callable[[], bool], report_time: Callable[[float], None],
-    ) -> None:  # fmt: skip
-        """Set up a RabbitMQ publisher without connecting. Raises ValueError for a bad definition."""
-        self.brokers = BrokerList(reactor, definition)
+            if broker.secure:
+                tls = ConsumerTLS(self.reactor, broker.host, definition.proof)
+                endpoint = TLSEndpoint(endpoint, tls)
+            self.brokers.append(_BrokerEndpoint(broker, endpoint))
         queue, exchange = QUEUE.value_in(definition), EXCHANGE.value_in(definition)
-        self.reactor, self.may_send, self._report_time = reactor, may_send, report_time
-        self.timeout_s = definition.timeout_us / 1e6
         self.exchange = exchange or ""  # the default exchange routes by queue name
         self.routing_key = queue or ROUTING_KEY.value_in(definition) or ""
         self.unroutable_failure = AttemptFailure(
@@ -390,30 +394,28 @@ class AMQPSender:
             f"queue {queue!r} does not exist" if queue
             else f"no queue is bound to exchange {exchange!r} for routing key {self.routing_key!r}",
         )  # fmt: skip
-        self._name = definition.name
-        self._encoder = RecordEncoder(definition)
-        self._login = DestinationCredentials(definition, reactor.seconds)
-        self._channels: list[
-            _BrokerChannel
-        ] = []  # the last one gets new messages; the others drain
+        self._login = DestinationLogin(definition, self.reactor.seconds)
+        self._channels: list[_BrokerChannel] = []  # the last one gets new messages; others drain
         self._size_rejection = 0, -math.inf, STOPPED  # body size, expiry time and failure
         self._is_closed = False
 
-    def record_size_rejection(self, size_bytes: int, failure: AttemptFailure) -> None:
+    def demote_broker(self, broker: _BrokerEndpoint) -> None:
+        """Move a broker that failed to the end of the failover order."""
+        self.brokers.remove(broker)
+        self.brokers.append(broker)
+
+    def remember_oversized_body(self, size_bytes: int, failure: AttemptFailure) -> None:
         """For a minute, fail bodies of at least `size_bytes` without sending them to the broker.
 
         Each retry would otherwise close the channel, and duplicate the other messages in flight.
         """
         self._size_rejection = size_bytes, self.reactor.seconds() + CONNECTION_AGE_MAX_S, failure
 
-    def recent_size_rejection(self, size_bytes: int) -> AttemptFailure | None:
+    def failure_if_oversized(self, size_bytes: int) -> AttemptFailure | None:
+        """Return the broker's error if it has just rejected a body of at most this size."""
         rejected_bytes, until_s, failure = self._size_rejection
-        return (
-            failure if size_bytes >= rejected_bytes and self.reactor.seconds() < until_s else None
-        )
-
-    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
-        return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
+        is_oversized = size_bytes >= rejected_bytes and self.reactor.seconds() < until_s
+        return failure if is_oversized else None
 
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
@@ -422,26 +424,12 @@ class AMQPSender:
             try:
                 login = self._login.user_and_password() or _DEFAULT_LOGIN
             except SecretUnreadableError as error:
-                return succeed([AttemptFailure(FailureKind.UNSIGNED, str(error))] * len(items))
+                return succeed([error_to_failure(error)] * len(items))
             self._close_channels_when_idle()
             self._channels.append(_BrokerChannel(self, login))
-        batch = PendingBatch([self._encoder.encode(*item) for item in items])
+        batch = InFlightRecords([self._encoder.encode(*item) for item in items])
         self._channels[-1].send(batch)
         return batch.completed
-
-    def build_connection(
-        self,
-        broker: Broker,
-        login: tuple[str, str],
-        on_open: Callable[[Any], None],
-        on_close: Callable[[Any, BaseException], None],
-    ) -> AMQPConnection:
-        """Return a Twisted protocol for an AMQP connection to `broker`, not yet connected."""
-        parameters = ConnectionParameters(
-            broker.host, broker.port, broker.vhost, PlainCredentials(*login),
-            client_properties={"connection_name": f"crowd, consumer {self._name}"},
-        )  # fmt: skip
-        return AMQPConnection(self.reactor, parameters, self._report_time, on_open, on_close)
 
     def close(self) -> None:
         self._is_closed = True

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from pika.connection import Parameters
     from twisted.python.failure import Failure
 
+    from crowd.delivery.destinations.sender import RecordSender
+
 # Errors are reported to the caller, so pika need not log them too.
 logging.getLogger("pika").setLevel(logging.CRITICAL + 1)
 
@@ -30,12 +32,12 @@ class AMQPConnection(Connection):
     """A pika connection that is also a Twisted protocol."""
 
     def __init__(
-        self, reactor: Any, parameters: Parameters, report_time: Callable[[float], None],
+        self, sender: RecordSender, parameters: Parameters,
         on_open: Callable[[Any], None], on_close: Callable[[Any, BaseException], None],
     ) -> None:  # fmt: skip
         """Create an unconnected client. It calls `on_open` after login, and `on_close` once."""
-        self._reactor = reactor
-        self._report_time = report_time
+        self._reactor = sender.reactor
+        self._record_time_s = sender.record_reactor_time_s
         self._transport: Any = None
         self._is_closed_by_pika = False
         super().__init__(
@@ -53,7 +55,7 @@ class AMQPConnection(Connection):
     def dataReceived(self, data: bytes) -> None:
         started_s = self._reactor.seconds()
         self._on_data_available(data)
-        self._report_time(self._reactor.seconds() - started_s)
+        self._record_time_s(self._reactor.seconds() - started_s)
 
     def connectionLost(self, reason: Failure) -> None:
         """Report the disconnect to pika, without a reason if pika initiated it."""

@@ -12,9 +12,10 @@ from __future__ import annotations
 import asyncio
 import math
 import selectors
+from functools import cache
 from heapq import heappop, heappush
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReadDescriptor
@@ -115,15 +116,10 @@ class ReactorDrivenLoop(asyncio.SelectorEventLoop):
             self._schedule_iteration(when)
 
 
-_loops: Final[dict[int, ReactorDrivenLoop]] = {}
-
-
+@cache
 def asyncio_loop_for(reactor: Any) -> ReactorDrivenLoop:
     """Return the reactor's asyncio loop, creating it on first use."""
-    loop = _loops.get(id(reactor))
-    if loop is None:
-        loop = _loops[id(reactor)] = ReactorDrivenLoop(reactor)
-    return loop
+    return ReactorDrivenLoop(reactor)
 
 
 def run_as_deferred(loop: ReactorDrivenLoop, coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:

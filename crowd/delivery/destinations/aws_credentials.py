@@ -1,7 +1,8 @@
-"""AWS credentials from botocore's default chain: environment, profiles, web identity, ECS and EC2.
+"""A consumer's AWS access key: the one in its ``auth``, or one from botocore's default chain.
 
-botocore blocks on the network and on child processes, so each lookup runs in a thread. The thread is
-not one of the reactor's, because those resolve host names and are joined at shutdown.
+The chain covers the environment, profiles, web identity, ECS and EC2. botocore blocks on the network
+and on child processes, so each lookup runs in a thread. The thread is not one of the reactor's,
+because those resolve host names and are joined at shutdown.
 
 Invariants: everything except `_run_lookup` runs in the reactor thread. A key is used only while it
 is known not to have expired, and while it is, no request waits for a lookup or fails because of one.
@@ -10,14 +11,22 @@ is known not to have expired, and while it is, no request waits for a lookup or 
 from __future__ import annotations
 
 import threading
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, fail, succeed
 
-from crowd.delivery.destinations.pending_batch import STOPPED
+from crowd.delivery.credentials import parse_header_secret
+from crowd.delivery.destinations.sender import STOPPED, DestinationLogin
 from crowd.delivery.destinations.sigv4 import AWSKey
+from crowd.delivery.secrets import Keyring
 from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.delivery.formats.signing import Secret
+    from crowd.model.definition import ConsumerDefinition
 
 REFRESH_EVERY_S: Final = 30.0
 """Interval between lookups while messages are sent. Most are served from botocore's cache."""
@@ -35,15 +44,36 @@ _LIFETIMES_S: Final = (900, 600, 300, 120, 60, 10)
 """Key lifetimes to test: botocore reveals only whether a key expires within a given time."""
 
 
-class _AWSKeyLookupResult(NamedTuple):
+class ConfiguredAWSKey:
+    """A consumer's static AWS access key: ``auth.user`` is its id, ``auth.password`` its secret."""
+
+    def __init__(
+        self,
+        definition: ConsumerDefinition,
+        session_token_reference: str | None,
+        seconds: Callable[[], float],
+    ) -> None:
+        """Prepare to read the secrets on first use. `seconds` is a monotonic clock."""
+        self._login = DestinationLogin(definition, seconds)
+        references = [session_token_reference] if session_token_reference else []
+        self._token: Keyring[Secret] = Keyring(references, seconds, parse=parse_header_secret)
+
+    def current_key(self) -> Deferred[AWSKey]:
+        """Fire at once with the AWS key. Raises SecretUnreadableError if a secret is unreadable."""
+        key_id, secret = self._login.user_and_password() or ("", "")
+        tokens = (token.reveal().decode("latin-1") for token in self._token.current())
+        return succeed(AWSKey(key_id, secret, *tokens))
+
+
+class _KeyLookupResult(NamedTuple):
     """An AWS access key, valid for at least `lifetime_s`, and the botocore object that renews it."""
 
     key: AWSKey
     lifetime_s: int
-    renewable: Any
+    botocore_credentials: Any
 
 
-def _look_up_key(region: str, credentials: Any) -> _AWSKeyLookupResult:
+def _look_up_key(region: str, credentials: Any) -> _KeyLookupResult:
     """Return the AWS key of `credentials`; if None or expired, search botocore's provider chain."""
     from botocore.config import Config  # noqa: PLC0415  optional, and too slow for the reactor
     from botocore.credentials import RefreshableCredentials  # noqa: PLC0415
@@ -66,9 +96,9 @@ def _look_up_key(region: str, credentials: Any) -> _AWSKeyLookupResult:
     if not all(part.isascii() and part.isprintable() for part in (key.id, key.session_token)):
         raise ValueError("the access key ID or session token contains invalid characters")
     if not isinstance(credentials, RefreshableCredentials):
-        return _AWSKeyLookupResult(key, _STATIC_KEY_LIFETIME_S, None)
+        return _KeyLookupResult(key, _STATIC_KEY_LIFETIME_S, None)
     lifetime_s = next((each for each in _LIFETIMES_S if not credentials.refresh_needed(each)), 0)
-    return _AWSKeyLookupResult(key, lifetime_s, credentials)
+    return _KeyLookupResult(key, lifetime_s, credentials)
 
 
 class CredentialChain:
@@ -77,7 +107,7 @@ class CredentialChain:
     def __init__(self, reactor: Any, region: str) -> None:
         self._reactor, self._region = reactor, region
         self._key: AWSKey | None = None
-        self._renewable: Any = None
+        self._botocore_credentials: Any = None
         self._expires_s = self._refresh_s = float("-inf")
         self._waiting: list[Deferred[AWSKey]] = []
         self._timer: Any = None  # the timeout of the current lookup, which also identifies it
@@ -107,35 +137,37 @@ class CredentialChain:
         self._timer = self._reactor.callLater(LOOKUP_TIMEOUT_S, self._finish_lookup, error)
         self._thread_count += 1
         # The thread gets the only reference, so that the next lookup cannot block on its lock.
-        arguments, self._renewable = (self._timer, self._renewable, now_s), None
+        arguments = self._timer, self._botocore_credentials, now_s
+        self._botocore_credentials = None
         threading.Thread(target=self._run_lookup, args=arguments, name="aws", daemon=True).start()
 
-    def _run_lookup(self, timer: Any, renewable: Any, started_s: float) -> None:
-        result: _AWSKeyLookupResult | AttemptFailedError
+    def _run_lookup(self, lookup_timer: Any, botocore_credentials: Any, started_s: float) -> None:
+        """Get an AWS key in a thread, renewing the previous lookup's credentials if there are any."""
+        result: _KeyLookupResult | AttemptFailedError
         try:
-            result = _look_up_key(self._region, renewable)
+            result = _look_up_key(self._region, botocore_credentials)
         except Exception as error:  # noqa: BLE001  botocore also raises built-in types
             result = _lookup_error(str(error).strip().removesuffix(".") or type(error).__name__)
-        self._reactor.callFromThread(self._on_lookup_returned, timer, result, started_s)
+        self._reactor.callFromThread(self._on_key_lookup_done, lookup_timer, result, started_s)
 
-    def _on_lookup_returned(
-        self, timer: Any, result: _AWSKeyLookupResult | AttemptFailedError, started_s: float
+    def _on_key_lookup_done(
+        self, lookup_timer: Any, result: _KeyLookupResult | AttemptFailedError, started_s: float
     ) -> None:
         self._thread_count -= 1
-        if timer is not self._timer:
+        if lookup_timer is not self._timer:  # this lookup timed out or was aborted
             return
-        if isinstance(result, _AWSKeyLookupResult):
-            self._key, lifetime_s, self._renewable = result
+        if isinstance(result, _KeyLookupResult):
+            self._key, lifetime_s, self._botocore_credentials = result
             self._expires_s = started_s + lifetime_s
         self._finish_lookup(result)
 
-    def _finish_lookup(self, result: _AWSKeyLookupResult | AttemptFailedError) -> None:
+    def _finish_lookup(self, result: _KeyLookupResult | AttemptFailedError) -> None:
         timer, self._timer = self._timer, None
         if timer is not None and timer.active():
             timer.cancel()
         waiting, self._waiting = self._waiting, []
         for request in waiting:
-            if isinstance(result, _AWSKeyLookupResult):
+            if isinstance(result, _KeyLookupResult):
                 request.callback(result.key)
             else:
                 request.errback(result)

@@ -10,9 +10,7 @@ from __future__ import annotations
 import re
 import socket
 import time
-from functools import partial
 from ipaddress import ip_address
-from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, succeed
@@ -26,10 +24,15 @@ from crowd.config.destinations.kafka import (
     parse_brokers,
 )
 from crowd.config.options import OAUTH2
-from crowd.delivery.destinations.credentials import CONNECTION_AGE_MAX_S, DestinationCredentials
 from crowd.delivery.destinations.kafka_client import KafkaClient, KafkaRecord
-from crowd.delivery.destinations.pending_batch import FENCED, STOPPED
-from crowd.delivery.destinations.record import RecordEncoder
+from crowd.delivery.destinations.sender import (
+    CONNECTION_AGE_MAX_S,
+    FENCED,
+    STOPPED,
+    DestinationLogin,
+    RecordSender,
+    error_to_failure,
+)
 from crowd.delivery.oauth2 import AccessToken, TokenSource
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.egress_filter import EgressFilter
@@ -38,14 +41,10 @@ from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
-    from crowd.model.message import Message
 
 _RECORD_BYTES_MAX: Final = 64 << 20
 """Client-side size limit, above that of any encoded message, so that the topic's limit decides."""
@@ -114,56 +113,38 @@ def librdkafka_settings(definition: ConsumerDefinition, login: _Login) -> dict[s
     return {name: value for name, value in settings.items() if value is not None}
 
 
-def _broker_egress_denial_reason(
-    brokers: Sequence[tuple[str, int]], egress_filter: EgressFilter
-) -> str | None:
-    """Return why the egress filter forbids one of `brokers`, or None. Blocks on DNS lookups."""
-    for host, port in brokers:
-        try:
-            addresses = {
-                str(each[4][0]) for each in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            }
-        except OSError:
-            continue  # the client will report the lookup failure
-        for address in sorted(addresses):
-            reason = egress_filter.denial_reason(ip_address(address))
-            if reason is not None:
-                return f"{host}: {reason}"
-    return None
-
-
-class KafkaSender:
-    def __init__(
-        self, reactor: Any, definition: ConsumerDefinition,
-        may_send: Callable[[], bool], report_time: Callable[[float], None],
-    ) -> None:  # fmt: skip
-        """Set up a Kafka sender without connecting. Raises ValueError for a bad definition."""
-        self._reactor, self._may_send, self._report_time = reactor, may_send, report_time
-        self._definition, self._topic = definition, TOPIC.value_in(definition) or ""
-        self._check_egress = partial(
-            _broker_egress_denial_reason,
-            parse_brokers(definition.url),
-            EgressFilter(definition.reach),
-        )
-        self._encoder = RecordEncoder(definition)
-        self._login = DestinationCredentials(definition, reactor.seconds)
+class KafkaSender(RecordSender):
+    def _set_up_client(self, definition: ConsumerDefinition) -> None:
+        self._topic = TOPIC.value_in(definition) or ""
+        self._brokers = parse_brokers(definition.url)
+        self._egress_filter = EgressFilter(definition.reach)
+        self._login = DestinationLogin(definition, self.reactor.seconds)
         has_oauth2 = OAUTH2.token_url.value_in(definition) is not None
-        self._tokens = TokenSource(reactor, definition) if has_oauth2 else None
+        self._tokens = TokenSource(self.reactor, definition) if has_oauth2 else None
         self._current_login: _Login = None  # the login that the clients use
-        self._clients: dict[bool, KafkaClient] = {}  # keyed by `one_per_batch`
+        self._clients: dict[bool, KafkaClient] = {}  # keyed by `isolate_records`
         self._running: list[KafkaClient] = []  # also replaced clients that still have records
         self._is_closed = self._is_aborted = False
 
-    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
-        return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
+    def _broker_egress_denial_reason(self) -> str | None:
+        """Return why the egress filter forbids a broker in the URL, or None. Blocks on DNS lookups."""
+        for host, port in self._brokers:
+            try:
+                found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            except OSError:
+                continue  # the client will report the lookup failure
+            for address in sorted({str(each[4][0]) for each in found}):
+                reason = self._egress_filter.denial_reason(ip_address(address))
+                if reason is not None:
+                    return f"{host}: {reason}"
+        return None
 
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
             return succeed([STOPPED] * len(items))
         records = [to_kafka_record(self._encoder.encode(*item)) for item in items]
-        return self._send(records, one_per_batch=False).addCallback(
-            self._resend_rejected_records_one_by_one, records
-        )
+        sent = self._send(records, isolate_records=False)
+        return sent.addCallback(self._resend_rejected_records_one_by_one, records)
 
     def _resend_rejected_records_one_by_one(
         self, results: list[AttemptResult], records: list[KafkaRecord]
@@ -183,31 +164,30 @@ class KafkaSender:
                 results[index] = STOPPED if result is FENCED else result
             return results
 
-        return self._send([records[each] for each in rejected], one_per_batch=True).addCallback(
-            merge_results
-        )
+        sent = self._send([records[each] for each in rejected], isolate_records=True)
+        return sent.addCallback(merge_results)
 
     def _send(
-        self, records: list[KafkaRecord], *, one_per_batch: bool
+        self, records: list[KafkaRecord], *, isolate_records: bool
     ) -> Deferred[list[AttemptResult]]:
+        """Log in and produce. `isolate_records` puts each record in a record batch of its own."""
         if self._tokens is not None:
-            return Deferred.fromCoroutine(
-                self._send_with_token(self._tokens, records, one_per_batch=one_per_batch)
-            )
+            sending = self._send_with_token(self._tokens, records, isolate_records=isolate_records)
+            return Deferred.fromCoroutine(sending)
         try:
             login = self._login.user_and_password()
         except SecretUnreadableError as error:
-            return succeed([AttemptFailure(FailureKind.UNSIGNED, str(error))] * len(records))
-        return self._produce(login, records, one_per_batch=one_per_batch)
+            return succeed([error_to_failure(error)] * len(records))
+        return self._produce(login, records, isolate_records=isolate_records)
 
     async def _send_with_token(
-        self, tokens: TokenSource, records: list[KafkaRecord], *, one_per_batch: bool
+        self, tokens: TokenSource, records: list[KafkaRecord], *, isolate_records: bool
     ) -> list[AttemptResult]:
         try:
             token = await tokens.get_token()
         except AttemptFailedError as error:
-            return [AttemptFailure(FailureKind(error.kind), error.detail)] * len(records)
-        results = await self._produce(token, records, one_per_batch=one_per_batch)
+            return [error_to_failure(error)] * len(records)
+        results = await self._produce(token, records, isolate_records=isolate_records)
         first = results[0]
         if first is CONFIRMED:
             tokens.confirm_token(token)
@@ -216,38 +196,30 @@ class KafkaSender:
         return results
 
     def _produce(
-        self, login: _Login, records: list[KafkaRecord], *, one_per_batch: bool
+        self, login: _Login, records: list[KafkaRecord], *, isolate_records: bool
     ) -> Deferred[list[AttemptResult]]:
         if self._is_aborted:  # a rejection that arrives afterwards must not open a new client
             return succeed([STOPPED] * len(records))
-        client = self._get_or_create_client(login, one_per_batch=one_per_batch)
+        client = self._get_or_create_client(login, isolate_records=isolate_records)
         completed = client.send(records)
         if self._is_closed:
             client.close_when_idle()
         return completed
 
-    def _get_or_create_client(self, login: _Login, *, one_per_batch: bool) -> KafkaClient:
+    def _get_or_create_client(self, login: _Login, *, isolate_records: bool) -> KafkaClient:
         if login != self._current_login:
             self._current_login = login
             self._close_clients_when_idle()
             self._clients.clear()
-        client = self._clients.get(one_per_batch)
-        if (
-            client is not None
-            and client.created_s <= self._reactor.seconds() - CONNECTION_AGE_MAX_S
-        ):
+        client = self._clients.get(isolate_records)
+        if client and client.created_s <= self.reactor.seconds() - CONNECTION_AGE_MAX_S:
             client.close_when_idle()
         if client is None or client.is_closing:
-            settings = librdkafka_settings(self._definition, login)
-            if one_per_batch:
+            settings = librdkafka_settings(self.definition, login)
+            if isolate_records:
                 settings["batch.num.messages"] = 1
-            client = self._clients[one_per_batch] = KafkaClient(
-                self._reactor,
-                self._topic,
-                settings,
-                self._check_egress,
-                self._may_send,
-                self._report_time,
+            client = self._clients[isolate_records] = KafkaClient(
+                self, self._topic, settings, self._broker_egress_denial_reason
             )
             self._running = [*(each for each in self._running if not each.is_finished), client]
         return client

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
-from crowd.delivery.destinations.pending_batch import FENCED, STOPPED, PendingBatch
+from crowd.delivery.destinations.sender import FENCED, STOPPED, InFlightRecords
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.failure import FailureKind
 
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
+    from crowd.delivery.destinations.sender import RecordSender
     from crowd.delivery.scheduling.outcome import AttemptResult
 
 POLL_S: Final = 0.1
@@ -78,7 +79,7 @@ class KafkaRecord(NamedTuple):
     headers: list[tuple[str, str | bytes | None]]
 
 
-_DeliveryReport = tuple[PendingBatch[KafkaRecord], int, KafkaError | None]
+_DeliveryReport = tuple[InFlightRecords[KafkaRecord], int, KafkaError | None]
 """A batch, the index of one of its records, and that record's error, if any."""
 
 
@@ -86,31 +87,34 @@ class KafkaClient:
     """A librdkafka producer for one topic. It closes after an error that affects all records."""
 
     def __init__(
-        self, reactor: Any, topic: str, settings: dict[str, Any], check_egress: Callable[[], str | None],
-        may_send: Callable[[], bool], report_time: Callable[[float], None],
+        self, sender: RecordSender, topic: str, settings: dict[str, Any],
+        egress_denial_reason: Callable[[], str | None],
     ) -> None:  # fmt: skip
-        """Start the polling thread, which first calls `check_egress` to check the broker addresses."""
-        self._reactor, self._topic, self._settings = reactor, topic, settings
-        self._check_egress, self._may_send, self._report_time = check_egress, may_send, report_time
+        """Start a thread that creates a producer with librdkafka's `settings`, and then polls it.
+
+        If `egress_denial_reason` returns a reason in that thread, all records fail with it instead.
+        """
+        self._sender, self._reactor, self._topic = sender, sender.reactor, topic
         self._producer: Producer | None = None
-        self._waiting: list[PendingBatch[KafkaRecord]] = []  # sent before the producer was created
+        self._waiting: list[
+            InFlightRecords[KafkaRecord]
+        ] = []  # sent before the producer was created
         self._in_flight = 0  # records without a result
         self._stop_failure: AttemptFailure | None = None  # the failure that stopped this client
         self.is_closing = False  # if true, it must not be given more records
         self._has_written = False  # until then, a timeout means a connection failure
-        self.created_s = reactor.seconds()
-        protocol = settings["security.protocol"]
-        self._connect_failure = AttemptFailure(
-            FailureKind.CONNECT, f"no broker responded; {_NO_RESPONSE_HINTS[protocol]}"
-        )  # the latest connection failure
+        self.created_s = self._reactor.seconds()
+        reason = f"no broker responded; {_NO_RESPONSE_HINTS[settings['security.protocol']]}"
+        self._connect_failure = AttemptFailure(FailureKind.CONNECT, reason)  # the latest one
         self._last_client_error = ""
         self._reports: list[_DeliveryReport] = []  # used only by the polling thread
         self._errors: list[KafkaError] = []  # likewise
-        threading.Thread(target=self._run_poll_thread, name="kafka", daemon=True).start()
+        run = partial(self._run_poll_thread, settings, egress_denial_reason)
+        threading.Thread(target=run, name="kafka", daemon=True).start()
 
     def send(self, records: Sequence[KafkaRecord]) -> Deferred[list[AttemptResult]]:
         """Send one or more records. The Deferred fires with one result per record."""
-        batch = PendingBatch(records)
+        batch = InFlightRecords(records)
         self._in_flight += len(records)
         if self._producer is None and self._stop_failure is None:
             self._waiting.append(batch)
@@ -126,33 +130,29 @@ class KafkaClient:
         self.is_closing = True
 
     def abort(self) -> None:
-        """Abort all queued and in-flight records."""
-        self._stop_and_fail_queued_records(STOPPED, in_flight=True)
+        self._stop_and_purge(STOPPED, in_flight=True)
 
     # --- In the reactor -------------------------------------------------------------------------------
 
-    def _stop_and_fail_queued_records(
-        self, result: AttemptFailure, *, in_flight: bool = False
-    ) -> None:
+    def _stop_and_purge(self, result: AttemptFailure, *, in_flight: bool = False) -> None:
         """Stop sending and fail queued records with `result`; with `in_flight`, sent ones too."""
         self.is_closing = True
         self._stop_failure = self._stop_failure or result
-        if (
-            self._producer is not None and self._in_flight
-        ):  # otherwise the thread may have closed it
+        if self._producer is not None and self._in_flight:  # else the thread may have closed it
             self._producer.purge(in_queue=True, in_flight=in_flight, blocking=False)
 
-    def _on_producer_created(self, producer: Producer | None, result: AttemptFailure) -> None:
-        """Send the waiting batches, or fail them with `result` if there is no producer."""
-        self._producer = producer
-        if producer is None:
-            self._stop_and_fail_queued_records(result)
+    def _on_producer_created(self, result: Producer | AttemptFailure) -> None:
+        """Send the waiting batches, or fail them if the producer could not be created."""
+        if isinstance(result, AttemptFailure):
+            self._stop_and_purge(result)
+        else:
+            self._producer = result
         waiting, self._waiting = self._waiting, []
         for batch in waiting:
             self._produce_batch(batch)
 
-    def _produce_batch(self, batch: PendingBatch[KafkaRecord]) -> None:
-        failure = self._stop_failure or (None if self._may_send() else FENCED)
+    def _produce_batch(self, batch: InFlightRecords[KafkaRecord]) -> None:
+        failure = self._stop_failure or (None if self._sender.holds_leader_lease() else FENCED)
         for index, (value, key, headers) in enumerate(batch.items):
             if failure is not None or self._producer is None:
                 self._set_record_result(batch, index, failure or STOPPED)
@@ -168,7 +168,7 @@ class KafkaClient:
                 self._set_record_result(batch, index, self._classify_error(error.args[0]))
 
     def _set_record_result(
-        self, batch: PendingBatch[KafkaRecord], index: int, result: AttemptResult
+        self, batch: InFlightRecords[KafkaRecord], index: int, result: AttemptResult
     ) -> None:
         self._in_flight -= 1
         batch.set_result(index, result)
@@ -177,23 +177,21 @@ class KafkaClient:
         started_s = self._reactor.seconds()
         for error in errors:
             self._on_client_error(error)
-        if not self._may_send():
-            self._stop_and_fail_queued_records(STOPPED)
+        if not self._sender.holds_leader_lease():
+            self._stop_and_purge(STOPPED)
         for batch, index, report_error in reports:
             self._has_written = self._has_written or report_error is None
             result = CONFIRMED if report_error is None else self._classify_error(report_error)
             self._set_record_result(batch, index, result)
-        self._report_time(self._reactor.seconds() - started_s)
+        self._sender.record_reactor_time_s(self._reactor.seconds() - started_s)
 
     def _on_client_error(self, error: KafkaError) -> None:
         """Handle a client-level error, such as a failed connection that librdkafka will retry."""
         name, text = error.name(), error.str()
         if name == "_ALL_BROKERS_DOWN":
-            self._stop_and_fail_queued_records(self._connect_failure)
+            self._stop_and_purge(self._connect_failure)
         elif _KIND_BY_ERROR.get(name) is FailureKind.MISPLACED:
-            self._stop_and_fail_queued_records(
-                AttemptFailure(FailureKind.MISPLACED, describe_kafka_error(error))
-            )
+            self._stop_and_purge(AttemptFailure(FailureKind.MISPLACED, describe_kafka_error(error)))
         else:
             is_tls = "SSL" in text  # the error name does not reliably identify TLS failures
             kind = FailureKind.TLS if is_tls else FailureKind.CONNECT
@@ -211,41 +209,34 @@ class KafkaClient:
             reason += f"; last connection error: {self._last_client_error}"
         result = AttemptFailure(kind, reason)
         if kind is FailureKind.MISPLACED:
-            self._stop_and_fail_queued_records(
-                result
-            )  # librdkafka would cache this error for minutes
+            self._stop_and_purge(result)  # librdkafka would cache this error for minutes
         return result
 
     # --- In the thread --------------------------------------------------------------------------------
 
-    def _run_poll_thread(self) -> None:
-        call_in_reactor = self._reactor.callFromThread
-        reason = self._check_egress()
-        if reason is not None:
-            call_in_reactor(
-                self._on_producer_created, None, AttemptFailure(FailureKind.CONNECT, reason)
-            )
+    def _run_poll_thread(
+        self, settings: dict[str, Any], egress_denial_reason: Callable[[], str | None]
+    ) -> None:
+        report_creation = partial(self._reactor.callFromThread, self._on_producer_created)
+        if reason := egress_denial_reason():
+            report_creation(AttemptFailure(FailureKind.CONNECT, reason))
             return
         try:
-            producer = Producer(self._settings, error_cb=self._errors.append)
+            producer = Producer(settings, error_cb=self._errors.append)
         except KafkaException as error:  # an unreadable TLS file; the rest was validated
-            call_in_reactor(
-                self._on_producer_created,
-                None,
-                AttemptFailure(FailureKind.TLS, describe_kafka_error(error.args[0])),
-            )
+            report_creation(AttemptFailure(FailureKind.TLS, describe_kafka_error(error.args[0])))
             return
-        call_in_reactor(self._on_producer_created, producer, STOPPED)
+        report_creation(producer)
         while not self.is_finished:
             producer.poll(POLL_S)
             reports, errors = self._reports, self._errors[:]
             self._reports = []
             self._errors.clear()
             if reports or errors or self._in_flight:
-                call_in_reactor(self._on_poll_results, reports, errors)
+                self._reactor.callFromThread(self._on_poll_results, reports, errors)
         producer.close()
 
     def _on_delivery_report(
-        self, batch: PendingBatch[KafkaRecord], index: int, error: KafkaError | None, _: Any
+        self, batch: InFlightRecords[KafkaRecord], index: int, error: KafkaError | None, _: Any
     ) -> None:
         self._reports.append((batch, index, error))

@@ -6,32 +6,30 @@ A message is delivered once its INSERT has committed or has found the id already
 from __future__ import annotations
 
 import asyncio
-from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import succeed
 
-from crowd.config.destinations.postgresql import TABLE
 from crowd.delivery.destinations.asyncio_bridge import asyncio_loop_for, run_as_deferred
-from crowd.delivery.destinations.credentials import CONNECTION_AGE_MAX_S, DestinationCredentials
-from crowd.delivery.destinations.pending_batch import FENCED, STOPPED
 from crowd.delivery.destinations.postgresql_connection import PostgreSQLConnector
 from crowd.delivery.destinations.postgresql_errors import classify_error
-from crowd.delivery.destinations.postgresql_insert import PostgreSQLSession
-from crowd.delivery.destinations.record import RecordEncoder
+from crowd.delivery.destinations.sender import (
+    CONNECTION_AGE_MAX_S,
+    FENCED,
+    STOPPED,
+    DestinationLogin,
+    RecordSender,
+)
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from twisted.internet.defer import Deferred
 
+    from crowd.delivery.destinations.postgresql_insert import PostgreSQLSession
     from crowd.delivery.formats.batch import BatchItems
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
-    from crowd.model.message import Message
 
 CONNECTIONS_MAX: Final = 8
 """Maximum connections per consumer. A server allows 100 in total by default, and with group commit
@@ -42,33 +40,22 @@ _DEFAULT_LOGIN: Final = ("crowd", "")
 """Login used without `auth`, for servers with trust or certificate authentication."""
 
 
-class PostgreSQLSender:
+class PostgreSQLSender(RecordSender):
     """Sender that inserts messages into one PostgreSQL table.
 
     A batch is one transaction, so a row that the server rejects fails all its messages.
     """
 
-    def __init__(
-        self, reactor: Any, definition: ConsumerDefinition,
-        may_send: Callable[[], bool], report_time: Callable[[float], None],
-    ) -> None:  # fmt: skip
-        """Set up a PostgreSQL sender without connecting. Raises ValueError for a bad definition."""
-        self._connector = PostgreSQLConnector(reactor, definition)
-        self._table = TABLE.value_in(definition) or ""
-        self._timeout_s = definition.timeout_us / 1e6
-        self._may_send = may_send
-        self._encoder = RecordEncoder(definition)
-        self._login = DestinationCredentials(definition, reactor.seconds)
-        self._loop = asyncio_loop_for(reactor)
-        self._loop.report_time = report_time
+    def _set_up_client(self, definition: ConsumerDefinition) -> None:
+        self._connector = PostgreSQLConnector(self.reactor, definition)
+        self._login = DestinationLogin(definition, self.reactor.seconds)
+        self._loop = asyncio_loop_for(self.reactor)
+        self._loop.report_time = self.record_reactor_time_s
         self._connection_limit = asyncio.Semaphore(min(definition.concurrency, CONNECTIONS_MAX))
         self._idle: list[PostgreSQLSession] = []
         self._idle_timer: asyncio.TimerHandle | None = None
         self._in_flight: set[Deferred[Any]] = set()
         self._is_closed = False
-
-    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
-        return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
 
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
@@ -95,35 +82,28 @@ class PostgreSQLSender:
         """Insert a batch; return a result per message, or one failure that no message caused."""
         session: PostgreSQLSession | None = None
         result: AttemptFailure | list[AttemptResult]
-        timeout_failure = AttemptFailure(
-            FailureKind.BUSY, "timed out waiting for a free connection"
-        )
+        if_timed_out = FailureKind.BUSY, "timed out waiting for a free connection"
         try:
-            async with asyncio.timeout(self._timeout_s), self._connection_limit:
-                timeout_failure = AttemptFailure(FailureKind.CONNECT, "timed out while connecting")
+            async with asyncio.timeout(self.timeout_s), self._connection_limit:
+                if_timed_out = FailureKind.CONNECT, "timed out while connecting"
                 session = await self._acquire_session()
-                timeout_failure = AttemptFailure(
-                    FailureKind.TIMEOUT, "timed out waiting for the INSERT"
-                )
-                if self._may_send():  # the lease may expire during a connect or a process pause
+                if_timed_out = FailureKind.TIMEOUT, "timed out waiting for the INSERT"
+                if self.holds_leader_lease():  # it may expire during a connect or a process pause
                     result = await session.insert([self._encoder.encode(*item) for item in items])
                 else:
                     result = FENCED
         except asyncio.CancelledError:
             result = STOPPED
         except TimeoutError:
-            result = timeout_failure
+            result = AttemptFailure(*if_timed_out)
         except Exception as error:  # noqa: BLE001  any error leaves the insert unconfirmed
             result = classify_error(error)
         if session is None:
             if isinstance(result, AttemptFailure) and result.kind is FailureKind.BROKEN:
                 # A server that rejects a certificate closes at once, so its TLS alert may be lost.
-                hint = (
-                    "; it may require a different tls.certificate"
-                    if self._connector.is_secure
-                    else ""
-                )
-                reason = f"{result.reason}; check the server's log{hint}"
+                reason = f"{result.reason}; check the server's log"
+                if self._connector.is_secure:
+                    reason += "; it may require a different tls.certificate"
                 return AttemptFailure(FailureKind.CONNECT, reason)
             return result
         if isinstance(result, AttemptFailure) and result is not FENCED:
@@ -142,17 +122,17 @@ class PostgreSQLSender:
             if session.login == login and not (is_old or session.is_closed):
                 return session
             session.close_idle_connection()
-        connection, is_pooled = await self._connector.connect(login)
-        return PostgreSQLSession(
-            connection, login, self._table, self._loop.time(), is_pooled=is_pooled
-        )
+        return await self._connector.connect(login)
 
     def _return_to_pool(self, session: PostgreSQLSession) -> None:
         if self._is_closed:
             session.close_idle_connection()
             return
         self._idle.append(session)
-        if self._idle_timer is None:
+        self._schedule_expiry()
+
+    def _schedule_expiry(self) -> None:
+        if self._idle and self._idle_timer is None:
             self._idle_timer = self._loop.call_later(
                 CONNECTION_AGE_MAX_S, self._close_expired_sessions
             )
@@ -164,10 +144,7 @@ class PostgreSQLSender:
             if session.created_s <= cutoff_s:
                 session.close_idle_connection()
         self._idle = [each for each in self._idle if not each.is_closed]
-        if self._idle:
-            self._idle_timer = self._loop.call_later(
-                CONNECTION_AGE_MAX_S, self._close_expired_sessions
-            )
+        self._schedule_expiry()
 
     def _close_idle_sessions(self) -> None:
         while self._idle:

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import asyncpg
 
-from crowd.config.destinations.postgresql import parse_database_url, ssl_mode
+from crowd.config.destinations.postgresql import TABLE, parse_database_url, ssl_mode
 from crowd.delivery.destinations.asyncio_bridge import asyncio_loop_for
+from crowd.delivery.destinations.postgresql_insert import PostgreSQLSession
 from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S, FilteredEndpoint
 from crowd.http.client.failure import FailureKind
@@ -52,20 +53,20 @@ def _tls_file_modification_times(tls_config: TlsFiles) -> tuple[int, ...]:
 
 @lru_cache(64)  # loading the system's CAs takes OpenSSL 70 ms
 def build_tls_context(
-    host: str, mode: str, tls_config: TlsFiles, file_times: tuple[int, ...]
+    host: str, sslmode: str, tls_config: TlsFiles, file_mtimes_ns: tuple[int, ...]
 ) -> _TLSContext:
-    """Return a cached TLS context for an `sslmode`. Changed `file_times` force a new one.
+    """Return a cached TLS context for libpq's `sslmode`. `file_mtimes_ns` is only a cache key.
 
     Raises AttemptFailedError, naming the configuration key, if a file is unusable.
     """
-    del file_times
+    del file_mtimes_ns
     context = _TLSContext(ssl.PROTOCOL_TLS_CLIENT)
     context.host = host.removesuffix(".")
-    context.check_hostname = mode == "verify-full"
+    context.check_hostname = sslmode == "verify-full"
     try:
         if tls_config.authority is not None:  # as in libpq, a CA is enforced in every mode
             context.load_verify_locations(tls_config.authority)
-        elif mode.startswith("verify"):
+        elif sslmode.startswith("verify"):
             context.load_default_certs()
         else:
             context.verify_mode = ssl.CERT_NONE
@@ -99,14 +100,15 @@ class PostgreSQLConnector:
         """Parse the database URL without connecting. Raises ValueError for a bad definition."""
         self._host, self._port, self._database = parse_database_url(definition.url)
         self._tls_config = definition.proof
+        self._table = TABLE.value_in(definition) or ""
         self._ssl_mode = ssl_mode(definition)
         self.is_secure = self._ssl_mode != "disable"
         egress_filter = EgressFilter(definition.reach)
         self._endpoint = FilteredEndpoint(reactor, self._host, self._port, egress_filter)
         self._loop = asyncio_loop_for(reactor)
 
-    async def connect(self, login: tuple[str, str]) -> tuple[Any, bool]:
-        """Return an authenticated connection, and whether it goes through a pooler."""
+    async def connect(self, login: tuple[str, str]) -> PostgreSQLSession:
+        """Connect and log in, trying with and without TLS as far as `sslmode` allows."""
         hosts = await self._endpoint.resolve_allowed_addresses().asFuture(self._loop)
         use_tls, *fallback = _TLS_ATTEMPTS.get(self._ssl_mode, (True,))
         try:
@@ -126,7 +128,7 @@ class PostgreSQLConnector:
 
     async def _connect(
         self, hosts: list[str], login: tuple[str, str], *, use_tls: bool
-    ) -> tuple[Any, bool]:
+    ) -> PostgreSQLSession:
         tls = use_tls and build_tls_context(
             self._host, self._ssl_mode, self._tls_config,
             _tls_file_modification_times(self._tls_config),
@@ -149,11 +151,10 @@ class PostgreSQLConnector:
             timeout=CONNECT_TIMEOUT_S,
             loop=self._loop,
         )
+        query = _IS_OWN_BACKEND.format(connection.get_server_pid())
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                found = await connection.execute(
-                    _IS_OWN_BACKEND.format(connection.get_server_pid())
-                )
+                is_pooled = await connection.execute(query) != "SELECT 1"
         except TimeoutError:
             connection.terminate()
             reason = "logged in, but the first statement timed out; a connection pooler may have no free server connection"
@@ -161,4 +162,6 @@ class PostgreSQLConnector:
         except BaseException:
             connection.terminate()
             raise
-        return connection, found != "SELECT 1"
+        return PostgreSQLSession(
+            connection, login, self._table, self._loop.time(), is_pooled=is_pooled
+        )

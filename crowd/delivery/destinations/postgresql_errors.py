@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import re
 import ssl
-from typing import Any, Final
+from typing import Final
 
 import asyncpg
 
+from crowd.delivery.destinations.sender import error_to_failure
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
@@ -58,14 +59,6 @@ _ADVICE_BY_SQLSTATE: Final = {
     "42P10": "the table needs PRIMARY KEY (id), or (id, crowd_accepted_at) if it is partitioned by time",
 }
 
-_CLIENT_ERRORS: Final[tuple[tuple[Any, FailureKind, str], ...]] = (
-    (SecretUnreadableError, FailureKind.UNSIGNED, ""),
-    (asyncpg.TargetServerAttributeNotMatched, FailureKind.CONNECT, _READ_ONLY),
-    (OSError, FailureKind.CONNECT, ""),
-    (Exception, FailureKind.BROKEN, ""),
-)
-"""Client-side errors: exception type, failure kind and replacement text. The first match wins."""
-
 
 def classify_error(error: Exception) -> AttemptFailure:
     """Convert an exception to a delivery failure.
@@ -78,38 +71,37 @@ def classify_error(error: Exception) -> AttemptFailure:
     ):
         return classify_error(error.__cause__)  # the last error before the disconnect
     if isinstance(error, asyncpg.PostgresError):
-        state = error.sqlstate or ""
-        reason = error.args[0]
-        kind = _KIND_BY_SQLSTATE.get(state) or _KIND_BY_SQLSTATE.get(state[:2], FailureKind.BROKEN)
-        if state.startswith("08"):
-            kind = next(
-                (kind for pattern, kind in _POOLER_ERRORS.items() if re.search(pattern, reason)),
-                kind,
-            )
-        if _TLS_REQUIRED.search(reason):
-            reason += "; the server requires TLS: set postgresql.tls, or sslmode in url"
-        elif state in _ADVICE_BY_SQLSTATE:
-            reason += f"; {_ADVICE_BY_SQLSTATE[state]}"
-        return AttemptFailure(kind, f"{reason} ({state})")
-    if isinstance(error, AttemptFailedError):
-        return AttemptFailure(FailureKind(error.kind), error.detail)
+        return _classify_server_error(error.sqlstate or "", error.args[0])
+    if isinstance(error, AttemptFailedError | SecretUnreadableError):
+        return error_to_failure(error)
     if isinstance(error, ssl.SSLError):
         return AttemptFailure(FailureKind.TLS, _describe_tls_error(error))
-    kind, reason = next(
-        (kind, reason) for type_, kind, reason in _CLIENT_ERRORS if isinstance(error, type_)
+    kind, reason = FailureKind.BROKEN, str(error)
+    if isinstance(error, asyncpg.TargetServerAttributeNotMatched):
+        kind, reason = FailureKind.CONNECT, _READ_ONLY
+    elif isinstance(error, OSError):  # asyncio's own text is meant for developers
+        kind, reason = FailureKind.CONNECT, os.strerror(error.errno) if error.errno else reason
+    return AttemptFailure(kind, reason)
+
+
+def _classify_server_error(sqlstate: str, reason: str) -> AttemptFailure:
+    kind = _KIND_BY_SQLSTATE.get(sqlstate) or _KIND_BY_SQLSTATE.get(
+        sqlstate[:2], FailureKind.BROKEN
     )
-    if kind is FailureKind.CONNECT and isinstance(error, OSError) and error.errno:
-        reason = os.strerror(error.errno)  # asyncio's own text is meant for developers
-    return AttemptFailure(kind, reason or str(error))
+    if sqlstate.startswith("08"):
+        matches = (each for pattern, each in _POOLER_ERRORS.items() if re.search(pattern, reason))
+        kind = next(matches, kind)
+    if _TLS_REQUIRED.search(reason):
+        reason += "; the server requires TLS: set postgresql.tls, or sslmode in url"
+    elif sqlstate in _ADVICE_BY_SQLSTATE:
+        reason += f"; {_ADVICE_BY_SQLSTATE[sqlstate]}"
+    return AttemptFailure(kind, f"{reason} ({sqlstate})")
 
 
 def _describe_tls_error(error: ssl.SSLError) -> str:
     """Describe a TLS error in the same terms as for HTTP consumers (docs/deliver.md)."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return (error.reason or str(error)).lower().replace("_", " ")
-    mismatch = re.search("not valid for '(.*)'", error.verify_message)
-    return (
-        f"the certificate is not valid for {mismatch[1]}"
-        if mismatch
-        else describe_verify_error(error.verify_code, 0)
-    )
+    if mismatch := re.search("not valid for '(.*)'", error.verify_message):
+        return f"the certificate is not valid for {mismatch[1]}"
+    return describe_verify_error(error.verify_code, 0)

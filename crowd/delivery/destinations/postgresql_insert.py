@@ -10,6 +10,7 @@ planned, the error belongs to these rows, and the scheduler compares it with oth
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import asyncpg
@@ -131,16 +132,12 @@ class PostgreSQLSession:
             name: allowed for name, allowed in OPTIONAL_COLUMNS.items() if name in types
         }
         keys = [names for (names,) in await self._connection.fetch(_UNIQUE_KEYS, self._quoted)]
-        key = (
-            ", ".join(_PARTITIONED_KEY) if _PARTITIONED_KEY in keys and ["id"] not in keys else "id"
-        )
+        is_partitioned = _PARTITIONED_KEY in keys and ["id"] not in keys
+        key = ", ".join(_PARTITIONED_KEY) if is_partitioned else "id"
         # EXPLAIN checks columns, privileges and the unique index, but runs no trigger.
-        await self._connection.execute(
-            "EXPLAIN "
-            + _INSERT.format(
-                self._quoted, ", ".join(written), ", ".join(["NULL"] * len(written)), key
-            )
-        )
+        nulls = ", ".join(["NULL"] * len(written))
+        insert = _INSERT.format(self._quoted, ", ".join(written), nulls, key)
+        await self._connection.execute(f"EXPLAIN {insert}")
         for name, allowed in written.items():
             if types[name] not in allowed:
                 reason = f"column {name} of {self._table} has type {types[name]}; expected {' or '.join(sorted(allowed))}"
@@ -151,12 +148,15 @@ class PostgreSQLSession:
         column_types = {name: types[name] for name in written}
         if (column_types, key) != (self._column_types, self._unique_key):
             self._column_types, self._unique_key, self._insert = column_types, key, None
-        self._unfilled_columns = {
-            name for name, _, has_default in found if not has_default
-        } - written.keys()
+        without_default = {name for name, _, has_default in found if not has_default}
+        self._unfilled_columns = without_default - written.keys()
 
     def _classify_rejection(self, error: Exception) -> AttemptFailure:
-        """Classify a failed INSERT as the rows' fault or a denial, once the table is known valid."""
+        """Classify a failed INSERT into a table that passed inspection.
+
+        REFUSED blames the rows' content. DENIED means that other rows may fail too, because of a
+        policy, a missing partition or a missing default.
+        """
         failure = classify_error(error)
         if (
             isinstance(error, asyncpg.NotNullViolationError)
@@ -213,7 +213,5 @@ class PostgreSQLSession:
 
     async def cancel_and_close(self) -> None:
         """Cancel any running statement and close the connection."""
-        try:
+        with suppress(Exception):  # asyncpg then aborts the connection
             await self._connection.close(timeout=CLOSE_TIMEOUT_S)
-        except Exception:  # noqa: BLE001  asyncpg then aborts the connection
-            return

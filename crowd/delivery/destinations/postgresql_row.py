@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.delivery.destinations.record import header_value_as_utf8
-from crowd.delivery.formats.conversion import form_as_json
+from crowd.delivery.destinations.record import combine_repeated_headers, header_value_as_utf8
+from crowd.delivery.formats.conversion import form_body_to_json
 from crowd.delivery.formats.json_body import compact_json
 from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError
@@ -97,10 +97,9 @@ def to_table_row(record: QueueRecord, column_types: Mapping[str, str]) -> list[A
     Attributes without a column go into ``headers``. Raises AttemptFailedError if the body does not
     fit its column.
     """
-    headers: dict[str, str] = {}
-    for header, octets in record.headers:
-        name, value = header.lower(), header_value_as_utf8(octets)
-        headers[name] = f"{headers[name]}, {value}" if name in headers else value  # RFC 9110, 5.3
+    headers = combine_repeated_headers(
+        (name.lower(), header_value_as_utf8(value)) for name, value in record.headers
+    )
     attributes = dict(record.attributes)
     body: bytes | str = record.body
     if (body_type := column_types["body"]) != "bytea":
@@ -166,7 +165,7 @@ def _body_as_json(view: MessageView, content_type: bytes) -> str:
         return "null"
     is_text = content_type[:5].lower() == b"text/"
     # Clients also label JSON as a form (curl) or as text (navigator.sendBeacon).
-    if view.is_form and compact_json(body) is None and (form := form_as_json(view)):
+    if view.is_form and compact_json(body) is None and (form := form_body_to_json(view)):
         return form.decode()
     if is_text and compact_json(view.utf8_body()) is None:
         return msgspec.json.encode(view.utf8_body().decode()).decode()

@@ -11,13 +11,15 @@ import msgspec
 
 from crowd.config import options
 from crowd.config.key_format import strips_quotes_from_message_keys
-from crowd.delivery.formats.cloudevents import to_binary_event, to_structured_event
+from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
 from crowd.delivery.scheduling.order import ALL, Order
 from crowd.http.client.request import to_origin_form
 from crowd.model.message import producer_name
 from crowd.model.units import format_timestamp
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message, Position
@@ -50,6 +52,14 @@ def header_value_as_utf8(value: str) -> str:
         return value
 
 
+def combine_repeated_headers(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Map each header name to its values, joined with commas (RFC 9110, 5.3)."""
+    combined: dict[str, str] = {}
+    for name, value in headers:
+        combined[name] = f"{combined[name]}, {value}" if name in combined else value
+    return combined
+
+
 class RecordEncoder:
     def __init__(self, definition: ConsumerDefinition) -> None:
         """Set up a consumer's record encoding; raise ValueError if its ``order`` is invalid."""
@@ -58,10 +68,7 @@ class RecordEncoder:
         self._passed_headers = {
             name.lower().encode() for name in options.PASS_HEADERS.value_in(definition)
         } - {b"content-encoding", b"crowd-producer"}  # these are attributes
-        self._to_event = {
-            "cloudevents-binary": to_binary_event,
-            "cloudevents-structured": to_structured_event,
-        }.get(definition.form)
+        self._to_event = EVENT_CONVERTER_BY_FORM.get(definition.form)
 
     def encode(self, message: Message, metadata: DeliveryMetadata) -> QueueRecord:
         key = ALL if self._order.by == "all" else self._order.unhashed_ordering_key(message)

@@ -1,6 +1,4 @@
-"""AWS Signature Version 4 request signing, and the access key that a consumer's `auth` configures.
-
-`crowd.delivery.secrets` loads and refreshes that key, and it never appears in error messages.
+"""AWS Signature Version 4 request signing. No I/O; the key never appears in error messages.
 
 Follows AWS's "Create a signed AWS API request". A test compares the signatures with botocore's.
 """
@@ -13,17 +11,9 @@ from hashlib import sha256
 from time import gmtime, strftime
 from typing import TYPE_CHECKING, Final
 
-from twisted.internet.defer import Deferred, succeed
-
-from crowd.delivery.credentials import parse_header_secret
-from crowd.delivery.destinations.credentials import DestinationCredentials
-from crowd.delivery.secrets import Keyring
-
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
-    from crowd.delivery.formats.signing import Secret
-    from crowd.model.definition import ConsumerDefinition
 
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
 
@@ -54,9 +44,8 @@ class AWSKey:
         names = ";".join(name for name, _ in lines)
         canonical_headers = "".join(f"{name}:{value}\n" for name, value in lines)
         request = f"POST\n{path}\n\n{canonical_headers}\n{names}\n{sha256(body).hexdigest()}"
-        text = "\n".join(
-            (_ALGORITHM, timestamp, scope, sha256(request.encode("latin-1")).hexdigest())
-        )
+        request_hash = sha256(request.encode("latin-1")).hexdigest()
+        text = f"{_ALGORITHM}\n{timestamp}\n{scope}\n{request_hash}"
         key = f"AWS4{self.secret}".encode()
         for part in (*scope.split("/"), text):
             key = hmac.digest(key, part.encode(), "sha256")
@@ -64,25 +53,3 @@ class AWSKey:
             f"{_ALGORITHM} Credential={self.id}/{scope}, SignedHeaders={names}, Signature={key.hex()}"
         )
         return signed
-
-
-class ConfiguredAWSKey:
-    """A consumer's static AWS access key: ``auth.user`` is its id, ``auth.password`` its secret."""
-
-    def __init__(
-        self, definition: ConsumerDefinition, token: str | None, seconds: Callable[[], float]
-    ) -> None:
-        """`token` is an optional secret reference to an AWS session token; `seconds` is monotonic."""
-        self._login = DestinationCredentials(definition, seconds)
-        self._token: Keyring[Secret] = Keyring(
-            [token] if token else [], seconds, parse=parse_header_secret
-        )
-
-    def current_key(self) -> Deferred[AWSKey]:
-        """Fire at once with the AWS key. Raises SecretUnreadableError if a secret is unreadable."""
-        key_id, secret = self._login.user_and_password() or ("", "")
-        tokens = (token.reveal().decode("latin-1") for token in self._token.current())
-        return succeed(AWSKey(key_id, secret, *tokens))
-
-    def abort(self) -> None:
-        """Do nothing: a configured key is read synchronously, so there is no lookup to abort."""

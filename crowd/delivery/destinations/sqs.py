@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import time
 from base64 import b64encode
+from contextlib import suppress
 from hashlib import sha256
 from html import unescape
 from itertools import chain
@@ -19,9 +20,9 @@ import msgspec
 from twisted.internet.defer import Deferred, gatherResults
 
 from crowd.config.destinations.sqs import SESSION_TOKEN, parse_sqs_queue, uses_credential_chain
-from crowd.delivery.destinations.aws_credentials import CredentialChain
-from crowd.delivery.destinations.record import RecordEncoder, header_value_as_utf8
-from crowd.delivery.destinations.sigv4 import AWSKey, ConfiguredAWSKey
+from crowd.delivery.destinations.aws_credentials import ConfiguredAWSKey, CredentialChain
+from crowd.delivery.destinations.record import combine_repeated_headers, header_value_as_utf8
+from crowd.delivery.destinations.sender import RecordSender, error_to_failure
 from crowd.delivery.http_sender import make_pool
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.buffered_exchange import BufferedExchange
@@ -31,16 +32,13 @@ from crowd.http.client.request import parse_destination
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
-    from crowd.config.destinations.sqs import SQSQueueAddress
     from crowd.delivery.destinations.record import QueueRecord
+    from crowd.delivery.destinations.sigv4 import AWSKey
     from crowd.delivery.formats.batch import BatchItems
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.http.client.pool import Pool
-    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
-    from crowd.model.message import Message
 
 COUNT_MAX: Final = 10
 ATTRIBUTES_MAX: Final = 10
@@ -74,20 +72,20 @@ _QUEUE_ERRORS: Final = re.compile(
 _RETRYABLE_ERRORS: Final = re.compile("Throttl|Internal|Unavailable|LimitExceeded")
 
 
-class _SuccessfulEntry(msgspec.Struct):
-    id: str = msgspec.field(name="Id")
+class _SuccessfulEntry(msgspec.Struct, rename="pascal"):
+    id: str
 
 
 class _FailedEntry(_SuccessfulEntry):
-    code: str = msgspec.field(name="Code")
-    message: str = msgspec.field(name="Message", default="")
+    code: str
+    message: str = ""
 
 
-class _BatchResponse(msgspec.Struct):
+class _BatchResponse(msgspec.Struct, rename="pascal"):
     """Body of a 200 response from SQS, with a result for each message."""
 
-    successful: list[_SuccessfulEntry] = msgspec.field(name="Successful", default_factory=list)
-    failed: list[_FailedEntry] = msgspec.field(name="Failed", default_factory=list)
+    successful: tuple[_SuccessfulEntry, ...] = ()
+    failed: tuple[_FailedEntry, ...] = ()
 
 
 class _ErrorResponse(msgspec.Struct):
@@ -107,13 +105,11 @@ class BatchEntry(msgspec.Struct, frozen=True):
 
 def to_sqs_batch_entry(record: QueueRecord, *, is_fifo: bool, replay: str) -> BatchEntry:
     """Convert a record to an SQS entry. A replayed one adds `replay` to its deduplication id."""
-    attributes: dict[str, str] = {}
-    for name, octets in record.headers:
-        if value := _FORBIDDEN_CHARACTERS.sub(
-            "\ufffd", header_value_as_utf8(octets)
-        ):  # attribute values must not be empty
-            previous = attributes.get(name.lower())
-            attributes[name.lower()] = value if previous is None else f"{previous}, {value}"
+    attributes = combine_repeated_headers(
+        (name.lower(), _FORBIDDEN_CHARACTERS.sub("\ufffd", header_value_as_utf8(value)))
+        for name, value in record.headers
+        if value  # attribute values must not be empty
+    )
     attributes["crowd-message-id"] = record.id
     try:
         text = record.body.decode("utf-8")
@@ -178,41 +174,40 @@ def classify_error(status: int, code: str, reason: str) -> AttemptFailure:
     elif status >= 500 or status == 429 or _RETRYABLE_ERRORS.search(name):
         kind = FailureKind.BUSY
     # Keep only the first line: signature errors echo the request, including the session token.
-    return AttemptFailure(
-        kind, ": ".join(filter(None, (name, reason.partition("\n")[0].rstrip("."))))
-    )
+    first_line = reason.partition("\n")[0].rstrip(".")
+    return AttemptFailure(kind, ": ".join(filter(None, (name, first_line))))
 
 
-class SQSSender:
-    def __init__(
-        self, pool: Pool, definition: ConsumerDefinition, queue: SQSQueueAddress, host: str, path: str,
-        keys: ConfiguredAWSKey | CredentialChain, wall_s: Callable[[], float],
-    ) -> None:  # fmt: skip
-        """Post to `path`, with `host` as the Host header. `wall_s` gives Unix time for signing."""
-        self._pool = pool
-        self._client = Client(pool)
-        self._encoder = RecordEncoder(definition)
-        self._name = definition.name
-        self._queue = queue
-        self._host = host
-        self._path = path
-        self._keys = keys
-        self._wall_s = wall_s
-
-    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
-        return self.attempt_batch([(message, metadata)]).addCallback(lambda results: results[0])
+class SQSSender(RecordSender):
+    def _set_up_client(self, definition: ConsumerDefinition) -> None:
+        self._queue = parse_sqs_queue(definition)
+        destination = parse_destination(self._queue.endpoint, None)
+        self._pool = make_pool(
+            self.reactor,
+            destination,
+            definition,
+            self.holds_leader_lease,
+            self.record_reactor_time_s,
+        )
+        self._keys = (
+            CredentialChain(self.reactor, self._queue.region)
+            if uses_credential_chain(definition)
+            else ConfiguredAWSKey(
+                definition, SESSION_TOKEN.value_in(definition), self.reactor.seconds
+            )
+        )
+        self._client = Client(self._pool)
+        self._host = destination.authority.decode("ascii")
+        self._path = destination.prefix.decode("ascii") + "/"
 
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         """Send a batch in as many requests as the SQS limits require."""
-        entries = [
-            to_sqs_batch_entry(
-                self._encoder.encode(*item), is_fifo=self._queue.is_fifo, replay=self._name
-            )
-            for item in items
-        ]
+        is_fifo, name = self._queue.is_fifo, self.definition.name
+        records = (self._encoder.encode(*item) for item in items)
+        entries = [to_sqs_batch_entry(record, is_fifo=is_fifo, replay=name) for record in records]
         requests = [
-            Deferred.fromCoroutine(self._send(request))
-            for request in split_entries_into_requests(entries)
+            Deferred.fromCoroutine(self._send(each))
+            for each in split_entries_into_requests(entries)
         ]
         return gatherResults(requests).addCallback(lambda results: list(chain(*results)))
 
@@ -227,13 +222,10 @@ class SQSSender:
         })  # fmt: skip
         try:
             head = self._signed_request_head(await self._keys.current_key(), body)
-            response = await self._client.send_request(
-                BufferedExchange(head, body, RESPONSE_BYTES_MAX)
-            )
-        except SecretUnreadableError as error:
-            return [AttemptFailure(FailureKind.UNSIGNED, str(error))] * len(entries)
-        except AttemptFailedError as error:
-            return [AttemptFailure(FailureKind(error.kind), error.detail)] * len(entries)
+            exchange = BufferedExchange(head, body, RESPONSE_BYTES_MAX)
+            response = await self._client.send_request(exchange)
+        except (SecretUnreadableError, AttemptFailedError) as error:
+            return [error_to_failure(error)] * len(entries)
         results = _parse_results(response.original.code, response.original.body, len(entries))
         if len(entries) > 1 and results[0] is results[-1] and _is_rejected(results[0]):
             # One entry is invalid or the total is too large for this queue: send them singly.
@@ -246,8 +238,7 @@ class SQSSender:
             "Content-Type": "application/x-amz-json-1.0",
             "X-Amz-Target": "AmazonSQS.SendMessageBatch",
         }
-        region, second = self._queue.region, int(self._wall_s())
-        signed = key.sign(region, "sqs", second, self._path, fields, body)
+        signed = key.sign(self._queue.region, "sqs", int(time.time()), self._path, fields, body)
         lines = [f"{name}: {value}\r\n" for name, value in signed.items()]
         head = f"POST {self._path} HTTP/1.1\r\n{''.join(lines)}Content-Length: {len(body)}\r\n\r\n"
         return head.encode("latin-1")
@@ -257,34 +248,32 @@ class SQSSender:
 
     def abort(self) -> None:
         self._pool.abort()
-        self._keys.abort()
+        if isinstance(self._keys, CredentialChain):
+            self._keys.abort()
 
 
 def _parse_results(status: int, body: bytes, count: int) -> list[AttemptResult]:
     """Parse an SQS response into `count` results, all the same object if the request failed."""
+    if status != 200:
+        return [_classify_error_response(status, body)] * count
     try:
-        if status != 200:
-            error = msgspec.json.decode(body, type=_ErrorResponse)
-            return [
-                classify_error(status, error.code, error.message or error.gateway_message)
-            ] * count
         response = msgspec.json.decode(body, type=_BatchResponse)
     except msgspec.MsgspecError:
-        if status != 200:
-            return [_classify_non_json_error(status, body.decode("utf-8", "replace"))] * count
-        return [
-            AttemptFailure(FailureKind.MALFORMED, "the 200 response is not a valid SQS result")
-        ] * count
+        reason = "the 200 response is not a valid SQS result"
+        return [AttemptFailure(FailureKind.MALFORMED, reason)] * count
     found: dict[str, AttemptResult] = {one.id: CONFIRMED for one in response.successful}
     found |= {one.id: classify_error(200, one.code, one.message) for one in response.failed}
-    missing = AttemptFailure(
-        FailureKind.MALFORMED, "the 200 response from SQS has no result for this message"
-    )
+    reason = "the 200 response from SQS has no result for this message"
+    missing = AttemptFailure(FailureKind.MALFORMED, reason)
     return [found.get(str(n), missing) for n in range(count)]
 
 
-def _classify_non_json_error(status: int, text: str) -> AttemptFailure:
-    """Classify an XML error of AWS's older query protocol, or the error page of a proxy."""
+def _classify_error_response(status: int, body: bytes) -> AttemptFailure:
+    """Classify a JSON error, an XML error of AWS's older query protocol, or a proxy's error page."""
+    with suppress(msgspec.MsgspecError):
+        error = msgspec.json.decode(body, type=_ErrorResponse)
+        return classify_error(status, error.code, error.message or error.gateway_message)
+    text = body.decode("utf-8", "replace")
     code, message = (re.search(f"<{name}>([^<]*)", text) for name in ("Code", "Message"))
     if code:
         return classify_error(status, code[1], unescape(message[1]) if message else "")
@@ -294,27 +283,5 @@ def _classify_non_json_error(status: int, text: str) -> AttemptFailure:
 
 
 def _is_rejected(result: AttemptResult) -> bool:
-    return isinstance(result, AttemptFailure) and result.kind in {
-        FailureKind.REFUSED,
-        FailureKind.DENIED,
-    }
-
-
-def make_sender(
-    reactor: Any,
-    definition: ConsumerDefinition,
-    may_send: Callable[[], bool],
-    report_time: Callable[[float], None],
-    wall_s: Callable[[], float] = time.time,
-) -> SQSSender:
-    """Return an SQS sender. `crowd.delivery.sender_factory.create_sender` explains the arguments."""
-    queue = parse_sqs_queue(definition)
-    destination = parse_destination(queue.endpoint, None)
-    pool = make_pool(reactor, destination, definition, may_send, report_time)
-    keys = (
-        CredentialChain(reactor, queue.region)
-        if uses_credential_chain(definition)
-        else ConfiguredAWSKey(definition, SESSION_TOKEN.value_in(definition), reactor.seconds)
-    )
-    host, path = destination.authority.decode("ascii"), destination.prefix.decode("ascii") + "/"
-    return SQSSender(pool, definition, queue, host, path, keys, wall_s)
+    rejections = FailureKind.REFUSED, FailureKind.DENIED
+    return isinstance(result, AttemptFailure) and result.kind in rejections

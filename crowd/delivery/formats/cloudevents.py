@@ -95,24 +95,21 @@ def encode_event_json(message: Message, metadata: DeliveryMetadata) -> bytes:
     if event is None:
         members = _encode_json_members(build_event_attributes(message, metadata))
     else:
-        original = event.attributes if event.members is None else event.members
+        original = event.attributes if event.json_object is None else event.json_object
         members = [b"%b:%b" % (_encode(name), _encode(value)) for name, value in original.items()]
         members += _encode_json_members(_extension_attributes(message, metadata))
-        if event.members is not None:
+        if event.json_object is not None:
             return b"{%b}" % b",".join(members)
     if content_type is not None:
         members.append(b'"datacontenttype":' + quote_json_string(content_type))
     if encoding is not None:
         members.append(b'"contentencoding":' + quote_json_string(encoding))
-    body = message.body
-    if body:
-        data = None
-        if encoding is None and _may_be_json(message, content_type):
-            data = compact_json(body)
-        if data is not None:
-            members.append(b'"data":' + data)
-        else:
-            members.append(b'"data_base64":"%b"' % b64encode(body))
+    if message.body:
+        is_json = encoding is None and _may_be_json(message, content_type)
+        data = compact_json(message.body) if is_json else None
+        members.append(
+            b'"data":' + data if data else b'"data_base64":"%b"' % b64encode(message.body)
+        )
     return b"{%b}" % b",".join(members)
 
 
@@ -147,8 +144,8 @@ def to_binary_event(message: Message, metadata: DeliveryMetadata) -> Message:
         ]
         pairs += _extension_attributes(message, metadata)
     added = [(b"ce-" + name, encode_header_value(value)) for name, value in pairs]
-    if event is not None and event.members is not None:
-        content_type, body = extract_event_data(event.members)
+    if event is not None and event.json_object is not None:
+        content_type, body = extract_event_data(event.json_object)
         if content_type is not None:
             added.insert(0, (b"Content-Type", content_type.encode("ascii")))
         headers = (*_headers_to_keep(message), *added)
@@ -161,6 +158,13 @@ def to_binary_event(message: Message, metadata: DeliveryMetadata) -> Message:
         and (value or lowered != b"content-type")
     )
     return msgspec.structs.replace(message, method=b"POST", headers=(*kept, *added))
+
+
+EVENT_CONVERTER_BY_FORM: Final = {
+    "cloudevents-binary": to_binary_event,
+    "cloudevents-structured": to_structured_event,
+}
+"""The conversion for each value of a consumer's ``form`` option, except ``request``."""
 
 
 def _headers_to_keep(message: Message) -> list[tuple[bytes, bytes]]:

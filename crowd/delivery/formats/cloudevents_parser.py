@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -43,54 +43,54 @@ _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 class PostedEvent(msgspec.Struct, frozen=True, gc=False):
     """A parsed CloudEvent. ``attributes`` keeps the original order and omits those about the data.
 
-    ``members`` is the whole JSON object of a structured event. Neither includes crowd's own
+    ``json_object`` is the whole body of a structured-mode event. Neither includes crowd's own
     extensions.
     """
 
     attributes: dict[str, str]
-    members: dict[str, msgspec.Raw] | None = None
+    json_object: dict[str, msgspec.Raw] | None = None
 
 
 def parse_event(message: Message) -> PostedEvent | None:
     """Parse a message as an event, or return None if it is not one."""
     if EVENT_MARK not in message.headers:
         return None
-    content_type = media_type(message)
-    if (
-        content_type is not None
-        and content_type.partition(b";")[0].strip().lower() == EVENT_MEDIA_TYPE
-    ):
+    if (media_type(message) or b"").partition(b";")[0].strip().lower() == EVENT_MEDIA_TYPE:
         return _parse_structured(message)
     if find_header(message, b"ce-specversion") is None:
         return None
-    candidates: dict[str, str] = {}
+    attributes: dict[str, str] = {}
     for header, value in message.headers:
         lowered = header.lower()
         if lowered.startswith(b"ce-"):
-            candidates.setdefault(lowered[3:].decode("latin-1"), _decode_attribute(value))
+            attributes.setdefault(lowered[3:].decode("latin-1"), _decode_attribute(value))
     if content_coding(message) is not None:
-        candidates.pop("contentencoding", None)  # the Content-Encoding header takes precedence
-    return _build_event_if_valid(candidates, None)
+        attributes.pop("contentencoding", None)  # the Content-Encoding header takes precedence
+    return _build_event_if_valid(attributes, None)
 
 
-def extract_event_data(members: dict[str, msgspec.Raw]) -> tuple[str | None, bytes]:
-    """Return the Content-Type and bytes of a structured event's data."""
-    declared = _decode_json_or_none(members.get("datacontenttype"))
-    content_type = (
-        declared if isinstance(declared, str) and _PRINTABLE_TYPE.match(declared) else None
-    )
-    encoded, data = _decode_json_or_none(members.get("data_base64")), members.get("data")
+class EventData(NamedTuple):
+    content_type: str | None
+    body: bytes
+
+
+def extract_event_data(event_json: dict[str, msgspec.Raw]) -> EventData:
+    """Return the payload of a structured-mode CloudEvent, from ``data`` or ``data_base64``."""
+    declared = _decode_json_or_none(event_json.get("datacontenttype"))
+    is_valid = isinstance(declared, str) and _PRINTABLE_TYPE.match(declared)
+    content_type = declared if is_valid else None
+    encoded, data = _decode_json_or_none(event_json.get("data_base64")), event_json.get("data")
     if isinstance(encoded, str):
         try:
-            return content_type, b64decode(encoded, validate=True)
+            return EventData(content_type, b64decode(encoded, validate=True))
         except ValueError:
-            return content_type, encoded.encode("utf-8")
+            return EventData(content_type, encoded.encode("utf-8"))
     if data is None:
-        return content_type, b""
+        return EventData(content_type, b"")
     if content_type is None:  # defaults to JSON (JSON format, 3.1)
-        return "application/json", bytes(data)
+        return EventData("application/json", bytes(data))
     text = None if is_json_type(content_type.encode("ascii")) else _decode_json_or_none(data)
-    return content_type, text.encode("utf-8") if isinstance(text, str) else bytes(data)
+    return EventData(content_type, text.encode("utf-8") if isinstance(text, str) else bytes(data))
 
 
 def _parse_structured(message: Message) -> PostedEvent | None:
@@ -101,27 +101,25 @@ def _parse_structured(message: Message) -> PostedEvent | None:
         members = _decode_members(compact_json(body) or b"")
     except (KeyError, TooLargeError, ValueError):  # msgspec's errors are ValueErrors
         return None
-    candidates = {}
+    attributes = {}
     for name, raw in members.items():
         value = None if name in _DATA else _decode_json_or_none(raw)
         if isinstance(value, str) or (isinstance(value, int) and name not in _REQUIRED):
             # Use the JSON text, so that a boolean (an int in Python) becomes `true`.
-            candidates[name] = value if isinstance(value, str) else bytes(raw).decode("ascii")
+            attributes[name] = value if isinstance(value, str) else bytes(raw).decode("ascii")
     return _build_event_if_valid(
-        candidates, {n: raw for n, raw in members.items() if n.lower() not in _CROWD_ATTRIBUTES}
+        attributes, {n: raw for n, raw in members.items() if n.lower() not in _CROWD_ATTRIBUTES}
     )
 
 
 def _build_event_if_valid(
-    candidates: dict[str, str], members: dict[str, msgspec.Raw] | None
+    attributes: dict[str, str], json_object: dict[str, msgspec.Raw] | None
 ) -> PostedEvent | None:
-    if candidates.get("specversion") != "1.0":
-        return None
-    if not all(map(candidates.get, _REQUIRED)):
+    if attributes.get("specversion") != "1.0" or not all(map(attributes.get, _REQUIRED)):
         return None
     excluded = (*_DATA, *_CROWD_ATTRIBUTES)
-    attributes = {n: v for n, v in candidates.items() if _NAME.match(n) and n not in excluded}
-    return PostedEvent(attributes, members)
+    kept = {n: v for n, v in attributes.items() if _NAME.match(n) and n not in excluded}
+    return PostedEvent(kept, json_object)
 
 
 def _decode_attribute(value: bytes) -> str:

@@ -38,28 +38,28 @@ def convert_body(message: Message, template: str | BodyTemplate) -> Message:
     view = MessageView.from_message(message)
     try:
         if isinstance(template, str):
-            return _convert_whole_body(message, view)
+            return _whole_body_to_json(message, view)
         body = _require_json(_fill_template(template, view))
     except UnreadableBodyError as error:
         raise MalformedMessageError(f"cannot convert the body to JSON: {error}") from None
     return _replace_body(message, _JSON, body)
 
 
-def form_as_json(view: MessageView) -> bytes | None:
-    """Return a form as a JSON object, or None if the body is not one. Raises UnreadableBodyError."""
+def form_body_to_json(view: MessageView) -> bytes | None:
+    """Convert an HTML form body to a JSON object; None for other bodies. Raises UnreadableBodyError."""
     if not view.is_form or _is_json_labelled_as_form(view):
         return None
     if view.form_has_files():
         raise UnreadableBodyError("the form has an uploaded file")
     return _encode(
-        {name: _field_value(name, values) for name, values in view.form_fields().items()}
+        {name: _array_or_single_value(name, values) for name, values in view.form_fields().items()}
     )
 
 
-def _convert_whole_body(message: Message, view: MessageView) -> Message:
+def _whole_body_to_json(message: Message, view: MessageView) -> Message:
     if not message.body:
         return message
-    body = form_as_json(view) or view.utf8_body()
+    body = form_body_to_json(view) or view.utf8_body()
     _require_json(body)
     declared = media_type(message) or b""
     essence = declared.partition(b";")[0].strip()
@@ -80,8 +80,9 @@ def _is_json_labelled_as_form(view: MessageView) -> bool:
     return start == b"{" or (start == b"[" and compact_json(view.utf8_body()) is not None)
 
 
-def _field_value(name: str, values: Sequence[str]) -> str | Sequence[str]:
-    return values if len(values) > 1 or name.endswith("[]") else values[0]
+def _array_or_single_value(field_name: str, values: Sequence[str]) -> str | Sequence[str]:
+    """Return an array for a repeated form or query field, or one named ``x[]``; else its value."""
+    return values if len(values) > 1 or field_name.endswith("[]") else values[0]
 
 
 def _fill_template(template: BodyTemplate, view: MessageView) -> bytes:
@@ -93,24 +94,24 @@ def _fill_template(template: BodyTemplate, view: MessageView) -> bytes:
             value = _fill_template(source, view)
         elif source.source in {"form", "query"}:
             values = view.select_all_texts(source)
-            value = _encode(_field_value(source.name, values)) if values else None
+            value = _encode(_array_or_single_value(source.name, values)) if values else None
         else:
             value = view.select_json(source)
         if value is not None:
             size_bytes += len(value)
-            _check_size(size_bytes)
+            _check_json_size_limit(size_bytes)
             members.append(b"%b:%b" % (_encode(key), value))
     return b"{%b}" % b",".join(members)
 
 
-def _check_size(size_bytes: int) -> None:
+def _check_json_size_limit(size_bytes: int) -> None:
     if size_bytes > DECODED_BYTES_MAX:
         raise UnreadableBodyError(f"the result exceeds {DECODED_BYTES_MAX >> 20} MiB")
 
 
 def _require_json(body: bytes) -> bytes:
     """Return `body` as single-line JSON; raise UnreadableBodyError if it is invalid or too large."""
-    _check_size(len(body))
+    _check_json_size_limit(len(body))
     compact = compact_json(body)
     if compact is None:
         raise UnreadableBodyError("the body is neither valid JSON nor a form")

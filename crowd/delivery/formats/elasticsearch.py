@@ -32,9 +32,8 @@ _RESPONSE_ITEM_BYTES: Final = 2 << 10  # a success takes 200 bytes, an error rar
 _RESPONSE_BYTES_MAX: Final = 16 << 20
 
 
-def response_bytes_max(count: int) -> int:
-    """Return the response size limit for a batch of `count` messages."""
-    return min(_RESPONSE_BASE_BYTES + count * _RESPONSE_ITEM_BYTES, _RESPONSE_BYTES_MAX)
+def response_bytes_max(message_count: int) -> int:
+    return min(_RESPONSE_BASE_BYTES + message_count * _RESPONSE_ITEM_BYTES, _RESPONSE_BYTES_MAX)
 
 
 class _BulkResponseItem(msgspec.Struct, frozen=True, rename={"id": "_id"}):
@@ -64,38 +63,32 @@ def encode_bulk_lines(message: Message, metadata: DeliveryMetadata) -> bytes:
 
 
 def parse_bulk_response(
-    items: Sequence[tuple[Message, DeliveryMetadata]], response: ConsumerResponse, body: bytes
+    message_ids: Sequence[str], response: ConsumerResponse, body: bytes
 ) -> list[AttemptResult]:
     """Return the per-message results of a 2xx bulk response, in batch order.
 
     If the body cannot be matched to the batch, every outcome is unknown and all messages are
     retried under the same ids.
     """
+
+    def fail_all(reason: str) -> list[AttemptResult]:
+        return [AttemptFailure(FailureKind.MALFORMED, reason)] * len(message_ids)
+
     try:
         bulk = _decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return _fail_all_batch_items(
-            items, "the response is not a valid bulk response, or is too large"
-        )
+        return fail_all("the response is not a valid bulk response, or is too large")
     if not bulk.errors:
-        return [response] * len(items)
-    if len(bulk.items) != len(items):
-        return _fail_all_batch_items(
-            items, f"the bulk response has {len(bulk.items):,} items for {len(items):,} messages"
+        return [response] * len(message_ids)
+    if len(bulk.items) != len(message_ids):
+        return fail_all(
+            f"the bulk response has {len(bulk.items):,} items for {len(message_ids):,} messages"
         )
     per_message: list[AttemptResult] = []
-    for (_, metadata), results in zip(items, bulk.items, strict=True):
+    for message_id, results in zip(message_ids, bulk.items, strict=True):
         result = next(iter(results.values()), None)
-        if result is None or result.id not in {None, metadata.id}:
-            return _fail_all_batch_items(
-                items, "the items of the bulk response do not match the messages sent"
-            )
+        if result is None or result.id not in {None, message_id}:
+            return fail_all("the items of the bulk response do not match the messages sent")
         excerpt = bytes(result.error)[:DETAIL_LENGTH_MAX]
         per_message.append(ConsumerResponse(result.status, response.retry_after_s, excerpt))
     return per_message
-
-
-def _fail_all_batch_items(
-    items: Sequence[tuple[Message, DeliveryMetadata]], reason: str
-) -> list[AttemptResult]:
-    return [AttemptFailure(FailureKind.MALFORMED, reason)] * len(items)

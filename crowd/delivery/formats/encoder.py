@@ -15,9 +15,10 @@ from crowd.config import options
 from crowd.config.value_types import normalize_header_name
 from crowd.delivery.formats import batch as batches
 from crowd.delivery.formats import elasticsearch
-from crowd.delivery.formats.cloudevents import to_binary_event, to_structured_event
+from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
 from crowd.delivery.formats.compression import gzip_if_smaller, gzip_message
 from crowd.delivery.formats.signing import sign_message, signature_headers
+from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, outcome_of
 from crowd.http.client.request import build_request_head, rewrite_target
 
 if TYPE_CHECKING:
@@ -55,14 +56,10 @@ class EncodedRequest(msgspec.Struct, frozen=True, gc=False):
 
 class RequestEncoder:
     def __init__(self, definition: ConsumerDefinition, destination: HTTPAddress) -> None:
-        self._batch = definition.batch
+        self._batch_format = definition.batch.form if definition.batch else ""
         self._destination = destination
         self._gzip = definition.gzip
-        self._to_event = {
-            "request": None,
-            "cloudevents-binary": to_binary_event,
-            "cloudevents-structured": to_structured_event,
-        }[definition.form]
+        self._to_event = EVENT_CONVERTER_BY_FORM.get(definition.form)
         self._has_body_template = not isinstance(options.BODY_CONVERSION.value_in(definition), str)
         self._passed_headers: frozenset[bytes] | None = None
         if options.PASS_HEADERS.name in dict(definition.options):
@@ -71,49 +68,46 @@ class RequestEncoder:
 
     @property
     def sends_original_request(self) -> bool:
-        """Whether the consumer gets the producer's own request, not an event or a batch."""
-        return self._to_event is None and self._batch is None
+        """Whether each message is sent as the request it arrived in, not as a CloudEvent or in a batch."""
+        return self._to_event is None and not self._batch_format
 
     @property
     def has_results_in_body(self) -> bool:
         """Whether the response body has a result per message, as in Elasticsearch's bulk format."""
-        return self._batch is not None and self._batch.form == "bulk"
+        return self._batch_format == "bulk"
 
     def request_target(self, message: Message | None) -> bytes:
         """Return the request target for `message`, or for a batch if `message` is None."""
         if message is not None:
             return rewrite_target(self._destination, message.target)
-        assert self._batch is not None, "batching is not enabled"
-        return batches.batch_request_target(self._batch.form, self._destination)
+        assert self._batch_format, "batching is not enabled"
+        return batches.batch_request_target(self._batch_format, self._destination)
 
     def encode_message(
-        self, message: Message, metadata: DeliveryMetadata, keys: Sequence[Key] = (), now_s: int = 0,
+        self, message: Message, metadata: DeliveryMetadata, signing_keys: Sequence[Key] = (), signature_time_s: int = 0,
         credential_headers: Headers = (),
     ) -> EncodedRequest:  # fmt: skip
-        """Return the request for one message, signed with each of `keys`.
-
-        `now_s` is the Unix time for the signatures.
-        """
+        """Return the HTTP request for one message, signed with each key at the given Unix time."""
         if self._to_event is not None:
             message = self._to_event(message, metadata)
         elif self._has_body_template and message.method == b"GET":
-            message = msgspec.structs.replace(
-                message, method=b"POST"
-            )  # servers ignore a GET's body
+            # Servers ignore the body of a GET.
+            message = msgspec.structs.replace(message, method=b"POST")
         if self._passed_headers is not None:
-            message = self._keep_headers(message, self._passed_headers)
+            message = self._filter_headers(message, self._passed_headers)
         if self._gzip:
             message = gzip_message(message)
-        if keys:
-            message = sign_message(message, keys, metadata.id.encode("ascii"), now_s)
+        if signing_keys:
+            message = sign_message(
+                message, signing_keys, metadata.id.encode("ascii"), signature_time_s
+            )
         if credential_headers:
             message = replace_headers(message, credential_headers)
-        return EncodedRequest(
-            build_request_head(message, self._destination, metadata), message.body
-        )
+        head = build_request_head(message, self._destination, metadata)
+        return EncodedRequest(head, message.body)
 
-    def _keep_headers(self, message: Message, names: frozenset[bytes]) -> Message:
-        """Keep the headers in `names`, and those that crowd added."""
+    def _filter_headers(self, message: Message, names: frozenset[bytes]) -> Message:
+        """Return `message` with only the headers in the lowercase `names` and those that crowd added."""
         own = (b"crowd-",) if self._to_event is None else (b"crowd-", b"ce-")
         kept = [
             header
@@ -125,35 +119,43 @@ class RequestEncoder:
     def encode_batch(
         self,
         items: BatchItems,
-        keys: Sequence[Key] = (),
-        now_s: int = 0,
+        signing_keys: Sequence[Key] = (),
+        signature_time_s: int = 0,
         credential_headers: Headers = (),
     ) -> EncodedRequest:
-        """Return the request for a non-empty batch. The consumer must have batching enabled."""
-        batch = self._batch
-        assert batch is not None, "batching is not enabled"
-        if self._to_event is not None and batch.form != "cloudevents":
+        """Return the HTTP request for a non-empty batch, signed with each key at the given Unix time."""
+        assert self._batch_format, "batching is not enabled"
+        if self._to_event is not None and self._batch_format != "cloudevents":
             # The "cloudevents" batch format does its own conversion.
             items = [(self._to_event(message, metadata), metadata) for message, metadata in items]
-        body = batches.batch_body(batch.form, items)
+        body = batches.batch_body(self._batch_format, items)
         extra = list(credential_headers)
         if self._gzip and (smaller := gzip_if_smaller(body)) is not None:
             body = smaller
             extra.append((b"Content-Encoding", b"gzip"))
-        if keys:
-            extra += signature_headers(keys, batches.batch_id(items), now_s, body)
-        head = batches.batch_request_head(batch, self._destination, items, len(body), extra)
-        response_bytes_max = (
-            elasticsearch.response_bytes_max(len(items)) if batch.form == "bulk" else 0
+        if signing_keys:
+            extra += signature_headers(
+                signing_keys, batches.batch_id(items), signature_time_s, body
+            )
+        head = batches.batch_request_head(
+            self._batch_format, self._destination, items, len(body), extra
         )
-        return EncodedRequest(head, body, response_bytes_max)
+        if self.has_results_in_body:
+            return EncodedRequest(head, body, elasticsearch.response_bytes_max(len(items)))
+        return EncodedRequest(head, body)
 
     def split_batch_response(
         self, items: BatchItems, result: AttemptResult, body: bytes
     ) -> list[AttemptResult]:
-        """Split a batch's response into one result per message. `body` may be truncated."""
-        assert self._batch is not None, "batching is not enabled"
-        return batches.split_batch_response(self._batch, items, result, body)
+        """Return one result per message, in the order of `items`. `body` may be truncated.
+
+        Only a 2xx from Elasticsearch's bulk API has a result for each message. Otherwise all
+        messages get the `result` of the request.
+        """
+        is_delivered = outcome_of(result) is Outcome.DELIVERED
+        if self.has_results_in_body and isinstance(result, ConsumerResponse) and is_delivered:
+            return elasticsearch.parse_bulk_response([each.id for _, each in items], result, body)
+        return [result] * len(items)
 
 
 def replace_headers(message: Message, credential_headers: Headers) -> Message:

@@ -76,6 +76,7 @@ class AsymmetricKey:
 
 
 Key: TypeAlias = SymmetricKey | AsymmetricKey
+_ErrorText: TypeAlias = str
 
 
 def parse_signing_key(secret: Secret) -> Key:
@@ -84,35 +85,34 @@ def parse_signing_key(secret: Secret) -> Key:
     The format is ``whsec_`` plus the base64 of 24 to 64 bytes, or ``whsk_`` plus the base64 of a
     32-byte ed25519 private key, optionally followed by the public key.
     """
-    key_or_error = _parse_key_or_error(secret)
+    key_or_error = _parse_signing_key_or_error(secret)
     if not isinstance(key_or_error, str):
         return key_or_error
     raise ValueError(key_or_error)  # raised here, where no local variable exposes the secret
 
 
-def _parse_key_or_error(secret: Secret) -> Key | str:
+def _parse_signing_key_or_error(secret: Secret) -> Key | _ErrorText:
     text = secret.reveal().strip()
     for prefix, parse in ((SYMMETRIC, _parse_hmac_key), (ASYMMETRIC, _parse_ed25519_key)):
         if text.startswith(prefix):
             encoded = text[len(prefix) :]
+            encoded += b"=" * (-len(encoded) % 4)
             try:
-                content = binascii.a2b_base64(
-                    encoded + b"=" * (-len(encoded) % 4), strict_mode=True
-                )
+                content = binascii.a2b_base64(encoded, strict_mode=True)
             except binascii.Error:
                 return f"expected base64 after {prefix.decode()}"
             return parse(content)
     return "expected a secret that starts with whsec_ or whsk_"
 
 
-def _parse_hmac_key(content: bytes) -> Key | str:
+def _parse_hmac_key(content: bytes) -> Key | _ErrorText:
     minimum, maximum = KEY_BYTES
     if not minimum <= len(content) <= maximum:
         return f"expected base64 of {minimum} to {maximum} bytes after whsec_"
     return SymmetricKey(Secret(content))
 
 
-def _parse_ed25519_key(content: bytes) -> Key | str:
+def _parse_ed25519_key(content: bytes) -> Key | _ErrorText:
     if len(content) not in {_SEED_BYTES, 2 * _SEED_BYTES}:
         return "expected base64 of 32 or 64 bytes after whsk_"
     key = Ed25519PrivateKey.from_private_bytes(content[:_SEED_BYTES])

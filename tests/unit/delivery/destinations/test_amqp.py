@@ -17,8 +17,8 @@ from twisted.python.failure import Failure
 
 from crowd.cli import main
 from crowd.delivery.destinations.amqp import build_amqp_properties
-from crowd.delivery.destinations.credentials import CONNECTION_AGE_MAX_S
 from crowd.delivery.destinations.record import QueueRecord
+from crowd.delivery.destinations.sender import CONNECTION_AGE_MAX_S
 from crowd.delivery.scheduling.outcome import CONFIRMED
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata

@@ -11,7 +11,7 @@ from twisted.internet.error import ConnectionLost, ConnectionRefusedError  # noq
 from twisted.python.failure import Failure
 
 from crowd.delivery.destinations.amqp import NACKED_CONNECTION_AGE_MAX_S
-from crowd.delivery.destinations.credentials import CONNECTION_AGE_MAX_S
+from crowd.delivery.destinations.sender import CONNECTION_AGE_MAX_S
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
 from crowd.model.command import ApplyConfig
 from crowd.model.definition import EgressRules

@@ -11,8 +11,8 @@ from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock
 
 from crowd.config.loader import from_text
+from crowd.delivery.destinations.aws_credentials import ConfiguredAWSKey
 from crowd.delivery.destinations.record import QueueRecord
-from crowd.delivery.destinations.sigv4 import ConfiguredAWSKey
 from crowd.delivery.destinations.sqs import (
     BYTES_MAX,
     BatchEntry,

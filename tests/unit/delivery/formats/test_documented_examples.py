@@ -14,7 +14,6 @@ from crowd.delivery.formats.cloudevents import (
 )
 from crowd.delivery.formats.signing import Secret, parse_signing_key, signature_headers
 from crowd.http.client.request import DeliveryMetadata, parse_destination
-from crowd.model.definition import BatchLimits
 from crowd.model.message import Message, Position, message_id
 
 PAGE = (Path(__file__).parents[4] / "docs/reference/forms.md").read_text("utf-8")
@@ -53,7 +52,7 @@ def test_documented_batch_bodies_match_encoder(form):
 
 def test_documented_batch_headers_match_encoder():
     destination = parse_destination("http://es:9200/in", None)
-    head = batch_request_head(BatchLimits("ndjson"), destination, ITEMS, 6, ())
+    head = batch_request_head("ndjson", destination, ITEMS, 6, ())
     assert head.decode().splitlines()[:-1] in BLOCKS
     for form, media_type in MEDIA_TYPES.items():
         assert f'\n| `"{form}"` | `{media_type.decode()}` | ' in PAGE

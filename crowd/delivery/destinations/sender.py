@@ -1,0 +1,120 @@
+"""Parts that the senders for queues and tables share: base class, login and result collection."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+
+from twisted.internet.defer import Deferred
+
+from crowd.config import options
+from crowd.delivery.credentials import parse_header_secret
+from crowd.delivery.destinations.record import RecordEncoder
+from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
+from crowd.delivery.secrets import Keyring
+from crowd.http.client.failure import FailureKind
+from crowd.model.errors import AttemptFailedError, SecretUnreadableError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from crowd.delivery.formats.batch import BatchItems
+    from crowd.delivery.formats.signing import Secret
+    from crowd.delivery.scheduling.outcome import AttemptResult
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.message import Message
+
+T = TypeVar("T")
+
+CONNECTION_AGE_MAX_S: Final = 60.0
+"""Maximum age of a connection that gets new messages, even under steady traffic. Changes to DNS,
+credentials and certificates therefore take effect within a minute.
+"""
+
+FENCED: Final = AttemptFailure(FailureKind.FENCED, "this node may no longer be the leader")
+STOPPED: Final = AttemptFailure(FailureKind.STOPPED, "delivery from this node is stopping")
+
+
+def error_to_failure(error: AttemptFailedError | SecretUnreadableError) -> AttemptFailure:
+    if isinstance(error, SecretUnreadableError):
+        return AttemptFailure(FailureKind.UNSIGNED, str(error))
+    return AttemptFailure(FailureKind(error.kind), error.detail)
+
+
+class RecordSender(ABC):
+    """Base of each `crowd.delivery.interfaces.MessageSender` that writes to a queue or table."""
+
+    def __init__(
+        self, reactor: Any, definition: ConsumerDefinition,
+        holds_leader_lease: Callable[[], bool], record_reactor_time_s: Callable[[float], None],
+    ) -> None:  # fmt: skip
+        """Set up a consumer's sender without connecting. Raises ValueError for a bad definition.
+
+        `holds_leader_lease` is checked before each write. `record_reactor_time_s` receives the time
+        for which the sender occupies the reactor thread.
+        """
+        self.reactor = reactor
+        self.definition = definition
+        self.holds_leader_lease = holds_leader_lease
+        self.record_reactor_time_s = record_reactor_time_s
+        self.timeout_s = definition.timeout_us / 1e6
+        self._encoder = RecordEncoder(definition)
+        self._set_up_client(definition)
+
+    @abstractmethod
+    def _set_up_client(self, definition: ConsumerDefinition) -> None:
+        """Initialize the state of the subclass, without connecting."""
+
+    @abstractmethod
+    def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]: ...
+
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
+        return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
+
+
+class DestinationLogin:
+    """The user and password with which a consumer logs in to its queue or database."""
+
+    def __init__(self, definition: ConsumerDefinition, seconds: Callable[[], float]) -> None:
+        """Prepare a consumer's login; its secrets are read lazily. `seconds` is a monotonic clock."""
+        self._user = options.LOGIN.user.value_in(definition) or ""
+        password = options.LOGIN.password.value_in(definition)
+        # A secret reference contains a colon, and a literal user name does not.
+        references = [one for one in (password, self._user) if one is not None and ":" in one]
+        self._keyring: Keyring[Secret] = Keyring(references, seconds, parse=parse_header_secret)
+
+    def user_and_password(self) -> tuple[str, str] | None:
+        """Return the user and password, or None if they are not configured.
+
+        Raises SecretUnreadableError if either cannot be read.
+        """
+        secrets = [secret.reveal().decode("utf-8", "replace") for secret in self._keyring.current()]
+        if not secrets:
+            return None
+        return (secrets[1] if len(secrets) > 1 else self._user), secrets[0]
+
+
+class InFlightRecords(Generic[T]):
+    """Messages in flight to a broker. It collects a result per item, then fires `completed`."""
+
+    __slots__ = ("_remaining", "_results", "completed", "deadline_s", "items")
+
+    def __init__(self, items: Sequence[T]) -> None:
+        self.items = items
+        self.deadline_s = 0.0
+        self.completed: Deferred[list[AttemptResult]] = Deferred()
+        self._results: list[AttemptResult] = [CONFIRMED] * len(items)
+        self._remaining = len(items)
+
+    def set_result(self, index: int, result: AttemptResult) -> None:
+        self._results[index] = result
+        self._remaining -= 1
+        if not self._remaining:
+            self.completed.callback(self._results)
+
+    def set_all_results(self, result: AttemptResult) -> None:
+        """Record the same result for all items, none of which may have one yet."""
+        for index in range(len(self.items)):
+            self.set_result(index, result)

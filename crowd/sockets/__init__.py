@@ -1,1 +1,1 @@
-"""Shared socket utilities: TLS material, file descriptor limits, DNS, child processes and error text."""
+"""Socket utilities: TLS files, descriptor limits, DNS, framing, child processes and error text."""

@@ -2,7 +2,7 @@
 
 The child reads framed requests from standard input, which is a socket, responds to them one at a
 time, and exits when the node closes the socket. ``crowd.producers.validation_process`` and
-``crowd.admin.ops.search_process`` are built on it. The parent side is in ``crowd.sockets.child_process``.
+``crowd.admin.ops.search_process`` are built on it. ``crowd.sockets.child_process`` is the parent.
 """
 
 from __future__ import annotations

@@ -78,7 +78,7 @@ class HelperProcessConnection(Protocol):
 def spawn_helper_process(
     reactor: Any, module: str, connection: HelperProcessConnection
 ) -> Callable[[], None]:
-    """Start `module` as a helper process, which exits with this one; return a function that kills it."""
+    """Run `module` in a child that exits with this process; return a function that kills it."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         process = subprocess.Popen(  # noqa: S603 - the module is one of crowd's own

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 FILE_RESERVE: Final = 128
-"""For log segments (about 50), dead letters, checkpoints and peers (31 members and 64 handshakes)."""
+"""For log segments (about 50), dead letters, checkpoints and peers (31 members, 64 handshakes)."""
 
 ADMIN_PORT_RESERVE: Final = 64
 """Keeps the admin port responsive when descriptors run low."""

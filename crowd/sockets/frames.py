@@ -2,7 +2,7 @@
 
 A frame is a 4-byte big-endian length followed by that many bytes. An empty frame is a keep-alive.
 An excessive length is rejected as soon as the prefix arrives, before any of the frame is buffered,
-so an untrusted peer that claims 4 GiB costs no memory.
+so an untrusted peer that claims 4 GiB costs no memory (invariant I7).
 """
 
 from __future__ import annotations

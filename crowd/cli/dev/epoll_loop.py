@@ -34,7 +34,7 @@ class EpollLoop:
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
-        self._ready: dict[int, Callable[[int], None]] = {}
+        self._callbacks: dict[int, Callable[[int], None]] = {}
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
         self._running = True
@@ -42,17 +42,17 @@ class EpollLoop:
     now_s = staticmethod(time.monotonic)
     """The monotonic clock that `call_at` uses, in seconds."""
 
-    def watch(self, fd: int, events: int, ready: Callable[[int], None]) -> None:
-        """Call `ready` with the epoll event mask whenever one of `events` occurs on `fd`."""
-        if fd in self._ready:
+    def watch(self, fd: int, events: int, callback: Callable[[int], None]) -> None:
+        """Call `callback` with the epoll event mask whenever one of `events` occurs on `fd`."""
+        if fd in self._callbacks:
             self._epoll.modify(fd, events)
         else:
             self._epoll.register(fd, events)
-        self._ready[fd] = ready
+        self._callbacks[fd] = callback
 
     def unwatch(self, fd: int) -> None:
         """Stop watching a socket, if it is watched. Call this before closing it."""
-        if self._ready.pop(fd, None) is not None:
+        if self._callbacks.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
     def call_at(self, at_s: float, call: Callable[[], None]) -> None:
@@ -63,21 +63,20 @@ class EpollLoop:
         """Make `run` return after the current iteration."""
         self._running = False
 
-    def install_signal_handlers(self) -> None:
-        """Install SIGINT and SIGTERM handlers that call `stop`."""
+    def stop_on_signals(self) -> None:
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: self.stop())
 
     def run(self) -> None:
         self._running = True
-        ready, timers, poll = self._ready, self._timers, self._epoll.poll
+        callbacks, timers, poll = self._callbacks, self._timers, self._epoll.poll
         while self._running:
             wait_s = min(timers[0][0] - time.monotonic(), _WAIT_MAX_S) if timers else _WAIT_MAX_S
             if 0 < wait_s < _COARSE_S:
                 select.select((self._epoll,), (), (), wait_s)
                 wait_s = 0
             for fd, events in poll(max(wait_s, 0)):
-                call = ready.get(fd)
+                call = callbacks.get(fd)
                 if call is not None:  # None if closed earlier in this iteration
                     call(events)
             if timers:

@@ -130,7 +130,7 @@ def run_load(options: argparse.Namespace, generator: type[LoadGenerator] | None 
         numbered=options.numbered,
     )
     loop = EpollLoop()
-    loop.install_signal_handlers()
+    loop.stop_on_signals()
     load = (generator or LoadGenerator)(loop, settings, log=options.log)
     load.start()
     loop.run()
@@ -190,7 +190,7 @@ def resolve_host(host: str) -> str:
 
 
 class LoadGenerator:
-    """HTTP load generator for one test. Call `start`, then run the loop, which it stops when done."""
+    """HTTP load generator for one test. Call `start`, then run the loop until this stops it."""
 
     def __init__(
         self,
@@ -267,7 +267,7 @@ class LoadGenerator:
         self._send_due_requests()
         if self._is_sending:
             next_s = self._start_s + self._sent / self._settings.rate
-            # If no connection is idle, the next response triggers the send and this timer only polls.
+            # If no connection is idle, the next response triggers the send; this timer only polls.
             wait_s = next_s if self._idle else max(next_s, self._loop.now_s() + 0.01)
             self._loop.call_at(wait_s, self._on_send_timer)
 

@@ -19,7 +19,7 @@ _READ_BYTES: Final = 1 << 16
 
 
 class LoadConnectionCallbacks(Protocol):
-    """Callbacks for a load-test connection's events. They run from the loop, never inside `send`."""
+    """Callbacks for a load-test connection. They run from the loop, never inside `send`."""
 
     def on_connection_idle(self, connection: LoadConnection) -> None:
         """Handle a connection that is established and has no request in flight."""

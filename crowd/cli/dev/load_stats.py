@@ -84,7 +84,7 @@ class RequestOutcome(msgspec.Struct, frozen=True, gc=False):
         return 200 <= self.status < 300
 
     def to_log_line(self, unix_offset_s: float, url: str) -> bytes:
-        """Format the request to `url` as JSON. `unix_offset_s` is Unix time minus monotonic time."""
+        """Format the request to `url` as JSON. `unix_offset_s` is Unix minus monotonic time."""
         content: dict[str, Any] = {
             "time": round(self.finished_s + unix_offset_s, 6),
             "id": self.message_id,

@@ -74,8 +74,8 @@ class NodeNotReadyError(CrowdError):
 def start_cluster(directory: Path, settings: NewClusterSettings) -> list[LocalNode]:
     """Start the stopped nodes of the cluster in `directory`, and wait until all are ready.
 
-    If the directory has no configurations, they are generated from `settings`. Raises NodeNotReadyError,
-    and the errors of `write_cluster_files`.
+    If the directory has no configurations, they are generated from `settings`. Raises
+    NodeNotReadyError, and the errors of `write_cluster_files`.
     """
     nodes = start_stopped_nodes(directory, settings)
     deadline_s = time.monotonic() + READY_TIMEOUT_S
@@ -85,7 +85,7 @@ def start_cluster(directory: Path, settings: NewClusterSettings) -> list[LocalNo
 
 
 def start_stopped_nodes(directory: Path, settings: NewClusterSettings) -> list[LocalNode]:
-    """Start the stopped nodes of the cluster in `directory`, without waiting until they are ready."""
+    """Start the stopped nodes of the cluster in `directory`, without waiting for readiness."""
     directory = directory.absolute()
     directory.mkdir(parents=True, exist_ok=True)
     with _lock_directory(directory):

@@ -102,7 +102,7 @@ def run_sink(options: argparse.Namespace, server: type[HTTPSinkServer] | None = 
     )
     host, port, log = options.host, options.port, options.log
     loop = EpollLoop()
-    loop.install_signal_handlers()
+    loop.stop_on_signals()
     try:
         sink = (server or HTTPSinkServer)(loop, settings, host=host, port=port, log=log)
     except OSError as error:
@@ -204,8 +204,8 @@ class HTTPSinkServer:
     """HTTP server that responds according to `settings`, and logs requests to `log` if given."""
 
     def __init__(
-        self, loop: EpollLoop, settings: SinkResponseSettings, *, host: str = "127.0.0.1", port: int = 0,
-        log: str | None = None, rng: random.Random | None = None,
+        self, loop: EpollLoop, settings: SinkResponseSettings, *, host: str = "127.0.0.1",
+        port: int = 0, log: str | None = None, rng: random.Random | None = None,
     ) -> None:  # fmt: skip
         self.loop = loop
         self.settings = settings

@@ -93,7 +93,7 @@ class FullDuplexExchange(PassThroughExchange):
 
     @property
     def awaits_request_body(self) -> bool:
-        """Whether the client must send more of the body. Never for a WebSocket, which may time out."""
+        """Whether the client must send more of the body. False for a WebSocket, which times out."""
         return (
             not self.is_websocket and self._source is not None and self._source.awaits_request_body
         )

@@ -1,6 +1,6 @@
 """Connection pool for one consumer or upstream: the IAgent under treq.
 
-It enforces connect, response and idle timeouts, and sends an `Exchange`'s bytes unchanged (I9;
+It enforces connect, response and idle timeouts, and sends an `Exchange`'s bytes unchanged (invariant I9;
 docs/internals/decisions/0007-treq-over-own-agent.md).
 
 NTLM and Negotiate authenticate the connection (RFC 4559, section 6), so any later request on it
@@ -110,10 +110,6 @@ class Pool:
     def origin(self) -> str:
         """Scheme, host and port of the server, as the start of a URL."""
         return f"{'https' if self.secure else 'http'}://{self._endpoint.authority}"
-
-    @property
-    def connection_count(self) -> int:
-        return len(self._open) + len(self._connecting)
 
     # --- IAgent -----------------------------------------------------------------------------------
 
@@ -303,7 +299,7 @@ class Pool:
 
         The server most likely closed it while idle. If it did process the request, the duplicate is
         acceptable: reads are idempotent (RFC 9110, 9.2.2), and messages are delivered at least once
-        with the same id.
+        with the same id (invariant I4).
         """
         got_no_response = error.kind == FailureKind.BROKEN and connection.received == 0
         if (

@@ -1,8 +1,8 @@
 """Serialization of a stored message as an HTTP/1.1 request.
 
-The method, target, body and end-to-end headers are preserved, including header order and case. Host
-and Content-Length are set for the consumer; Via (RFC 9110, 7.6.3), Forwarded (RFC 7239) and the
-other headers listed in docs/internals/delivery.md are appended.
+The method, target, body and end-to-end headers are preserved, including header order and case
+(invariant I9). Host and Content-Length are set for the consumer; Via (RFC 9110, 7.6.3), Forwarded
+(RFC 7239) and the other headers listed in docs/internals/delivery.md are appended.
 """
 
 from __future__ import annotations

@@ -150,12 +150,12 @@ class HTTPChannel(DirectWriteProtocol):
         self._is_half_closed = False
         self._is_closing = False
         self._write_some = None
-        self._pause: set[ReadPauseReason] = set()
+        self._pause_reasons: set[ReadPauseReason] = set()
         self._unparsed: list[bytes] = []  # input buffered while reading is paused
         self._declared_bytes = 0  # maximum size of the current body
         self._budget_bytes = 0  # budget held by the current body, if it arrives in several reads
         self._timer = ReadTimer(server.limits)
-        self._awaits_continue: tuple[bytes, bytes, bytes] | None = None
+        self._awaits_continue: tuple[bytes, bytes, bytes] | None = None  # method, target, Host
         self._is_handshaking = False
         self.streamed_body: StreamedRequestBody | None = None  # while one is being read
         self.is_write_blocked = False  # the write buffer is full
@@ -200,12 +200,12 @@ class HTTPChannel(DirectWriteProtocol):
     def is_idle(self) -> bool:
         """Whether no handshake, request or response is in progress."""
         parser = self._parser
-        if parser.is_full:  # buffered input may hold more requests
+        if parser.is_pipeline_full:  # buffered input may hold more requests
             return False
         return parser.stage is IDLE and not (self._queue or self._is_handshaking)
 
     def dataReceived(self, data: bytes) -> None:
-        if self._pause or len(data) > PARSE_BYTES_MAX:
+        if self._pause_reasons or len(data) > PARSE_BYTES_MAX:
             self._unparsed.append(data)
             self._parse_buffered_input()
         else:
@@ -258,7 +258,7 @@ class HTTPChannel(DirectWriteProtocol):
 
     def resumeProducing(self) -> None:
         self.is_write_blocked = False
-        self._pause.discard(ReadPauseReason.UNREAD)
+        self._pause_reasons.discard(ReadPauseReason.UNREAD)
         self._server.schedule_flush(self)
         if (stream := self._current_stream) is not None:
             self.deadline_s = self._server.response_deadline_s
@@ -313,7 +313,7 @@ class HTTPChannel(DirectWriteProtocol):
         queue = self._queue
         queue.append(request)
         if len(queue) >= self.limits.pipeline_max:
-            self._parser.is_full = True
+            self._parser.is_pipeline_full = True
         server.handle(request)
 
     def on_request_rejected(self, reply: Reply) -> None:
@@ -333,7 +333,7 @@ class HTTPChannel(DirectWriteProtocol):
         adapt_error = self._server.adapt_error
         request.reply(*((reply, ()) if adapt_error is None else adapt_error(*partial, reply)))
 
-    # --- Streamed request bodies ----------------------------------------------------------------------
+    # --- Streamed request bodies ------------------------------------------------------------------
 
     def _start_streamed_request(
         self, method: bytes, target: bytes, headers: list[Header], fields: ClassifiedHeaders,
@@ -362,7 +362,7 @@ class HTTPChannel(DirectWriteProtocol):
     def start_websocket_tunnel(self, request: Request) -> StreamedRequestBody:
         """Pass all input after `request` on as raw WebSocket bytes. Call it from its handler."""
         request.keep_alive = False
-        self._parser.is_full = False
+        self._parser.is_pipeline_full = False
         self.streamed_body = StreamedRequestBody(self, None, keep_alive=False)
         self._parser.start_websocket_tunnel(self.streamed_body)
         return self.streamed_body
@@ -371,8 +371,8 @@ class HTTPChannel(DirectWriteProtocol):
         self._pause_reading(ReadPauseReason.STREAMED_BODY)
 
     def resume_streamed_body(self) -> None:
-        if ReadPauseReason.STREAMED_BODY in self._pause:
-            self._pause.discard(ReadPauseReason.STREAMED_BODY)
+        if ReadPauseReason.STREAMED_BODY in self._pause_reasons:
+            self._pause_reasons.discard(ReadPauseReason.STREAMED_BODY)
             self._server.schedule_flush(self)
 
     def send_continue(self) -> None:
@@ -389,7 +389,7 @@ class HTTPChannel(DirectWriteProtocol):
         if not request.keep_alive:
             self._parser.stop_parsing()
         elif len(self._queue) >= self.limits.pipeline_max:
-            self._parser.is_full = True
+            self._parser.is_pipeline_full = True
         if self.is_write_blocked:
             self._pause_reading(ReadPauseReason.UNREAD)
 
@@ -429,7 +429,7 @@ class HTTPChannel(DirectWriteProtocol):
         if queue:
             if queue[0].response_bytes is not None:
                 self._flush_ready_responses()
-            if parser.is_full:
+            if parser.is_pipeline_full:
                 if consumed < len(data):
                     self._unparsed.insert(0, data[consumed:])
                 self._pause_reading(ReadPauseReason.PIPELINE)
@@ -443,7 +443,7 @@ class HTTPChannel(DirectWriteProtocol):
 
     def _parse_buffered_input(self) -> None:
         rest = self._unparsed
-        while rest and not self._pause:
+        while rest and not self._pause_reasons:
             data = rest.pop(0)
             if len(data) > PARSE_BYTES_MAX:
                 rest.insert(0, data[PARSE_BYTES_MAX:])
@@ -540,7 +540,7 @@ class HTTPChannel(DirectWriteProtocol):
 
     def _wait_for_budget(self) -> None:
         """Pause reading until budget is free. The wait does not count against the read deadline."""
-        if ReadPauseReason.BUDGET not in self._pause:
+        if ReadPauseReason.BUDGET not in self._pause_reasons:
             self._pause_reading(ReadPauseReason.BUDGET)
             if self._timer.stage is not None:
                 self._timer.suspend(self._server.now_s, self._server.response_deadline_s)
@@ -548,13 +548,13 @@ class HTTPChannel(DirectWriteProtocol):
 
     def _resume_after_memory_wait(self) -> None:
         self._timer.stage = None
-        self._pause.discard(ReadPauseReason.BUDGET)
+        self._pause_reasons.discard(ReadPauseReason.BUDGET)
         self._server.schedule_flush(self)
 
     @property
     def large_body_progress(self) -> BodyProgress | None:
         """Progress of the request body being read; None unless it holds a large memory charge."""
-        if self._pause or self._budget_bytes <= PARSE_BYTES_MAX + self.limits.request_bytes:
+        if self._pause_reasons or self._budget_bytes <= PARSE_BYTES_MAX + self.limits.request_bytes:
             return None
         return BodyProgress(self._timer.deadline_s, self._parser.body_bytes)
 
@@ -563,28 +563,26 @@ class HTTPChannel(DirectWriteProtocol):
         self._parser.reject(problems.memory_budget_full_reply())
 
     def _pause_reading(self, reason: ReadPauseReason) -> None:
-        if not self._pause:
+        if not self._pause_reasons:
             self.transport.pauseProducing()
-        self._pause.add(reason)
+        self._pause_reasons.add(reason)
 
     def flush_and_resume(self) -> None:
         """Send the responses that are ready, and resume reading unless backpressure applies."""
         if self._is_closed:
             return
         self._flush_ready_responses()
-        if (
-            ReadPauseReason.PIPELINE in self._pause
-            and len(self._queue) * 2 <= self.limits.pipeline_max
-        ):
-            self._pause.discard(ReadPauseReason.PIPELINE)
-            self._parser.is_full = False
-        if self._pause:
+        paused = self._pause_reasons
+        if ReadPauseReason.PIPELINE in paused and len(self._queue) * 2 <= self.limits.pipeline_max:
+            paused.discard(ReadPauseReason.PIPELINE)
+            self._parser.is_pipeline_full = False
+        if paused:
             return
         stage = self._parser.stage
         if stage is HEAD or stage is BODY:
             self._track_incomplete_request(stage)
         self._parse_buffered_input()
-        if not (self._pause or self._is_half_closed or self._is_closing):
+        if not (paused or self._is_half_closed or self._is_closing):
             self.transport.resumeProducing()
 
     # --- Responses --------------------------------------------------------------------------------
@@ -604,14 +602,14 @@ class HTTPChannel(DirectWriteProtocol):
 
     def _flush_ready_responses(self) -> None:
         queue = self._queue
-        out: list[bytes] = []
+        responses: list[bytes] = []
         done: list[Request] = []
         while queue and queue[0].response_bytes is not None:
             request = queue.popleft()
-            out.append(request.response_bytes or b"")
+            responses.append(request.response_bytes or b"")
             done.append(request)
-        if out:
-            self.write(b"".join(out))
+        if responses:
+            self.write(b"".join(responses))
             for request in done:
                 self._on_response_sent(request)
         if queue and queue[0].stream is not None and not self._is_closing:
@@ -622,8 +620,8 @@ class HTTPChannel(DirectWriteProtocol):
             self._close_with_linger()
         elif not self._queue:
             if (
-                self._pause
-                and ReadPauseReason.BUDGET in self._pause
+                self._pause_reasons
+                and ReadPauseReason.BUDGET in self._pause_reasons
                 and self not in self._budget.waiting
             ):
                 self._resume_after_memory_wait()
@@ -667,7 +665,12 @@ class HTTPChannel(DirectWriteProtocol):
         if self._queue and self._queue[0] is request:
             self._queue.popleft()
             self._on_response_sent(request)
-            if self._queue or self._pause or self._is_half_closed or self._parser.stage is not IDLE:
+            if (
+                self._queue
+                or self._pause_reasons
+                or self._is_half_closed
+                or self._parser.stage is not IDLE
+            ):
                 self._server.schedule_flush(self)
 
     # --- Closing ----------------------------------------------------------------------------------
@@ -725,7 +728,7 @@ class HTTPChannel(DirectWriteProtocol):
             self._timer.restart_body_timeout(now_s)
             self._set_deadline(self._server.response_deadline_s)
         elif self._timer.stage is not None and self._timer.deadline_s <= now_s:
-            if ReadPauseReason.BUDGET in self._pause:
+            if ReadPauseReason.BUDGET in self._pause_reasons:
                 self._parser.reject(problems.memory_budget_full_reply())
             elif self.streamed_body is None and self._timer.try_extend_body_deadline(
                 self._parser.body_bytes, now_s

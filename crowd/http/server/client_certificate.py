@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from cryptography import x509
 from twisted.internet.interfaces import ISSLTransport
+
+_PREFIXES: Final[dict[type[Any], str]] = {
+    x509.DNSName: "dns",
+    x509.UniformResourceIdentifier: "uri",
+    x509.RFC822Name: "email",
+    x509.IPAddress: "ip",
+}
 
 
 def certificate_names(transport: Any) -> tuple[str, ...] | None:
@@ -27,10 +34,8 @@ def certificate_names(transport: Any) -> tuple[str, ...] | None:
     ):  # fmt: skip
         pass  # a missing or unreadable extension contributes no names
     else:
-        prefixes: dict[type[Any], str] = {x509.DNSName: "dns", x509.UniformResourceIdentifier: "uri",
-                 x509.RFC822Name: "email", x509.IPAddress: "ip"}  # fmt: skip
         for name in extension.value:
-            prefix = prefixes.get(type(name))
+            prefix = _PREFIXES.get(type(name))
             if prefix is not None:
                 text = str(name.value)
                 names.append(f"{prefix}:{text.lower() if prefix == 'dns' else text}")

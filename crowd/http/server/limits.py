@@ -1,4 +1,7 @@
-"""Per-connection and total resource limits, which bound the HTTP server's memory use."""
+"""Per-connection and total resource limits of the HTTP server.
+
+They keep its memory use bounded (invariant I7 in docs/internals/guarantees.md).
+"""
 
 from __future__ import annotations
 

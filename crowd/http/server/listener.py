@@ -208,7 +208,7 @@ class HTTPChannelFactory(Factory):
     def connection_count(self) -> int:
         return len(self._open)
 
-    # --- Called by connections ------------------------------------------------------------------------
+    # --- Called by connections --------------------------------------------------------------------
 
     def schedule_flush(self, channel: HTTPChannel) -> None:
         if not self._scheduled:

@@ -37,7 +37,7 @@ endless chunk extensions are not.
 
 
 class RequestRejectedError(Exception):
-    """The request is invalid or over a limit. The client gets `reply`, and the connection closes."""
+    """The request is invalid or over a limit. The client gets `reply` and is disconnected."""
 
     def __init__(self, reply: Reply) -> None:
         self.reply = reply

@@ -7,9 +7,9 @@
 
 llhttp rejects most request smuggling vectors (RFC 9112, sections 5 to 7 and 11.2), and
 ``request_checks`` the rest. The input is framed twice. Before llhttp sees it, it is split at each
-empty line, which ends a head and a chunked body (sections 2.1 and 7.1). If llhttp disagrees on where
-a head ends, the request is rejected. llhttp gets a placeholder request line, because it accepts only
-a fixed set of methods and no UTF-8 in the target.
+empty line, which ends a head and a chunked body (sections 2.1 and 7.1). If llhttp disagrees on
+where a head ends, the request is rejected. llhttp gets a placeholder request line, because it
+accepts only a fixed set of methods and no UTF-8 in the target.
 
 A body is buffered, unless it is large or chunked and `stream_body` returns a `StreamedRequestBody`.
 Then it has no size limit. Invariant: at most `PARSE_BYTES_MAX` is examined beyond any limit.
@@ -151,7 +151,7 @@ class RequestParser:
     ) -> None:  # fmt: skip
         self.stage: ParserStage = IDLE
         self.is_http_10 = False
-        self.is_full = False
+        self.is_pipeline_full = False
         """Set by a callback to pause parsing after the current request."""
         self.body_bytes = 0
         """Bytes received of the current body."""
@@ -183,12 +183,12 @@ class RequestParser:
     def feed(self, data: bytes) -> int:
         """Parse at most `PARSE_BYTES_MAX` of input and invoke the callbacks.
 
-        Returns the number of bytes consumed or dropped, which is all of them unless `is_full` is
-        set. Never raises: invalid input results in one call of `on_request_rejected`.
+        Returns the number of bytes consumed or dropped, which is all of them unless
+        `is_pipeline_full` is set. Never raises: invalid input results in one `on_request_rejected`.
         """
         start, size = 0, len(data)
         try:
-            while start < size and not self.is_full:
+            while start < size and not self.is_pipeline_full:
                 stage = self.stage
                 if stage is BODY:
                     start += self._feed_body(data, start)
@@ -208,28 +208,28 @@ class RequestParser:
         return size
 
     def _feed_head(self, data: bytes, start: int) -> int:
-        """Parse `data` from `start` up to the end of the head; return the number of bytes."""
+        """Parse `data` from `start` up to the end of the head; return the bytes consumed."""
         if self._raw:
             chunk = data[start : _offset_after_empty_line(self._raw[-3:], data, start)]
             self._raw += chunk
         else:
             end = data.find(_HEAD_TERMINATOR, start)
             chunk = self._raw = data[start : end + 4] if end >= 0 else data[start:]
-        given = chunk if self._line_read else self._parse_request_line()
-        if given:
+        llhttp_input = chunk if self._line_read else self._parse_request_line()
+        if llhttp_input:
             # `translate` finds control characters ten times as fast as a regex.
-            if self._lenient or len(given.translate(None, _CONTROLS)) != len(given):
+            if self._lenient or len(llhttp_input.translate(None, _CONTROLS)) != len(llhttp_input):
                 self._allow_control_characters(unchecked_bytes=len(chunk))
             try:
-                self._parser.feed_data(given)
+                self._parser.feed_data(llhttp_input)
             except httptools.HttpParserUpgrade:
                 self._ignore_protocol_upgrade()
-        if self._raw or not given or self._fields.transfer is not None:
+        if self._raw or not llhttp_input or self._fields.transfer is not None:
             self._limit_partial_request_size(len(chunk))
         return len(chunk)
 
     def _feed_body(self, data: bytes, start: int) -> int:
-        """Parse `data` from `start` up to a possible end of the body; return the number of bytes."""
+        """Parse `data` from `start` up to where the body may end; return the bytes consumed."""
         fields = self._fields
         if fields.transfer is None:
             chunk = data[start : start + (fields.length or 0) - self.body_bytes]

@@ -81,6 +81,10 @@ class Rig:
         return collector
 
 
+def connection_count(pool):
+    return len(pool._open) + len(pool._connecting)
+
+
 def test_response_is_returned_at_head_and_body_waits_for_reader():
     rig = Rig()
     upstream = rig.asked()
@@ -120,7 +124,7 @@ def test_complete_response_frees_connection_before_body_is_read():
     upstream.says(OK)
     rig.ask()
     assert upstream.written == GET.head * 2
-    assert rig.pool.connection_count == 1
+    assert connection_count(rig.pool) == 1
     collector = rig.take()
     assert (collector.body, collector.end) == (b"ok", ResponseDone)
 
@@ -133,7 +137,7 @@ def test_pool_size_equals_number_of_concurrent_requests():
     for _ in range(5):
         rig.ask()
         (first if first.written.count(b"GET") > second.written.count(b"GET") else second).says(OK)
-    assert rig.pool.connection_count == 2
+    assert connection_count(rig.pool) == 2
     assert rig.kinds == [200] * 7
 
 
@@ -220,7 +224,7 @@ def test_connection_is_not_reused_after_large_request(size):
     upstream.says(OK)
     assert rig.take().body == b"ok"
     assert upstream.aborted == (size > SENT_BYTES_MAX)
-    assert rig.pool.connection_count == (size <= SENT_BYTES_MAX)
+    assert connection_count(rig.pool) == (size <= SENT_BYTES_MAX)
 
 
 @pytest.mark.parametrize("tail", [b"garbage", OK])
@@ -460,7 +464,7 @@ def test_idle_connection_is_closed_and_leaves_no_timer():
     upstream.says(OK)
     rig.pass_s(IDLE_S + 1)
     assert upstream.aborted
-    assert rig.pool.connection_count == 0
+    assert connection_count(rig.pool) == 0
     rig.pass_s(1)
     assert rig.clock.getDelayedCalls() == []
 
@@ -501,7 +505,7 @@ def test_abandoned_login_connections_are_evicted_or_idle_out():
     assert [each.aborted for each in begun[:3]] == [True, False, False]
     rig.pass_s(IDLE_S + 1)
     assert all(each.aborted for each in begun)
-    assert rig.pool.connection_count == 0
+    assert connection_count(rig.pool) == 0
     rig.pass_s(1)
     assert rig.clock.getDelayedCalls() == []
 
@@ -534,7 +538,7 @@ def test_unsolicited_response_closes_connection():
     upstream.says(OK)
     upstream.says(OK)
     assert upstream.aborted
-    assert rig.pool.connection_count == 0
+    assert connection_count(rig.pool) == 0
 
 
 @pytest.mark.parametrize("step", ["connecting", "asked", "taking"])
@@ -552,7 +556,7 @@ def test_cancelled_request_closes_connection(step):
         upstream.says(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
         rig.take().transport.loseConnection()
     assert upstream.aborted
-    assert rig.pool.connection_count == 0
+    assert connection_count(rig.pool) == 0
     upstream.lose()
 
 
@@ -611,4 +615,4 @@ def test_arbitrary_response_bytes_yield_exactly_one_result(junk, before):
         rig.take()
     upstream.lose()
     assert len(rig.results) == 1
-    assert rig.pool.connection_count == 0
+    assert connection_count(rig.pool) == 0

@@ -31,7 +31,9 @@ class LocalMessageLog:
     def log_format(self) -> int:
         return self._ledger.format
 
-    def find(self, position: Position) -> Deferred[message_status.MessageStatus | NotFoundReason]:
+    def find_status(
+        self, position: Position
+    ) -> Deferred[message_status.MessageStatus | NotFoundReason]:
         """Fire at once with a message's delivery status for each consumer, or why it has none."""
         if not 0 < position <= self._ledger.last_position:
             return succeed(NotFoundReason.UNKNOWN)

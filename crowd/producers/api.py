@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gzip
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+import msgspec
 from klein import Klein
 from msgspec.structs import replace
 from twisted.logger import Logger
@@ -31,7 +33,14 @@ from crowd.model.idempotency import (
     DuplicateResult,
     pack_idempotency_key_record,
 )
-from crowd.model.message import Message, MessageIds, Position, RouteId, encode_message_fields
+from crowd.model.message import (
+    EVENT_MARK,
+    Message,
+    MessageIds,
+    Position,
+    RouteId,
+    encode_message_fields,
+)
 from crowd.producers.admission.api_keys import without_query_fields
 from crowd.producers.admission.verdict import Admitted, Rejection
 from crowd.producers.bulk_request import (
@@ -42,13 +51,14 @@ from crowd.producers.bulk_request import (
     first_message_id,
     pack_event_idempotency_keys,
 )
-from crowd.producers.forwarded_headers import ForwardedHeaderFilter
+from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
     cloudevent_digests,
     key_and_request_digests,
     key_owner_hash,
     parse_idempotency_key,
 )
+from crowd.producers.proxy.reverse_proxy import READ_METHODS, ReverseProxyRoute
 from crowd.producers.replies import DEFAULT_REPLIES, PIXEL, RouteReplies, without_cache_headers
 from crowd.producers.route_admission import AdmissionRegistry
 from crowd.producers.url_rules import READS_SUFFIX, find_route_path, url_rules_for_route
@@ -59,22 +69,19 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
+    from crowd.delivery.response_waiters import WaitResult
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
-    from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.definition import RouteDefinition
     from crowd.model.idempotency import BulkRequestResult
     from crowd.producers.admission.checks import RouteAdmission
     from crowd.producers.admission.verdict import Verdict
-    from crowd.producers.handshakes import Handshake
-    from crowd.producers.proxy.reverse_proxy import ReadProxy
+    from crowd.producers.handshakes import WebhookVerification
+    from crowd.producers.proxy.upstream import UpstreamRegistry
     from crowd.producers.status_api import MessageStatusAPI
-    from crowd.producers.wait_for_response import (
-        AwaitedDeliveryResult,
-        SynchronousWrites,
-        WaitingProducer,
-        WaitParameters,
-    )
+    from crowd.producers.wait_for_response import ConsumerResponseRelay, ResponseWait
+
+    _Handler = Callable[[Request], None]
 
 METHODS_NEVER_STORED: Final = frozenset(("HEAD", "OPTIONS", "CONNECT", "TRACE"))
 """Methods that only inspect a resource, or that concern the connection itself."""
@@ -96,6 +103,8 @@ chained, but a consumer URL that points back to crowd would create new messages 
 _LOOP: Final = problem_reply(LOOP, "A consumer's url points back to crowd; change that url")
 _NO_PATH: Final = problem_reply(BAD_TARGET, NO_PATH_DETAIL)
 
+_log = Logger()
+
 _ID: Final = b"Crowd-Message-Id"
 _REPLAYED: Final = (b"Idempotent-Replayed", b"true")
 _BODY: Final = b'{"status": "OK"}'
@@ -112,7 +121,8 @@ class MessageLog(Protocol):
     """The replicated log, as seen by the producer API. Reactor thread only."""
 
     @property
-    def ids(self) -> MessageIds: ...
+    def ids(self) -> MessageIds:
+        """The mapping between message ids and positions (sequence numbers)."""
 
     @property
     def log_format(self) -> int:
@@ -122,7 +132,7 @@ class MessageLog(Protocol):
         """Return a route's id, or None if the route is not in the ledger yet."""
 
     def accept(
-        self, route: RouteId, stored: bytes, digests: bytes
+        self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes
     ) -> Deferred[Position | DuplicateResult]:
         """Submit an encoded message, with the digests of its idempotency key or `NO_KEY`.
 
@@ -135,449 +145,397 @@ class MessageLog(Protocol):
         """
 
     def accept_group(
-        self, route: RouteId, stored: Sequence[bytes], keys: bytes
+        self, route: RouteId, encoded_messages: Sequence[bytes], idempotency_keys: bytes
     ) -> Deferred[BulkRequestResult]:
-        """Submit the messages of a bulk request; `keys` is packed by `crowd.model.idempotency`.
+        """Atomically store the messages of one bulk request, with their packed idempotency keys.
 
         The Deferred fires with their outcomes once all are durable. It fails like that of `accept`.
         """
 
 
 class ProducerAPI:
-    """HTTP API for producers: a Klein `app` whose handlers submit messages to the replicated log.
-
-    Requests first pass their route's admission checks in `admissions`, if it has any. The client
-    addresses reported by `proxies` are trusted.
-    """
-
-    log = Logger()
+    """HTTP API for producers: a Klein `app` with the handlers of all configured routes."""
 
     def __init__(  # noqa: PLR0913, PLR0917  each optional feature is one argument
         self,
         message_log: MessageLog,
         routes: Sequence[RouteDefinition],
         wall_us: Callable[[], int],
-        read_proxy: ReadProxy | None = None,
+        upstreams: UpstreamRegistry | None = None,
         admissions: AdmissionRegistry | None = None,
-        proxies: TrustedProxies | None = None,
-        sync_writes: SynchronousWrites | None = None,
+        response_relay: ConsumerResponseRelay | None = None,
         status_api: MessageStatusAPI | None = None,
         replies: Mapping[str, RouteReplies] | None = None,
-        handshakes: Mapping[str, Handshake] | None = None,
+        handshakes: Mapping[str, WebhookVerification] | None = None,
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
-        Without `read_proxy`, reads are rejected. Without `sync_writes`, producers cannot wait for a
-        consumer's response. `replies` and `handshakes` are by route path.
+        Without `upstreams`, reads are rejected. Without `response_relay`, producers cannot wait for
+        a consumer's response. `replies` and `handshakes` are by route path.
         """
         self.app = Klein()
-        self._proxies = proxies
-        self._header_filter = ForwardedHeaderFilter(proxies)
-        self._message_log = message_log
-        if admissions is None:
-            admissions = AdmissionRegistry({}, wall_us, lambda: 0.0)
-        self._admissions = admissions
-        self._wall_us = wall_us
-        self._sync_writes = sync_writes
-        self._replies = replies or {}
         # By default, Werkzeug sends 308 redirects for trailing slashes and merges double slashes.
         self.app.url_map.strict_slashes = False
         self.app.url_map.redirect_defaults = False
         self.app.url_map.merge_slashes = False
-        admissions.set_url_map(self.app.url_map)
+        if admissions is None:
+            admissions = AdmissionRegistry({}, wall_us, lambda: 0.0)
+        admissions.url_map = self.app.url_map
+        self._admissions = admissions
+        # By route path: crowd's own preflight handler, or the upstream proxy.
+        self._options_handlers: dict[str, _Handler] = {}
         if status_api is not None:
             status_api.register_routes(self.app)
-        # By route path: crowd's own preflight handler, or the upstream proxy.
-        self._options_handlers: dict[str, Callable[..., Any]] = {}
+        header_filter = UntrustedProxyHeaderFilter(admissions.trusted_proxies)
         for route in routes:
-            admission = admissions.checks_for_route(route.path)
-            stored = [m for m in route.methods if m not in METHODS_NEVER_STORED]
-            write = self._make_handler(route.path, admission)
-            if "GET" in stored:
-                write = self._wrap_to_store_get_requests(route.path, write)
-            handshake = handshakes.get(route.path) if handshakes else None
-            write = self._with_webhook_handshake(handshake, admission, write)
-            if stored:
-                self._register_route(route.path, stored, route.path, write)
-            options_handler = (
-                self._handle_preflight if admission is not None and admission.has_cors else None
-            )
-            if read_proxy is not None and route.reads == "proxy":
-                read = read_proxy.make_handler(route, proxies, admission)
-                reads = [m for m in read_proxy.methods if m != "OPTIONS"]
-                handler = self._with_webhook_handshake(handshake, admission, read)
-                self._register_route(route.path, reads, route.path + READS_SUFFIX, handler)
-                options_handler = options_handler or read
-            elif handshake is not None and handshake.uses_get and "GET" not in stored:
-                handler = self._with_webhook_handshake(handshake, admission, None)
-                self._register_route(route.path, ["GET"], route.path + READS_SUFFIX, handler)
-            if options_handler is not None:
-                self._options_handlers[route.path] = options_handler
-                self._register_route(
-                    route.path,
-                    ["OPTIONS"],
-                    f"{route.path} options",
-                    self._make_options_handler(options_handler),
-                )
+            writer = _RouteWriter(
+                route.path, message_log, wall_us, admissions, admissions.by_route.get(route.path),
+                header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
+            )  # fmt: skip
+            proxy = None
+            if upstreams is not None and route.reads == "proxy":
+                proxy = ReverseProxyRoute(route, upstreams, admissions).handle_request
+            self._add_stored_route(route, writer, proxy, (handshakes or {}).get(route.path))
 
-    def add_pass_through(
-        self, path: str, methods: Sequence[str] | None, handler: Callable[..., Any]
-    ) -> None:
-        """Register a route that stores nothing. `methods` is None for every method.
+    def add_pass_through(self, path: str, methods: Sequence[str] | None, handler: _Handler) -> None:
+        """Register a route that is only proxied, never stored. `methods` is None for every method.
 
-        Its handler also gets its CORS preflights on paths that it shares with a stored route.
+        `handler` also gets the route's CORS preflights on paths that a stored route matches too.
         """
-        self._register_route(path, methods, path, handler)
+        self._register_handler(path, methods, path, handler)
         self._options_handlers[path] = handler
 
-    def _make_handler(self, path: str, admission: RouteAdmission | None) -> Callable[..., Any]:
-        def handle_write(request: Request) -> None:
-            self._handle_write(path, admission, request)
+    def _add_stored_route(
+        self, route: RouteDefinition, writer: _RouteWriter, proxy_read: _Handler | None,
+        handshake: WebhookVerification | None,
+    ) -> None:  # fmt: skip
+        path = route.path
+        stored_methods = [m for m in route.methods if m not in METHODS_NEVER_STORED]
+        stores_get = "GET" in stored_methods
+        if stored_methods:
+            write = writer.store_write_or_get if stores_get else writer.store_request
+            handler = writer.with_webhook_handshake(handshake, write)
+            self._register_handler(path, stored_methods, path, handler)
+        if proxy_read is not None:
+            methods = [m for m in READ_METHODS if m != "OPTIONS"]
+            handler = writer.with_webhook_handshake(handshake, proxy_read)
+            self._register_handler(path, methods, path + READS_SUFFIX, handler)
+        elif handshake is not None and handshake.uses_get and not stores_get:
+            handler = writer.with_webhook_handshake(handshake, None)
+            self._register_handler(path, ["GET"], path + READS_SUFFIX, handler)
+        has_cors = writer.admission is not None and writer.admission.has_cors
+        own_handler = self._handle_preflight if has_cors else proxy_read
+        if own_handler is None:
+            return
 
-        return handle_write
+        def handle_options(request: Request) -> None:
+            # A CORS preflight belongs to the route of the method that it asks about.
+            method = preflight_method(request.fields.forwarded)
+            found = "" if method is None else find_route_path(self.app.url_map, method, request.uri)
+            self._options_handlers.get(found, own_handler)(request)
 
-    def _wrap_to_store_get_requests(
-        self, path: str, write: Callable[..., Any]
-    ) -> Callable[..., Any]:
-        """Wrap `write` so that GET requests are stored as messages, and HEAD gets a fixed reply.
+        self._options_handlers[path] = own_handler
+        self._register_handler(path, ["OPTIONS"], f"{path} options", handle_options)
 
-        HEAD is not stored: it comes from link checkers, not from a visitor.
-        """
-        head_reply = self._replies.get(path, DEFAULT_REPLIES).stored_get or PIXEL
-
-        def handle_request(request: Request) -> None:
-            if request.method == b"HEAD":
-                request.reply(head_reply)
-                return
-            if request.method.upper() == b"GET":  # routing ignores the method's case
-                if self._message_log.log_format < STORED_GET_SINCE:
-                    raise RouteNotReadyError(_GET_NOT_ENABLED)
-                request.fields = without_cache_headers(request.fields)
-            write(request)
-
-        return handle_request
-
-    def _with_webhook_handshake(
-        self, handshake: Handshake | None, admission: RouteAdmission | None,
-        handler: Callable[..., Any] | None,
-    ) -> Callable[..., Any]:  # fmt: skip
-        """Return a handler that responds to `handshake`, and passes other requests to `handler`."""
-        if handshake is None:
-            assert handler is not None
-            return handler
-
-        def handle_request(request: Request) -> Any:
-            response = handshake.respond(request, lambda: self._authenticate(admission, request))
-            if response is None and handler is not None:
-                return handler(request)
-            response = response or handshake.missing_challenge_rejection
-            if isinstance(response, Rejection):
-                response = self._admissions.rejection_reply(response)
-            return request.reply(response)
-
-        return handle_request
-
-    def _authenticate(self, admission: RouteAdmission | None, request: Request) -> Rejection | None:
-        """Run a handshake's admission checks, except body validation, which is for events."""
-        if admission is None:
-            return None
-        head = self._admissions.build_bodiless_request(
-            request.connection, request.method, request.fields, request.uri
-        )
-        verdict = admission.admit_without_body_check(replace(head, body=request.body))
-        return verdict if isinstance(verdict, Rejection) else None
-
-    def _register_route(
+    def _register_handler(
         self, path: str, methods: Sequence[str] | None, endpoint: str, handler: Callable[..., Any]
     ) -> None:
         for rule, name in url_rules_for_route(path, endpoint):
             self.app.route(rule, methods=methods, endpoint=name, strict_slashes=False)(handler)
 
-    def _make_options_handler(self, options_handler: Callable[..., Any]) -> Callable[..., Any]:
-        """Return an OPTIONS handler that sends a preflight to the route of the actual request."""
-
-        def handle_options(request: Request) -> None:
-            method = preflight_method(request.fields.forwarded)
-            path = "" if method is None else find_route_path(self.app.url_map, method, request.uri)
-            self._options_handlers.get(path, options_handler)(request)
-
-        return handle_options
-
     def _handle_preflight(self, request: Request) -> None:
         request.reply(self._admissions.preflight_reply(request.uri, request.fields.forwarded))
 
-    def _handle_write(
-        self,
-        path: str,
-        admission: RouteAdmission | None,
-        request: Request,
-        deferred_verdict: Verdict | None = None,
-    ) -> None:
-        """Admit a request and store it. `deferred_verdict` is set after an async body check."""
-        message_log = self._message_log
-        route = message_log.route_id(path)
+
+@dataclass(eq=False)
+class _RouteWriter:
+    """Request handler of the route at `path`: checks each request and stores it as messages."""
+
+    path: str
+    message_log: MessageLog
+    wall_us: Callable[[], int]
+    admissions: AdmissionRegistry
+    admission: RouteAdmission | None
+    header_filter: UntrustedProxyHeaderFilter
+    replies: RouteReplies
+    response_relay: ConsumerResponseRelay | None
+
+    def with_webhook_handshake(
+        self, handshake: WebhookVerification | None, handler: _Handler | None
+    ) -> _Handler:
+        """Return a handler that responds to `handshake`, and passes other requests to `handler`."""
+        if handshake is None:
+            assert handler is not None
+            return handler
+
+        def handle_request(request: Request) -> None:
+            response = handshake.respond_if_handshake(request, lambda: self._authenticate(request))
+            if response is None and handler is not None:
+                handler(request)
+                return
+            response = response or handshake.missing_challenge_rejection
+            if isinstance(response, Rejection):
+                response = self.admissions.rejection_reply(response)
+            request.reply(response)
+
+        return handle_request
+
+    def _authenticate(self, request: Request) -> Rejection | None:
+        """Run the route's checks on a webhook verification request, without validating its body."""
+        if self.admission is None:
+            return None
+        head = self.admissions.admission_request_from_head(
+            request.connection, request.method, request.fields.forwarded, request.uri
+        )
+        verdict = self.admission.admit_without_body_check(replace(head, body=request.body))
+        return verdict if isinstance(verdict, Rejection) else None
+
+    def store_write_or_get(self, request: Request) -> None:
+        """Handle a request on a route that also stores GET requests, such as a tracking pixel.
+
+        HEAD is not stored: it comes from link checkers, not from a visitor.
+        """
+        if request.method == b"HEAD":
+            request.reply(self.replies.stored_get or PIXEL)
+            return
+        if request.method.upper() == b"GET":  # routing ignores the method's case
+            if self.message_log.log_format < STORED_GET_SINCE:
+                raise RouteNotReadyError(_GET_NOT_ENABLED)
+            request.fields = without_cache_headers(request.fields)
+        self.store_request(request)
+
+    def store_request(self, request: Request, finished_checks: Verdict | None = None) -> None:
+        """Check a request, submit it to the replicated log, and respond once it is durable.
+
+        `finished_checks` is set when the request resumes after a helper process validated its body.
+        """
+        route = self.message_log.route_id(self.path)
         if route is None:
             raise RouteNotReadyError(_ROUTE_NOT_COMMITTED)
-        fields = request.fields
+        fields, admission = request.fields, self.admission
         if not is_origin_form(request.uri) or fields.crowd_hops >= LOOP_HOPS_MAX:
             cors = () if admission is None else admission.cors_headers(fields.forwarded)
             request.reply(_LOOP if is_origin_form(request.uri) else _NO_PATH, cors)
             return
         connection, body = request.connection, request.body
         request.body = b""  # the encoded message has a copy; do not hold the body twice
-        peer, client, scheme = connection.client, connection.client, connection.scheme
-        if self._proxies is not None:
-            client = self._proxies.client_address(client, fields.forwarded)
+        client, scheme = connection.client, connection.scheme
+        if (proxies := self.admissions.trusted_proxies) is not None:
+            client = proxies.client_address(client, fields.forwarded)
             if fields.has_proxy_only:
-                scheme = self._proxies.client_scheme(peer, fields.forwarded, scheme)
-        verdict = deferred_verdict or self._run_admission_checks(
-            admission, request, body, client, scheme
-        )
-        if not isinstance(verdict, Admitted):
-            assert admission is not None, (
-                "a rejected or deferred request must belong to a route with admission checks"
-            )
-            self._reject_or_await_body_check(path, admission, request, body, verdict)
-            return
-        forwarded, extra = verdict.headers, verdict.response_headers
-        if fields.has_proxy_only or fields.event or request.is_http_10:
-            forwarded = self._header_filter.filter_headers(
-                request, forwarded, peer, event=fields.event
-            )
-        if verdict.events:
-            verdict = self._count_or_drop_provider_ids(path, admission, verdict)
-        # A message's own id takes precedence over Idempotency-Key.
-        key = (
-            parse_idempotency_key(fields.idempotency)
-            if fields.idempotency and not verdict.events
-            else b""
-        )
+                scheme = proxies.client_scheme(connection.client, fields.forwarded, scheme)
+        verdict = finished_checks or self._run_admission_checks(request, body, client, scheme)
+        if isinstance(verdict, Admitted):
+            self._store_admitted_request(route, request, body, client, scheme, verdict)
+        else:
+            self._reject_or_await_body_check(request, body, verdict)
+
+    def _store_admitted_request(
+        self, route: RouteId, request: Request, body: bytes, client_ip: bytes, scheme: bytes,
+        verdict: Admitted,
+    ) -> None:  # fmt: skip
+        fields, admission, headers = request.fields, self.admission, verdict.headers
+        if fields.has_proxy_only or request.is_http_10:
+            headers = self.header_filter.filter_headers(request, headers)
+        if fields.event:
+            headers = [*headers, EVENT_MARK]
+        if verdict.event_ids and admission and admission.body_check.settings.id_selectors:
+            verdict = self._with_usable_webhook_ids(verdict)
+        key = b""
+        if fields.idempotency and not verdict.event_ids:  # a message's own id takes precedence
+            key = parse_idempotency_key(fields.idempotency)
         if admission is not None and admission.query_key_names:
             request.uri = without_query_fields(request.uri, admission.query_key_names)
+        method, target, replies = request.method, request.uri, self.replies
+        if replies is not DEFAULT_REPLIES:
+            replies = replies.select_for_request(method, fields.forwarded)
+        responder = _Responder(request, verdict.cors_headers, replies, self.message_log)
         if verdict.elements is not None:
             message = Message(
-                request.method, request.uri, tuple(forwarded), body, self._wall_us(), client, scheme
+                method, target, tuple(headers), body, self.wall_us(), client_ip, scheme
             )
-            self._submit_bulk(path, route, request, message, verdict, key)
+            self._store_bulk_request(route, message, verdict, key, responder)
             return
-        wait = None
-        if self._sync_writes is not None and (
-            fields.prefers or fields.conditional or path in self._sync_writes.upstream_routes
+        relay, wait = self.response_relay, None
+        if relay is not None and (
+            fields.prefers or fields.conditional or self.path in relay.upstream_routes
         ):
-            wait, forwarded = self._sync_writes.prepare_response_wait(
-                path, route, forwarded, prefers=fields.prefers, conditional=fields.conditional
-            )
-        method, target = request.method, request.uri
+            has_cors = admission is not None and admission.has_cors
+            wait, headers = relay.plan_wait(request, self.path, route, headers, has_cors=has_cors)
         digests = NO_KEY
-        if key or verdict.events:
-            owner = self._idempotency_key_owner(path, verdict, client)
-            scope = _idempotency_key_scope(
-                verdict, gets_response=wait is not None or self._allows_synchronous_writes(path)
-            )
-            digests = _idempotency_digests(verdict, path, scope, key, method, target, body, owner)
-        stored = encode_message_fields(
-            method, target, forwarded, body, self._wall_us(), client, scheme
+        if key or verdict.event_ids:
+            digests = self._idempotency_digests(request, body, client_ip, verdict, key, wait)
+        encoded = encode_message_fields(
+            method, target, headers, body, self.wall_us(), client_ip, scheme
         )
-        replies = self._replies_for_request(path, request) if self._replies else DEFAULT_REPLIES
-        accepted = message_log.accept(route, stored, digests)
-        context = (request, extra, replies)
+        stored = self.message_log.accept(route, encoded, digests)
         if wait is None:
-            accepted.addCallbacks(self._on_accepted, self._on_submit_failed, context, {}, context)
-            return
-        assert self._sync_writes is not None
-        has_cors = admission is not None and admission.has_cors
-        wait_args = (*context, wait, has_cors, self._sync_writes.track_connection(request))
-        accepted.addCallbacks(
-            self._wait_for_consumer_response, self._on_submit_failed, wait_args, {}, context
-        )
+            stored.addCallbacks(responder.acknowledge_message, responder.send_error)
+        else:
+            stored.addCallbacks(responder.await_consumer_response, responder.send_error, (wait,))
 
-    def _count_or_drop_provider_ids(
-        self, path: str, admission: RouteAdmission | None, verdict: Admitted
-    ) -> Admitted:
-        """Count messages without a webhook event id; ignore the ids if the log format is old.
+    def _with_usable_webhook_ids(self, admitted: Admitted) -> Admitted:
+        """Drop the webhook event ids until the cluster's log format has them; count missing ones.
 
-        Rejecting the request instead would take a working route down whenever a member is away.
+        The format is raised only while all members are up, so rejecting the request instead could
+        take a working route down.
         """
-        if admission is None or not admission.check.settings.id_selectors:
-            return verdict
-        if self._message_log.log_format < PROVIDER_ID.since_format:
-            return replace(verdict, events=())
-        self._admissions.count_missing_provider_ids(path, verdict.events)
-        return verdict
+        if self.message_log.log_format < PROVIDER_ID.since_format:
+            return replace(admitted, event_ids=())
+        self.admissions.count_missing_event_ids(self.path, admitted.event_ids)
+        return admitted
 
-    def _allows_synchronous_writes(self, path: str) -> bool:
-        return self._sync_writes is not None and self._sync_writes.is_enabled_for(path)
-
-    def _replies_for_request(self, path: str, request: Request) -> RouteReplies:
-        replies = self._replies.get(path)
-        if replies is None:
-            return DEFAULT_REPLIES
-        return replies.for_request(request.method, request.fields.forwarded)
+    def _run_admission_checks(
+        self, request: Request, body: bytes, client_ip: bytes, scheme: bytes
+    ) -> Verdict | Deferred[Verdict]:
+        admission = self.admission
+        if admission is None:
+            return Admitted("", request.fields.forwarded)
+        return admission.admit_by_header_key_alone(
+            request.fields.forwarded
+        ) or self.admissions.admit(
+            admission,
+            self.admissions.build_admission_request(request, client_ip, scheme, body, request.uri),
+        )
 
     def _reject_or_await_body_check(
-        self, path: str, admission: RouteAdmission, request: Request, body: bytes,
-        verdict: Rejection | Deferred[Verdict],
-    ) -> None:  # fmt: skip
+        self, request: Request, body: bytes, verdict: Rejection | Deferred[Verdict]
+    ) -> None:
         """Send the rejection, or resume the request when its deferred admission check completes."""
-        extra = admission.cors_headers(request.fields.forwarded)
+        assert self.admission is not None, "only admission checks reject or defer a request"
+        cors_headers = self.admission.cors_headers(request.fields.forwarded)
+        replies = self.replies.select_for_request(request.method, request.fields.forwarded)
         if isinstance(verdict, Rejection):
-            rejection = self._admissions.rejection_reply(verdict)
-            request.reply(self._replies_for_request(path, request).sorry or rejection, extra)
+            rejection = self.admissions.rejection_reply(verdict)
+            request.reply(replies.sorry or rejection, cors_headers)
             return
 
         def resume(checked: Verdict) -> None:
             request.body = body
-            self._handle_write(path, admission, request, checked)
+            self.store_request(request, checked)
 
-        verdict.addCallback(resume).addErrback(
-            self._on_submit_failed,
-            request,
-            extra,
-            self._replies_for_request(path, request),
-        )
+        responder = _Responder(request, cors_headers, replies, self.message_log)
+        verdict.addCallback(resume).addErrback(responder.send_error)
 
-    def _run_admission_checks(
-        self,
-        admission: RouteAdmission | None,
-        request: Request,
-        body: bytes,
-        client: bytes,
-        scheme: bytes,
-    ) -> Verdict | Deferred[Verdict]:
-        fields = request.fields
-        if admission is None:
-            return Admitted("", fields.forwarded)
-        admitted = admission.admit_by_header_key_alone(fields.forwarded)
-        if admitted is not None:
-            return admitted
-        transport = request.connection.transport
-        candidate = self._admissions.build_admission_request(
-            request.method, fields, body, client, scheme, transport, request.uri
-        )
-        return self._admissions.admit(admission, candidate)
-
-    def _submit_bulk(
-        self, path: str, route: RouteId, request: Request, message: Message, verdict: Admitted,
-        key: bytes,
+    def _store_bulk_request(
+        self, route: RouteId, whole_request: Message, admitted: Admitted, idempotency_key: bytes,
+        responder: _Responder,
     ) -> None:  # fmt: skip
-        elements, extra = verdict.elements, verdict.response_headers
-        assert elements is not None
+        assert admitted.elements is not None
         try:
-            stored = encode_bulk_elements(message, elements)
+            messages = encode_bulk_elements(whole_request, admitted.elements)
         except BulkTooLargeError as error:
-            request.reply(problem_reply(BODY_TOO_LARGE, str(error)), extra)
+            responder.request.reply(
+                problem_reply(BODY_TOO_LARGE, str(error)), responder.cors_headers
+            )
             return
-        owner = self._idempotency_key_owner(path, verdict, message.client)
-        scope = _idempotency_key_scope(verdict, gets_response=False)
-        keys = pack_event_idempotency_keys(path, scope, verdict.events, owner)
-        if key:
+        owner_hash = self._key_owner_hash_if_supported(admitted, whole_request.client)
+        scope = _idempotency_key_scope(admitted, may_relay_response=False)
+        keys = pack_event_idempotency_keys(self.path, scope, admitted.event_ids, owner_hash)
+        if idempotency_key:
             digests = key_and_request_digests(
-                path, scope, key, message.method, message.target, message.body,
-                len(stored), owner,
+                self.path, scope, idempotency_key, whole_request.method, whole_request.target,
+                whole_request.body, len(messages), owner_hash,
             )  # fmt: skip
-            keys = pack_idempotency_key_record(0, digests, len(stored))
-        accepted = self._message_log.accept_group(route, stored, keys)
-        context = (
-            request,
-            extra,
-            RouteReplies(stored=self._replies_for_request(path, request).stored),
-        )
-        accepted.addCallbacks(
-            self._on_bulk_request_stored, self._on_submit_failed, context, {}, context
-        )
+            keys = pack_idempotency_key_record(0, digests, len(messages))
+        responder.replies = RouteReplies(stored=responder.replies.stored)  # no form redirects
+        stored = self.message_log.accept_group(route, messages, keys)
+        stored.addCallbacks(responder.acknowledge_bulk_request, responder.send_error)
 
-    def _idempotency_key_owner(self, path: str, verdict: Admitted, client: bytes) -> bytes:
-        if self._message_log.log_format < PRODUCER_TAGS_SINCE:
+    def _idempotency_digests(
+        self, request: Request, body: bytes, client_ip: bytes, admitted: Admitted,
+        idempotency_key: bytes, wait: ResponseWait | None,
+    ) -> bytes:  # fmt: skip
+        """Return the digests by which one message is deduplicated, from its key or its event id."""
+        relay = self.response_relay
+        may_relay = wait is not None or (relay is not None and self.path in relay.timeouts_s)
+        scope = _idempotency_key_scope(admitted, may_relay_response=may_relay)
+        owner_hash = self._key_owner_hash_if_supported(admitted, client_ip)
+        if idempotency_key:
+            return key_and_request_digests(
+                self.path, scope, idempotency_key, request.method, request.uri, body, 0, owner_hash
+            )
+        source, event_id = admitted.event_ids[0]
+        if not event_id:
+            return NO_KEY
+        return cloudevent_digests(self.path, scope, source, event_id, owner_hash)
+
+    def _key_owner_hash_if_supported(self, admitted: Admitted, client_ip: bytes) -> bytes:
+        """Return the hash of an idempotency key's sender; empty if the log format predates it."""
+        if self.message_log.log_format < PRODUCER_TAGS_SINCE:
             return b""
-        return key_owner_hash(path, verdict.credential, client)
+        return key_owner_hash(self.path, admitted.producer_name, client_ip)
 
-    def _on_bulk_request_stored(
-        self, group: BulkRequestResult, request: Request, extra: tuple[Header, ...],
-        replies: RouteReplies,
-    ) -> None:  # fmt: skip
-        ids, fields = self._message_log.ids, request.fields
-        headers: tuple[Header, ...] = ((_ID, first_message_id(ids, group)), *extra)
-        if sum(count for _, count, _ in group.replayed) == group.count:
+
+class _Responder(msgspec.Struct, eq=False):
+    """Sends a producer the response to its `request`, once the result of storing it is known."""
+
+    request: Request
+    cors_headers: tuple[Header, ...]
+    replies: RouteReplies
+    message_log: MessageLog
+
+    def acknowledge_message(self, result: Position | DuplicateResult) -> None:
+        encodings, headers = self.request.fields.encodings, self.cors_headers
+        accepted = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
+        if isinstance(result, DuplicateResult):
+            result, headers = result.position, (_REPLAYED, *headers)
+        message_id = self.message_log.ids.id_for_position(result).encode("ascii")
+        reply = self.replies.thanks or self.replies.stored or accepted
+        self.request.reply(reply, ((_ID, message_id), *headers))
+
+    def acknowledge_bulk_request(self, result: BulkRequestResult) -> None:
+        ids, fields = self.message_log.ids, self.request.fields
+        headers: tuple[Header, ...] = ((_ID, first_message_id(ids, result)), *self.cors_headers)
+        if sum(count for _, count, _ in result.replayed) == result.count:
             headers = (_REPLAYED, *headers)
         status = 202 if fields.conditional else 200  # bulk requests never wait for the consumer
-        reply = None if fields.conditional else replies.stored
-        request.reply(reply or build_bulk_reply(ids, group, fields.encodings, status), headers)
+        reply = None if fields.conditional else self.replies.stored
+        self.request.reply(
+            reply or build_bulk_reply(ids, result, fields.encodings, status), headers
+        )
 
-    def _on_accepted(
-        self, position: Position | DuplicateResult, request: Request, extra: tuple[Header, ...],
-        replies: RouteReplies,
-    ) -> None:  # fmt: skip
-        encodings = request.fields.encodings
-        accepted = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
-        reply = replies.thanks or replies.stored or accepted
-        if isinstance(position, DuplicateResult):
-            position, extra = position.position, (_REPLAYED, *extra)
-        name = self._message_log.ids.id_for_position(position).encode("ascii")
-        request.reply(reply, ((_ID, name), *extra))
+    def await_consumer_response(
+        self, stored: Position | DuplicateResult, wait: ResponseWait
+    ) -> None:
+        """Delay the response until the consumer has responded to the message, or `wait` times out."""
+        request = self.request
+        position = stored.position if isinstance(stored, DuplicateResult) else stored
 
-    def _wait_for_consumer_response(
-        self, position: Position | DuplicateResult, request: Request, extra: tuple[Header, ...],
-        replies: RouteReplies, wait: WaitParameters, has_cors: bool, producer: WaitingProducer,  # noqa: FBT001  passed by position
-    ) -> None:  # fmt: skip
-        """Delay the response until the consumer responds or the wait times out."""
-        sync_writes = self._sync_writes
-        assert sync_writes is not None
-        original = position.position if isinstance(position, DuplicateResult) else position
-
-        def respond(result: AwaitedDeliveryResult | None) -> None:
-            name = self._message_log.ids.id_for_position(original).encode("ascii")
-            headers: tuple[Header, ...] = ((_ID, name), *extra)
-            if isinstance(position, DuplicateResult):
+        def respond(result: WaitResult | None) -> None:
+            message_id = self.message_log.ids.id_for_position(position).encode("ascii")
+            headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
+            if isinstance(stored, DuplicateResult):
                 headers = (_REPLAYED, *headers)
-            if result and sync_writes.relay_response(
-                request, result, wait, headers, for_browsers=has_cors
-            ):
+            if result and wait.try_relay_response(request, result, headers):
                 return
-            if replies.thanks is not None:
-                request.reply(replies.thanks, headers)
+            if self.replies.thanks is not None:
+                request.reply(self.replies.thanks, headers)
                 return
             accepted = ACCEPTED_GZIP if accepts_gzip(request.fields.encodings) else ACCEPTED
-            reply = replies.stored or accepted
-            if not wait.may_respond_200(result):
+            reply = self.replies.stored or accepted
+            if request.fields.conditional and (result is None or result.state != "delivered"):
                 reply = _UNCONFIRMED
-            request.reply(
-                reply, (*sync_writes.fallback_response_headers(result, wait, name), *headers)
-            )
+            request.reply(reply, (*wait.delivery_status_headers(result, message_id), *headers))
 
-        pending_result = sync_writes.wait_for_consumer(wait, original, request, producer)
-        if pending_result is None:
-            respond(None)
-        else:
-            pending_result.addCallback(respond)
+        wait.start(request, position, respond)
 
-    def _on_submit_failed(
-        self, failure: Failure, request: Request, extra: tuple[Header, ...],
-        replies: RouteReplies = DEFAULT_REPLIES,
-    ) -> None:  # fmt: skip
+    def send_error(self, failure: Failure) -> None:
         error = failure_value(failure)
         if not is_expected_error(error):
-            self.log.failure("internal error while storing a message", failure=failure)
-        request.reply(replies.sorry or reply_for_exception(error), extra)
+            _log.failure("internal error while storing a message", failure=failure)
+        self.request.reply(self.replies.sorry or reply_for_exception(error), self.cors_headers)
 
 
-def _idempotency_key_scope(verdict: Admitted, *, gets_response: bool) -> str:
-    """Return the namespace in which the request's idempotency key is looked up.
+def _idempotency_key_scope(admitted: Admitted, *, may_relay_response: bool) -> str:
+    """Return the namespace of a request's idempotency key, so that senders' keys do not collide.
 
-    That is the producer that crowd authenticated, or else the client that the API will
-    authenticate. If the API's response is returned, it is both, including cookies, because the
-    response may be private.
+    It is the producer that crowd authenticated, or else a hash of the credentials that the request
+    has for the consumer. If the consumer's response may be relayed to the client, it is both,
+    including cookies, because the response may be private.
     """
-    if verdict.credential and not gets_response:
-        return verdict.credential
-    identity = client_identity(verdict.headers, with_cookies=gets_response)
-    return f"{verdict.credential}\n{identity.hex()}" if identity else verdict.credential
-
-
-def _idempotency_digests(
-    verdict: Admitted, path: str, scope: str, key: bytes, method: bytes, target: bytes, body: bytes,
-    owner: bytes,
-) -> bytes:  # fmt: skip
-    if not key:
-        source, event = verdict.events[0]
-        return cloudevent_digests(path, scope, source, event, owner) if event else NO_KEY
-    return key_and_request_digests(path, scope, key, method, target, body, owner=owner)
+    producer = admitted.producer_name
+    if producer and not may_relay_response:
+        return producer
+    identity = client_identity(admitted.headers, with_cookies=may_relay_response)
+    return f"{producer}\n{identity.hex()}" if identity else producer

@@ -12,7 +12,7 @@ import msgspec
 from crowd.http.server.headers import accepts_gzip
 from crowd.http.server.response import make_reply
 from crowd.model.cloudevent import EVENT_MEDIA_TYPE
-from crowd.model.idempotency import NO_KEY, pack_idempotency_key_record
+from crowd.model.idempotency import pack_idempotency_key_record
 from crowd.model.message import EVENT_MARK, BulkMessageEncoder, MessageIds, Position
 from crowd.producers.admission.bulk_split import ELEMENTS_MAX
 from crowd.producers.idempotency import cloudevent_digests
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.http.server.response import Reply
     from crowd.model.idempotency import BulkRequestResult
     from crowd.model.message import Message
-    from crowd.producers.admission.verdict import BulkElements
+    from crowd.producers.admission.verdict import BulkElements, EventId
 
 assert ELEMENTS_MAX <= BATCH_MESSAGES_MAX, "a bulk request must fit in one Raft log entry"
 
@@ -41,7 +41,6 @@ _WHOLE_BODY_HEADERS: Final = frozenset({
     b"webhook-id", b"idempotency-key", b"x-hubspot-signature", b"x-hubspot-signature-v3",
     b"x-webflow-signature", b"paddle-signature", b"x-twilio-signature",
 })  # fmt: skip
-_TYPE: Final = b"content-type"
 ACCEPTED_HEADERS: Final = (
     (b"Content-Type", b"application/json;charset=UTF-8"),
     (b"Vary", b"Accept-Encoding"),
@@ -80,7 +79,7 @@ def _element_headers(headers: Iterable[Header], content_type: bytes) -> Iterable
     is_event = content_type == EVENT_MEDIA_TYPE  # its attributes are in its body
     for name, value in headers:
         lowered = name.lower()
-        if lowered == _TYPE:
+        if lowered == b"content-type":
             yield name, content_type
         elif lowered not in _WHOLE_BODY_HEADERS and not (is_event and lowered.startswith(b"ce-")):
             yield name, value
@@ -89,28 +88,28 @@ def _element_headers(headers: Iterable[Header], content_type: bytes) -> Iterable
 
 
 def pack_event_idempotency_keys(
-    path: str, credential: str, events: Sequence[tuple[bytes, bytes]], owner: bytes = b""
+    route_path: str, scope: str, event_ids: Sequence[EventId], owner_hash: bytes
 ) -> bytes:
-    """Return the packed idempotency keys of a bulk request, from each event's source and id."""
-    if not events:
-        return NO_KEY
-    return b"".join(
-        [
-            pack_idempotency_key_record(
-                offset, cloudevent_digests(path, credential, source, event, owner)
-            )
-            for offset, (source, event) in enumerate(events)
-            if event
-        ]
-    )
+    """Return the packed idempotency keys of a bulk request's events, from their sources and ids.
+
+    `scope` and `owner_hash` identify the sender; see ``crowd.producers.idempotency``.
+    """
+    records = [
+        pack_idempotency_key_record(
+            offset, cloudevent_digests(route_path, scope, source, event_id, owner_hash)
+        )
+        for offset, (source, event_id) in enumerate(event_ids)
+        if event_id
+    ]
+    return b"".join(records)
 
 
 def build_bulk_reply(
-    ids: MessageIds, group: BulkRequestResult, encodings: bytes, status: int = 200
+    ids: MessageIds, result: BulkRequestResult, accept_encoding: bytes, status: int = 200
 ) -> Reply:
     """Return the response that lists the message ids of a bulk request, and its duplicates."""
     # Format all ids in C: hex-encode the 8-byte positions, then expand the separator.
-    positions = group.positions()
+    positions = result.positions()
     tag, numbers = ids.tag, array("Q", positions)
     if sys.byteorder == "little":
         numbers.byteswap()
@@ -118,21 +117,21 @@ def build_bulk_reply(
     if ids.origins and min(positions) <= ids.origins[-1].through:  # ids of a predecessor cluster
         names = ", ".join(f'"{ids.id_for_position(Position(position))}"' for position in positions)
     replayed = ""
-    if group.replayed:
+    if result.replayed:
         indexes = [
-            at for offset, count, _ in group.replayed for at in range(offset, offset + count)
+            at for offset, count, _ in result.replayed for at in range(offset, offset + count)
         ]
         replayed = f', "replayed": {indexes}'
     body = f'{{"status": "OK", "ids": [{names}]{replayed}}}'.encode("ascii")
-    if encodings and accepts_gzip(encodings):
+    if accept_encoding and accepts_gzip(accept_encoding):
         return make_reply(
             status, (*ACCEPTED_HEADERS, _GZIP), gzip.compress(body, _GZIP_LEVEL, mtime=0)
         )
     return make_reply(status, ACCEPTED_HEADERS, body)
 
 
-def first_message_id(ids: MessageIds, group: BulkRequestResult) -> bytes:
-    position = group.first
-    if group.replayed and group.replayed[0][0] == 0:
-        position = type(position)(group.replayed[0][2])
+def first_message_id(ids: MessageIds, result: BulkRequestResult) -> bytes:
+    position = result.first
+    if result.replayed and result.replayed[0][0] == 0:
+        position = Position(result.replayed[0][2])
     return ids.id_for_position(position).encode("ascii")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from twisted.logger import Logger
 
 from crowd.http.server.headers import without_proxy_only_headers
-from crowd.model.message import EVENT_MARK, HTTP_1_0_MARK
+from crowd.model.message import HTTP_1_0_MARK
 
 if TYPE_CHECKING:
     from crowd.http.server.headers import Header
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from crowd.http.server.trusted_proxies import TrustedProxies
 
 
-class ForwardedHeaderFilter:
-    """Filter that removes forwarding headers unless the peer is one of the trusted `proxies`."""
+class UntrustedProxyHeaderFilter:
+    """Removes X-Forwarded-Proto and similar headers, unless a trusted proxy sent the request."""
 
     _log = Logger()
 
@@ -24,10 +24,9 @@ class ForwardedHeaderFilter:
         self._proxies = proxies
         self._warned = False
 
-    def filter_headers(
-        self, request: Request, headers: list[Header], peer: bytes, *, event: bool = False
-    ) -> list[Header]:
-        """Drop an untrusted `peer`'s forwarding headers; add markers for HTTP/1.0 and `event`."""
+    def filter_headers(self, request: Request, headers: list[Header]) -> list[Header]:
+        """Drop an untrusted peer's forwarding headers, and add a header that marks HTTP/1.0."""
+        peer = request.connection.client
         if request.fields.has_proxy_only and (
             self._proxies is None or not self._proxies.is_trusted_peer(peer)
         ):
@@ -40,6 +39,4 @@ class ForwardedHeaderFilter:
                     peer=peer.decode("ascii") or "on a UNIX socket",
                 )
             headers = filtered
-        if request.is_http_10:
-            headers = [*headers, HTTP_1_0_MARK]
-        return [*headers, EVENT_MARK] if event else headers
+        return [*headers, HTTP_1_0_MARK] if request.is_http_10 else headers

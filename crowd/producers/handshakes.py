@@ -1,10 +1,11 @@
+# ruff: noqa: ARG002 - each provider uses only some arguments of the shared methods
 """Verification handshakes, with which webhook providers check that a URL expects their requests.
 
 Handshakes are not stored, so they work without a quorum or a consumer. Invariants:
 
 - A request that carries an event is never mistaken for a handshake, since it would be lost.
 - An echoed challenge is bounded, and is served as plain text that browsers must not sniff.
-- No response helps to forge a signature; see `LinkedInHandshake`.
+- No response helps to forge a signature; see `LinkedInWebhookVerification`.
 
 Each class names the provider's documentation that it follows.
 """
@@ -19,11 +20,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.formats.signing import Secret
 from crowd.delivery.secrets import Keyring
 from crowd.http.server.response import make_reply
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.selector import MessageView, Selector, UnreadableBodyError
+from crowd.producers.admission.signatures import parse_text_secret
 from crowd.producers.admission.verdict import Rejection, RejectionReason
 from crowd.producers.replies import NO_STORE
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from crowd.config.policy import AdmissionPolicy, WebhookHandshakePolicy
+    from crowd.delivery.formats.signing import Secret
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
 
@@ -47,34 +49,29 @@ _UNREADABLE_SECRET: Final = Rejection(
 )
 
 
-def _ok(body: bytes = b"", media_type: bytes = _TEXT) -> Reply:
+def _ok_reply(body: bytes = b"", media_type: bytes = _TEXT) -> Reply:
     headers = ((b"Content-Type", media_type), (b"X-Content-Type-Options", b"nosniff"), NO_STORE)
     return make_reply(200, headers, body)
 
 
 def _json_200_reply(**members: str) -> Reply:
-    return _ok(msgspec.json.encode(members), b"application/json")
+    return _ok_reply(msgspec.json.encode(members), b"application/json")
 
 
 def _rejection(detail: str) -> Rejection:
     return Rejection(RejectionReason.HANDSHAKE, detail)
 
 
-def _select(view: MessageView, source: str, name: str) -> bytes:
-    """Return the query, JSON or form field `name`, or empty bytes if absent or unreadable."""
+def _read_request_field(view: MessageView, field_source: str, field_name: str) -> bytes:
+    """Return a query, JSON or form field of the request; empty if absent or unreadable."""
     with suppress(UnreadableBodyError):
-        return (view.select_text(Selector(source, name)) or "").encode("utf-8", "replace")
+        return (view.select_text(Selector(field_source, field_name)) or "").encode(
+            "utf-8", "replace"
+        )
     return b""
 
 
-def _parse_secret(secret: Secret) -> Secret:
-    text = secret.reveal().strip(b"\r\n")
-    if not text.strip():
-        raise ValueError("the secret is empty")
-    return Secret(text)
-
-
-class Handshake:
+class WebhookVerification:
     """Responder to a webhook provider's URL verification. By default, any GET gets a plain 200."""
 
     parameter = ""
@@ -84,7 +81,7 @@ class Handshake:
         self.keyring = keyring
         self._url = policy.url.encode("ascii")
 
-    def respond(
+    def respond_if_handshake(
         self, request: Request, authenticate: Callable[[], Rejection | None]
     ) -> Reply | Rejection | None:
         """Return the response, or None if `request` is not a handshake.
@@ -100,7 +97,7 @@ class Handshake:
             return self._respond_to_post(view, request.body, authenticate)
         if request.method not in {b"GET", b"HEAD"} or not self.uses_get:
             return None
-        challenge = _select(view, "query", self.parameter)
+        challenge = _read_request_field(view, "query", self.parameter)
         if self.parameter and not challenge:
             return None
         try:
@@ -117,13 +114,11 @@ class Handshake:
         return self.keyring.current()[0].reveal()
 
     def _respond_to_get(self, view: MessageView, challenge: bytes) -> Reply | Rejection:
-        del view, challenge
-        return _ok()
+        return _ok_reply()
 
     def _respond_to_post(
         self, view: MessageView, body: bytes, authenticate: Callable[[], Rejection | None]
     ) -> Reply | Rejection | None:
-        del view, body, authenticate
         return None
 
 
@@ -133,20 +128,22 @@ def _reject_if_too_long(challenge: bytes) -> Rejection | None:
     return _rejection(f"The challenge is longer than {CHALLENGE_BYTES_MAX:,} bytes")
 
 
-class MetaHandshake(Handshake):
+class FacebookWebhookVerification(WebhookVerification):
     """Echoes Meta's challenge (developers.facebook.com, "Webhooks: Verification Requests")."""
 
     parameter = "hub.challenge"
 
     def _respond_to_get(self, view: MessageView, challenge: bytes) -> Reply | Rejection:
-        if _select(view, "query", "hub.mode") != b"subscribe":
+        if _read_request_field(view, "query", "hub.mode") != b"subscribe":
             return _rejection("Expected hub.mode=subscribe")
-        if not hmac.compare_digest(_select(view, "query", "hub.verify_token"), self._secret()):
+        if not hmac.compare_digest(
+            _read_request_field(view, "query", "hub.verify_token"), self._secret()
+        ):
             return _rejection("hub.verify_token does not match the route's handshake.secret")
-        return _ok(challenge)
+        return _ok_reply(challenge)
 
 
-class LinkedInHandshake(Handshake):
+class LinkedInWebhookVerification(WebhookVerification):
     """Signs LinkedIn's challenge (learn.microsoft.com, "Validating the Webhook Endpoint").
 
     Anyone can obtain the HMAC of a challenge under the secret that also signs events. So a
@@ -156,7 +153,6 @@ class LinkedInHandshake(Handshake):
     parameter = "challengeCode"
 
     def _respond_to_get(self, view: MessageView, challenge: bytes) -> Reply | Rejection:
-        del view
         if not _UUID.fullmatch(challenge):
             return _rejection("challengeCode must be a UUID")
         digest = hmac.digest(self._secret(), challenge, "sha256")
@@ -164,26 +160,25 @@ class LinkedInHandshake(Handshake):
             challengeCode=challenge.decode("ascii"), challengeResponse=digest.hex()
         )
 
-    def respond(
+    def respond_if_handshake(
         self, request: Request, authenticate: Callable[[], Rejection | None]
     ) -> Reply | Rejection | None:
         if _UUID.fullmatch(request.body):
             return _rejection("The body is a challenge code; expected an event")
-        return super().respond(request, authenticate)
+        return super().respond_if_handshake(request, authenticate)
 
 
-class EbayHandshake(Handshake):
+class EbayWebhookVerification(WebhookVerification):
     """Hashes eBay's challenge (developer.ebay.com, "Marketplace account deletion", and its SDK)."""
 
     parameter = "challenge_code"
 
     def _respond_to_get(self, view: MessageView, challenge: bytes) -> Reply | Rejection:
-        del view
         digest = hashlib.sha256(challenge + self._secret() + self._url)
         return _json_200_reply(challengeResponse=digest.hexdigest())
 
 
-class GraphHandshake(Handshake):
+class MicrosoftGraphWebhookVerification(WebhookVerification):
     """Echoes Microsoft Graph's token (learn.microsoft.com/graph, "notificationUrl validation")."""
 
     uses_get = False
@@ -191,12 +186,11 @@ class GraphHandshake(Handshake):
     def _respond_to_post(
         self, view: MessageView, body: bytes, authenticate: Callable[[], Rejection | None]
     ) -> Reply | Rejection | None:
-        del authenticate
-        token = b"" if body else _select(view, "query", "validationToken")
-        return (_reject_if_too_long(token) or _ok(token)) if token else None
+        token = b"" if body else _read_request_field(view, "query", "validationToken")
+        return (_reject_if_too_long(token) or _ok_reply(token)) if token else None
 
 
-class SlackHandshake(Handshake):
+class SlackWebhookVerification(WebhookVerification):
     """Answers Slack's signed "url_verification" and unsigned "ssl_check" (docs.slack.dev)."""
 
     uses_get = False
@@ -204,33 +198,39 @@ class SlackHandshake(Handshake):
     def _respond_to_post(
         self, view: MessageView, body: bytes, authenticate: Callable[[], Rejection | None]
     ) -> Reply | Rejection | None:
-        if b"url_verification" in body and _select(view, "json", "/type") == b"url_verification":
-            challenge = _select(view, "json", "/challenge")
-            return authenticate() or _reject_if_too_long(challenge) or _ok(challenge)
-        if b"ssl_check" in body and _select(view, "form", "ssl_check") == b"1":
-            return None if _select(view, "form", "command") else _ok()
+        if (
+            b"url_verification" in body
+            and _read_request_field(view, "json", "/type") == b"url_verification"
+        ):
+            challenge = _read_request_field(view, "json", "/challenge")
+            return authenticate() or _reject_if_too_long(challenge) or _ok_reply(challenge)
+        if b"ssl_check" in body and _read_request_field(view, "form", "ssl_check") == b"1":
+            return None if _read_request_field(view, "form", "command") else _ok_reply()
         return None
 
 
 _HANDSHAKES: Final = {
-    "get": Handshake,
-    "meta": MetaHandshake,
-    "linkedin": LinkedInHandshake,
-    "ebay": EbayHandshake,
-    "microsoft-graph": GraphHandshake,
-    "slack": SlackHandshake,
+    "get": WebhookVerification,
+    "meta": FacebookWebhookVerification,
+    "linkedin": LinkedInWebhookVerification,
+    "ebay": EbayWebhookVerification,
+    "microsoft-graph": MicrosoftGraphWebhookVerification,
+    "slack": SlackWebhookVerification,
 }
 
 
 def handshakes_by_route(
     policies: Iterable[AdmissionPolicy],
-    seconds: Callable[[], float],
-    report: Callable[[SecretUnreadableError], None] = lambda _: None,
-) -> dict[str, Handshake]:
+    monotonic_s: Callable[[], float],
+    on_secret_error: Callable[[SecretUnreadableError], None] = lambda _: None,
+) -> dict[str, WebhookVerification]:
+    """Return the responders to webhook providers' URL verification requests, by route path."""
     found = {}
     for policy in policies:
         if (handshake := policy.handshake) is not None:
-            references = [handshake.secret] if handshake.secret else []
-            keyring = Keyring(references, seconds, parse=_parse_secret, on_error=report)
+            secrets = [handshake.secret] if handshake.secret else []
+            keyring = Keyring(
+                secrets, monotonic_s, parse=parse_text_secret, on_error=on_secret_error
+            )
             found[policy.path] = _HANDSHAKES[handshake.form](handshake, keyring)
     return found

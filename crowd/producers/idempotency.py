@@ -6,16 +6,16 @@ draft-ietf-httpapi-idempotency-key-header defines the value as a quoted string (
 3.3.3). Most producers send arbitrary unquoted text, which is treated as the same key as its quoted
 form.
 
-The key digest is SHA-256 over the CBOR array of route path, credential name and key. The array's
+The key digest is SHA-256 over the CBOR array of route path, scope (the sender) and key. The array's
 framing ensures that different triples have different encodings. The request digest is SHA-256 over
 the CBOR array of method and target, followed by the body. For a bulk request, the array also has
 the message count.
 
 If the log format records key owners, the last two bytes of the key digest identify the owner: the
-route and credential, or else the client's address. They do not affect matching, so the same key
+route and producer, or else the client's address. They do not affect matching, so the same key
 from another address is still a duplicate.
 
-A CloudEvent that serves as its own key is hashed as the array of path, credential, source and id,
+A CloudEvent that serves as its own key is hashed as the array of path, scope, source and id,
 whose length sets it apart from other keys. Its request digest is zero, because the event is a
 duplicate whatever its content. A provider's id is hashed in the same way
 (``crowd.producers.admission.provider_ids``).
@@ -51,50 +51,58 @@ def parse_idempotency_key(values: Sequence[bytes]) -> bytes:
 
 
 def key_and_request_digests(
-    path: str,
-    credential: str,
+    route_path: str,
+    scope: str,
     key: bytes,
     method: bytes,
     target: bytes,
     body: bytes,
-    count: int = 0,
-    owner: bytes = b"",
+    bulk_count: int = 0,
+    owner_hash: bytes = b"",
 ) -> bytes:
-    """Return the key digest followed by the request digest.
+    """Return the digest of an idempotency key, followed by the digest of its request.
 
-    Keys are scoped by the route's `path` and by `credential`, which identifies the producer or the
-    API's client and is empty if anonymous. `count` is the number of messages in a bulk request,
-    otherwise 0, so a body that is split differently is a different request. `owner` is the result
-    of `key_owner_hash`, if the log format records key owners.
+    Keys match only within one route and `scope`, which identifies the producer or the upstream's
+    client and is empty if anonymous. `bulk_count` is the number of messages in a bulk request,
+    otherwise 0, so a body that is split differently is a different request. `owner_hash` is the
+    result of `key_owner_hash`, if the log format records key owners.
     """
-    request = sha256(pack((method, target, count) if count else (method, target)))
+    request = sha256(pack((method, target, bulk_count) if bulk_count else (method, target)))
     request.update(body)
     key_digest = sha256(
-        b"".join((_key_digest_prefix(path, credential), cbor_byte_string_header(len(key)), key))
+        b"".join(
+            (_encode_route_and_scope(route_path, scope), cbor_byte_string_header(len(key)), key)
+        )
     )
-    return _embed_owner_hash(key_digest.digest(), owner) + request.digest()[:DIGEST_BYTES]
+    return _embed_owner_hash(key_digest.digest(), owner_hash) + request.digest()[:DIGEST_BYTES]
 
 
 @lru_cache(maxsize=4_096)  # Holds the frequent producers; the set of addresses is unlimited.
-def key_owner_hash(path: str, credential: str, client: bytes) -> bytes:
-    """Return a two-byte hash of the key's owner: the credential, or else the client's address."""
-    identity = (path, credential) if credential else (client_key(client),)
+def key_owner_hash(route_path: str, producer_name: str, client_ip: bytes) -> bytes:
+    """Return a two-byte hash of who sent an idempotency key: the producer, or else its address.
+
+    The ledger groups keys by this hash, so that one sender cannot evict the keys of all others.
+    """
+    identity = (route_path, producer_name) if producer_name else (client_key(client_ip),)
     return sha256(pack(identity)).digest()[: DIGEST_BYTES - KEY_ID_BYTES]
 
 
-def _embed_owner_hash(digest: bytes, owner: bytes) -> bytes:
-    return digest[: DIGEST_BYTES - len(owner)] + owner
+def _embed_owner_hash(digest: bytes, owner_hash: bytes) -> bytes:
+    return digest[: DIGEST_BYTES - len(owner_hash)] + owner_hash
 
 
 @lru_cache(maxsize=256)  # Holds the most active producers.
-def _key_digest_prefix(path: str, credential: str) -> bytes:
-    """Return the CBOR array of path, credential and key, up to where the key begins."""
-    return b"".join((b"\x83", pack(path), pack(credential)))
+def _encode_route_and_scope(route_path: str, scope: str) -> bytes:
+    """Return the first two items of the CBOR array [route path, scope, idempotency key]."""
+    return b"".join((b"\x83", pack(route_path), pack(scope)))
 
 
 def cloudevent_digests(
-    path: str, credential: str, source: bytes, event: bytes, owner: bytes = b""
+    route_path: str, scope: str, event_source: bytes, event_id: bytes, owner_hash: bytes = b""
 ) -> bytes:
-    """Return the idempotency digests of a CloudEvent, from its source and id."""
-    key_digest = sha256(pack((path, credential, source, event))).digest()
-    return _embed_owner_hash(key_digest, owner) + bytes(DIGEST_BYTES)
+    """Return the key and request digests of an event that is deduplicated by its source and id.
+
+    `scope` and `owner_hash` identify the sender, as in `key_and_request_digests`.
+    """
+    key_digest = sha256(pack((route_path, scope, event_source, event_id))).digest()
+    return _embed_owner_hash(key_digest, owner_hash) + bytes(DIGEST_BYTES)

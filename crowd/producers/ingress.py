@@ -28,18 +28,17 @@ from crowd.producers.proxy.pass_through_slots import (
     ConnectionLimitKind,
     PassThroughConnectionLimiter,
 )
-from crowd.producers.proxy.reverse_proxy import ReadProxy
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.replies import replies_by_route
 from crowd.producers.route_admission import AdmissionRegistry, RejectionCounters
 from crowd.producers.router import Router
 from crowd.producers.status_api import MessageStatusAPI
 from crowd.producers.validation_queue import ValidationQueue
-from crowd.producers.wait_for_response import SynchronousWrites
+from crowd.producers.wait_for_response import ConsumerResponseRelay
 from crowd.sockets.child_process import spawn_helper_process
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
 
@@ -47,16 +46,24 @@ if TYPE_CHECKING:
     from crowd.http.server.tls import ProducerTLS
     from crowd.producers.admission.signatures import SignatureVerifier
     from crowd.producers.api import MessageLog
-    from crowd.producers.proxy.upstream import ReadCounters
+    from crowd.producers.proxy.pass_through_slots import RouteConfig
     from crowd.producers.status_api import MessageStatusSource
-    from crowd.producers.wait_for_response import ConsumerResponseSource
+    from crowd.producers.wait_for_response import DeliveryResultSource
 
 DRAIN_S: Final = 10.0
 """How long shutdown waits for pending responses. Longer than the default `acknowledge_within`."""
 
 
+class ReadinessCheck(NamedTuple):
+    """One line of the ``/readyz`` response."""
+
+    name: str
+    is_healthy: bool
+    description: str
+
+
 class Ingress(Protocol):
-    """A node's interface to its ingress, in-process or in workers. Used in the reactor thread."""
+    """A node's HTTP server for producers, run in-process or by workers. Reactor thread only."""
 
     listening: Deferred[Any]
     """Fires once all endpoints are listening, or fails with the first error."""
@@ -69,8 +76,7 @@ class Ingress(Protocol):
 
     def counters(self) -> Mapping[str, float]: ...
 
-    def readiness_checks(self) -> list[tuple[str, bool, str]]:
-        """Return the ingress's ``/readyz`` checks as (name, is healthy, description)."""
+    def readiness_checks(self) -> list[ReadinessCheck]: ...
 
     def worker_statuses(self) -> list[dict[str, Any]]: ...
 
@@ -92,14 +98,18 @@ class Ingress(Protocol):
 
 
 class IngressBackend(NamedTuple):
-    """The Raft engine's services for HTTP handlers, used directly or through a worker's proxies."""
+    """What request handlers need from the node: to store messages and to follow their delivery.
+
+    In a worker process, each is a client of the node's main process.
+    """
 
     message_log: MessageLog
     statuses: MessageStatusSource
-    waits: ConsumerResponseSource
+    waits: DeliveryResultSource
 
 
 def wall_us() -> int:
+    """Return the wall-clock time in microseconds since the Unix epoch."""
     return time.time_ns() // 1000
 
 
@@ -109,23 +119,23 @@ def utc_now() -> datetime:
 
 def build_signature_keyrings(
     configuration: Configuration,
-    seconds: Callable[[], float],
-    report: Callable[[SecretUnreadableError], None] = lambda _: None,
+    monotonic_s: Callable[[], float],
+    on_secret_error: Callable[[SecretUnreadableError], None] = lambda _: None,
 ) -> dict[str, Keyring[SignatureVerifier]]:
     return {
         policy.path: Keyring(
             policy.signature.secrets,
-            seconds,
+            monotonic_s,
             parse=secret_parser_for_scheme(policy.signature.form),
-            on_error=report,
+            on_error=on_secret_error,
         )
         for policy in configuration.policies
         if policy.signature is not None
     }
 
 
-def per_process_limits(configuration: Configuration, share: int = 1) -> HTTPServerLimits:
-    """Return the limits for one of `share` processes that split the node's limits evenly.
+def per_process_limits(configuration: Configuration, process_count: int = 1) -> HTTPServerLimits:
+    """Return the HTTP limits of one process, if `process_count` of them split the node's evenly.
 
     Each process can always hold one body, so with many processes the total may exceed
     `limits.in_flight`.
@@ -133,51 +143,45 @@ def per_process_limits(configuration: Configuration, share: int = 1) -> HTTPServ
     limits, defaults = configuration.limits, HTTPServerLimits()
     return HTTPServerLimits(
         body_bytes_max=limits.body_bytes,
-        in_flight_bytes_max=max(limits.body_bytes, limits.in_flight_bytes // share),
-        connections_max=defaults.connections_max // share,
-        connections_over=defaults.connections_over // share,
+        in_flight_bytes_max=max(limits.body_bytes, limits.in_flight_bytes // process_count),
+        connections_max=defaults.connections_max // process_count,
+        connections_over=defaults.connections_over // process_count,
         idle_s=limits.idle_s,
     )
 
 
-def _pass_through_settings(configuration: Configuration) -> list[Hashable]:
+def _pass_through_configs(configuration: Configuration) -> list[RouteConfig]:
     """Return each pass-through route's settings, to detect the routes that a reload changes."""
     policies = {policy.path: policy for policy in configuration.policies}
     return [(route, policies.get(route.path)) for route in configuration.pass_through]
 
 
 class RouterBuilder:
-    """Builder of routers. It owns the counters and upstreams that survive a reload.
+    """Builds a request router from each configuration, and keeps the state that survives reloads.
 
-    `name` identifies the node in the Crowd-Through header of proxied reads. `reads_max` is split
-    among `share` processes. `slots` limits pass-through requests; a process that only validates
-    routes omits it.
+    A process that only validates routes omits `pass_through_limiter`.
     """
 
     _log = Logger()
 
     def __init__(
-        self, reactor: Any, backend: IngressBackend, reads_max: int, name: bytes, share: int = 1,
-        slots: PassThroughConnectionLimiter | None = None,
+        self, backend: IngressBackend, upstreams: UpstreamRegistry,
+        pass_through_limiter: PassThroughConnectionLimiter | None = None,
     ) -> None:  # fmt: skip
         self.counters = RejectionCounters()
-        self.upstreams = UpstreamRegistry(reactor, max(1, reads_max // share))
-        self.slots = slots or PassThroughConnectionLimiter(1, 1)
-        self._reactor = reactor
+        self._reactor = reactor = upstreams.reactor
         self._backend = backend
-        self._read_proxy = ReadProxy(self.upstreams, name)
+        self._upstreams = upstreams
+        self._limiter = pass_through_limiter or PassThroughConnectionLimiter(1, 1)
         spawn = partial(spawn_helper_process, reactor, "crowd.producers.validation_process")
-        self._checks = ValidationQueue(reactor, spawn)
+        self._validation_queue = ValidationQueue(reactor, spawn)
 
     def build_router(self, configuration: Configuration) -> Router:
         """Build a router for `configuration`. Raises ConfigurationError for an invalid route."""
-        routes, node = configuration.routes, configuration.node
-        keyrings = build_signature_keyrings(
-            configuration, self._reactor.seconds, self._on_secret_unreadable
-        )
-        handshakes = handshakes_by_route(
-            configuration.policies, self._reactor.seconds, self._on_secret_unreadable
-        )
+        routes, node, policies = configuration.routes, configuration.node, configuration.policies
+        monotonic_s = self._reactor.seconds
+        keyrings = build_signature_keyrings(configuration, monotonic_s, self._on_secret_unreadable)
+        handshakes = handshakes_by_route(policies, monotonic_s, self._on_secret_unreadable)
         secrets: list[Keyring[Any]] = [each.keyring for each in handshakes.values()]
         for keyring in [*secrets, *keyrings.values()]:
             # load the secrets in each process now, just after their validation
@@ -186,41 +190,35 @@ class RouterBuilder:
         try:
             by_route = {
                 policy.path: RouteAdmission(policy, keyrings.get(policy.path))
-                for policy in configuration.policies
+                for policy in policies
                 if not policy.admits_every_request
             }
             networks = node.trusted_proxies
             proxies = TrustedProxies(networks, node.proxy_field) if networks else None
             admissions = AdmissionRegistry(
-                by_route, wall_us, self._reactor.seconds, self.counters, proxies, self._checks
+                by_route, wall_us, monotonic_s, self.counters, proxies, self._validation_queue
             )
-            waits = {each.path: each.wait_s for each in configuration.policies if each.wait_s}
-            upstream_routes = {
-                each.path for each in configuration.policies if each.answer == "upstream"
-            }
+            waits_s = {each.path: each.wait_s for each in policies if each.wait_s}
+            upstream_routes = {each.path for each in policies if each.answer == "upstream"}
+            message_log, statuses, results = self._backend
+            relay = ConsumerResponseRelay(results, waits_s, self._reactor, upstream_routes)
+            paths = {route.path for route in routes}
             status_api = MessageStatusAPI(
-                self._backend.statuses, {route.path for route in routes}, admissions,
-                waits.keys() - upstream_routes,
+                statuses, paths, admissions, waits_s.keys() - upstream_routes
+            )
+            replies = replies_by_route(routes, policies)
+            api = ProducerAPI(
+                message_log, routes, wall_us, self._upstreams, admissions, relay, status_api,
+                replies, handshakes,
             )  # fmt: skip
-            replies = replies_by_route(routes, configuration.policies)
-            producer_api = ProducerAPI(
-                self._backend.message_log, routes, wall_us, self._read_proxy, admissions, proxies,
-                SynchronousWrites(self._backend.waits, waits, self._reactor, upstream_routes),
-                status_api, replies, handshakes,
-            )  # fmt: skip
-            hosts = [host.encode("ascii") for host in node.hosts]
-            for route, settings in zip(
-                configuration.pass_through, _pass_through_settings(configuration), strict=True
-            ):
+            for route, policy in _pass_through_configs(configuration):
                 proxy = PassThroughRoute(
-                    self._reactor, self._read_proxy, self.upstreams.get_or_create(route),
-                    self.slots, settings, admissions, admissions.checks_for_route(route.path), proxies,
-                )  # fmt: skip
-                producer_api.add_pass_through(
-                    route.path, pass_through_methods(route), proxy.make_handler()
+                    (route, policy), self._upstreams, admissions, self._limiter
                 )
-            streamed = [route.path for route in configuration.pass_through]
-            return Router(producer_api.app, hosts, admissions, replies, streamed)
+                api.add_pass_through(route.path, pass_through_methods(route), proxy.handle_request)
+            hosts = [host.encode("ascii") for host in node.hosts]
+            streamed_routes = [route.path for route in configuration.pass_through]
+            return Router(api.app, hosts, admissions, replies, streamed_routes)
         except (LookupError, ValueError) as error:
             raise ConfigurationError((f"invalid route: {error}",)) from None
 
@@ -234,7 +232,8 @@ class LocalIngress(Service):
     Raises ConfigurationError for an invalid route.
 
     `endpoints` correspond to `node.http`, in order, and are wrapped here in PROXY protocol and TLS
-    as configured. The node's limits are split among `share` processes.
+    as configured. `node_id` is for loop detection in proxied requests. The node's limits are split
+    among `process_count` processes.
     """
 
     def __init__(
@@ -243,23 +242,24 @@ class LocalIngress(Service):
         configuration: Configuration,
         backend: IngressBackend,
         endpoints: Sequence[Any],
-        name: bytes,
+        node_id: bytes,
         tls: ProducerTLS | None = None,
         *,
-        share: int = 1,
+        process_count: int = 1,
     ) -> None:
         self._reactor = reactor
         self._tls = tls
         self._balancers = configuration.node.balancers
         limits = configuration.limits
-        self._slots = PassThroughConnectionLimiter(
-            max(1, options.PASS_THROUGH.value_in(limits) // share),
-            max(1, options.STREAMS.value_in(limits) // share),
+        self._limiter = PassThroughConnectionLimiter(
+            max(1, options.PASS_THROUGH.value_in(limits) // process_count),
+            max(1, options.STREAMS.value_in(limits) // process_count),
         )
-        self._routes = RouterBuilder(reactor, backend, limits.reads, name, share, self._slots)
+        self._upstreams = UpstreamRegistry(reactor, max(1, limits.reads // process_count), node_id)
+        self._routes = RouterBuilder(backend, self._upstreams, self._limiter)
         router = self._routes.build_router(configuration)
         self._producers = HTTPChannelFactory(
-            reactor, router, per_process_limits(configuration, share), time.time
+            reactor, router, per_process_limits(configuration, process_count), time.time
         )
         ports = [
             self._wrap_endpoint(text, endpoint)
@@ -277,7 +277,7 @@ class LocalIngress(Service):
         return self._producers.connection_count
 
     def counters(self) -> dict[str, float]:
-        producers = self._producers
+        producers, in_use = self._producers, self._limiter.in_use
         rejected = {
             f'crowd_door_refused_total{{reason="{reason.value}"}}': count
             for reason, count in self._routes.counters.by_reason.items()
@@ -290,17 +290,13 @@ class LocalIngress(Service):
             "crowd_http_connections_refused_total": producers.connections_refused,
             "crowd_idempotency_missing_total": self._routes.counters.missing_ids,
             "crowd_http_in_flight_bytes": producers.budget.used,
-            'crowd_pass_through_in_flight{kind="request"}': self._slots.in_use(
-                ConnectionLimitKind.REQUEST
-            ),
-            'crowd_pass_through_in_flight{kind="stream"}': self._slots.in_use(
-                ConnectionLimitKind.STREAM
-            ),
-            **_proxied_read_metrics(self._routes.upstreams.counters),
+            'crowd_pass_through_in_flight{kind="request"}': in_use(ConnectionLimitKind.REQUEST),
+            'crowd_pass_through_in_flight{kind="stream"}': in_use(ConnectionLimitKind.STREAM),
+            **self._upstreams.counters.metric_samples(),
             **rejected,
         }
 
-    def readiness_checks(self) -> list[tuple[str, bool, str]]:
+    def readiness_checks(self) -> list[ReadinessCheck]:
         return []
 
     def worker_statuses(self) -> list[dict[str, Any]]:
@@ -311,10 +307,10 @@ class LocalIngress(Service):
 
         def activate() -> None:
             self._producers.set_router(router)
-            self._routes.upstreams.close_unused_upstreams(
+            self._upstreams.close_unused_upstreams(
                 (*configuration.routes, *configuration.pass_through)
             )
-            self._slots.close_streams_of_obsolete_routes(_pass_through_settings(configuration))
+            self._limiter.close_streams_of_obsolete_routes(_pass_through_configs(configuration))
 
         return activate
 
@@ -329,20 +325,19 @@ class LocalIngress(Service):
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Stop accepting requests, and finish those in flight within `DRAIN_S`."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
-        self._slots.close_streams_of_obsolete_routes(())
-        return self._listener.stopService().addCallback(self._abort_upstream_requests)
+        self._limiter.close_streams_of_obsolete_routes(())
+        return self._listener.stopService().addCallback(lambda _: self._upstreams.abort())
 
-    def shut_down_within(self, within_s: float) -> Deferred[None]:
-        """Close the ports now, send the ready responses, and disconnect within `within_s`."""
-        self._slots.close_streams_of_obsolete_routes(())
-        return self._listener.shut_down_within(within_s).addCallback(self._abort_upstream_requests)
+    def shut_down_within(self, timeout_s: float) -> Deferred[None]:
+        """Close the ports now, send the ready responses, and drop all clients after `timeout_s`."""
+        self._limiter.close_streams_of_obsolete_routes(())
+        return self._listener.shut_down_within(timeout_s).addCallback(
+            lambda _: self._upstreams.abort()
+        )
 
-    def _abort_upstream_requests(self, _: None) -> None:
-        self._routes.upstreams.abort()
-
-    def _wrap_endpoint(self, text: str, endpoint: Any) -> Any:
-        """Wrap `endpoint` in the PROXY protocol and TLS layers that `text` configures."""
-        port = parse_listener(text)
+    def _wrap_endpoint(self, listener_setting: str, endpoint: Any) -> Any:
+        """Add PROXY protocol and TLS to `endpoint`, if its entry in `node.http` asks for them."""
+        port = parse_listener(listener_setting)
         # From the network inwards: PROXY protocol header, then TLS, then HTTP.
         if port.is_proxied:
             endpoint = FactoryWrappingEndpoint(endpoint, self._with_proxy_protocol)
@@ -362,21 +357,3 @@ class LocalIngress(Service):
             header_s=self._producers.limits.head_s,
             on_rejected=self._producers.count_rejected_connection,
         )
-
-
-def _proxied_read_metrics(counters: ReadCounters) -> dict[str, float]:
-    responses = {
-        f'crowd_read_answers_total{{status="{status}"}}': count
-        for status, count in counters.responses.items()
-    }
-    failures = {
-        f'crowd_read_failures_total{{why="{why}"}}': count
-        for why, count in counters.failures.items()
-    }
-    return {
-        "crowd_reads_in_flight": counters.in_flight,
-        "crowd_read_seconds_total": counters.seconds,
-        "crowd_read_body_bytes_total": counters.body_bytes,
-        **responses,
-        **failures,
-    }

@@ -42,18 +42,22 @@ def possible_path_interpretations(path: bytes) -> tuple[str, ...]:
     if _PLAIN.match(text):
         return (text,)
     found = dict.fromkeys(
-        _resolve_dot_segments(variant, merged=merged)
+        _resolve_dot_segments(variant, merge_slashes=merged)
         for variant in dict.fromkeys(_decoding_variants(octets, text))
         for merged in (False, True)
     )
     return (text, *(path_variant for path_variant in found if path_variant != text))
 
 
-def _decoding_variants(octets: bytes, text: str) -> list[str]:
-    """Return the variants of `text` that different decoders and servers would produce."""
-    lenient = _OVERLONG.sub(_decode_overlong_utf8, octets).decode("utf-8", "replace")
-    variants = [text, lenient, unquote(text), unquote(lenient)]
-    variants += [_WIDE.sub(_decode_escape, variant) for variant in variants if "%u" in variant]
+def _decoding_variants(unquoted_path: bytes, decoded_path: str) -> list[str]:
+    """Return the variants of `decoded_path` that different decoders and servers would produce."""
+    lenient = _OVERLONG.sub(_decode_overlong_utf8, unquoted_path).decode("utf-8", "replace")
+    variants = [decoded_path, lenient, unquote(decoded_path), unquote(lenient)]
+    variants += [
+        _WIDE.sub(lambda escape: chr(int(escape[1], 16)), variant)
+        for variant in variants
+        if "%u" in variant
+    ]
     variants += [variant.replace("\\", "/") for variant in variants]
     # Servlet containers strip segment parameters (RFC 3986 section 3.3) before resolving the path.
     variants += [
@@ -71,25 +75,21 @@ def _decoding_variants(octets: bytes, text: str) -> list[str]:
     ]
 
 
-def _decode_escape(escape: re.Match[str]) -> str:
-    return chr(int(escape[1], 16))
-
-
 def _decode_overlong_utf8(overlong: re.Match[bytes]) -> bytes:
     """Decode an overlong sequence: the seven ASCII bits are the low bits of its last two octets."""
     *_, before, last = overlong[0]
     return bytes(((before & 0x01) << 6 | last & 0x3F,))
 
 
-def _resolve_dot_segments(text: str, *, merged: bool) -> str:
-    parts = text.split("/")[1:]
+def _resolve_dot_segments(path: str, *, merge_slashes: bool) -> str:
+    parts = path.split("/")[1:]
     kept: list[str] = []
     for part in parts:
         if part == "..":
             if not kept:
                 raise BadPathError("The path has dot segments (..) that point outside the root")
             kept.pop()
-        elif part != "." and (part or not merged):
+        elif part != "." and (part or not merge_slashes):
             kept.append(part)
     ends = parts[-1:] in ([""], ["."], [".."])
     return "/" + "/".join(kept) + ("/" if ends and kept and kept[-1] else "")

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from crowd.config import options
-from crowd.http.server.response import Reply, make_reply
+from crowd.http.server.response import NO_CONTENT, Reply, make_reply
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from crowd.config.policy import AdmissionPolicy, CustomReply
+    from crowd.config.policy import AdmissionPolicy
     from crowd.http.server.headers import ClassifiedHeaders, Header
     from crowd.model.definition import RouteDefinition
 
@@ -42,7 +42,7 @@ _CACHE_HEADERS: Final = frozenset({
 
 
 class RouteReplies(NamedTuple):
-    """A route's responses; None where crowd's default applies.
+    """The custom responses that a route sends to producers; None where crowd's default applies.
 
     `stored` acknowledges a write, and `stored_get` a GET. Browsers that submit a form are
     redirected to `thanks` or, after a failure, to `sorry`.
@@ -53,8 +53,11 @@ class RouteReplies(NamedTuple):
     stored: Reply | None = None
     stored_get: Reply | None = None
 
-    def for_request(self, method: bytes, headers: Sequence[Header]) -> RouteReplies:
-        """Choose one request's responses: `stored` by its method, redirects only for browsers."""
+    def select_for_request(self, method: bytes, headers: Sequence[Header]) -> RouteReplies:
+        """Return only the responses that apply to one request.
+
+        For a GET, `stored_get` takes the place of `stored`. Only browsers are redirected.
+        """
         stored = self.stored_get if method == b"GET" else self.stored
         if (self.thanks or self.sorry) and is_browser_navigation(headers):
             return RouteReplies(self.thanks, self.sorry, stored)
@@ -77,11 +80,20 @@ def replies_by_route(
             sorry=_build_redirect_reply(options.SORRY.value_in(policy)),
         )
         if policy.reply is not None:
-            stored = _build_reply(policy.reply)
-            replies = replies._replace(stored=stored, stored_get=_uncached(stored))
+            headers = tuple(
+                (name.encode("ascii"), value.encode("ascii"))
+                for name, value in policy.reply.headers
+            )
+            stored = make_reply(policy.reply.status, headers, policy.reply.body)
+            replies = replies._replace(stored=stored, stored_get=_with_no_store(stored))
         if replies != DEFAULT_REPLIES:
             found[policy.path] = replies
     return found
+
+
+def allowed_methods_reply(methods: Iterable[str]) -> Reply:
+    """Return the response to an OPTIONS request that is not a CORS preflight."""
+    return make_reply(NO_CONTENT, ((b"Allow", ", ".join(methods).encode("ascii")),), b"")
 
 
 def without_cache_headers(fields: ClassifiedHeaders) -> ClassifiedHeaders:
@@ -95,13 +107,8 @@ def without_cache_headers(fields: ClassifiedHeaders) -> ClassifiedHeaders:
     return msgspec.structs.replace(fields, forwarded=kept, conditional=False)
 
 
-def _build_reply(policy: CustomReply) -> Reply:
-    headers = tuple((name.encode("ascii"), value.encode("ascii")) for name, value in policy.headers)
-    return make_reply(policy.status, headers, policy.body)
-
-
-def _uncached(reply: Reply) -> Reply:
-    """Forbid caching unless configured otherwise: a GET served from a cache is never stored."""
+def _with_no_store(reply: Reply) -> Reply:
+    """Add ``Cache-Control: no-store`` unless configured, so that every GET reaches crowd."""
     if any(name.lower() == b"cache-control" for name, _ in reply.headers):
         return reply
     return make_reply(reply.status, (*reply.headers, NO_STORE), reply.body)
@@ -121,5 +128,5 @@ def is_browser_navigation(headers: Sequence[Header]) -> bool:
     return b"application/xhtml+xml" in fields.get(b"accept", b"")
 
 
-def _build_redirect_reply(page: str | None) -> Reply | None:
-    return make_reply(303, ((b"Location", page.encode("ascii")),), b"") if page else None
+def _build_redirect_reply(url: str | None) -> Reply | None:
+    return make_reply(303, ((b"Location", url.encode("ascii")),), b"") if url else None

@@ -2,43 +2,45 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from twisted.logger import Logger
+from werkzeug.routing import Map
 
 from crowd.http.server import problems
 from crowd.http.server.client_certificate import certificate_names
 from crowd.http.server.headers import preflight_method
 from crowd.http.server.response import NO_CONTENT, make_reply
-from crowd.producers.admission.checks import combine_head_and_body_verdicts
+from crowd.producers.admission.checks import with_body_check_result
 from crowd.producers.admission.provider_ids import NO_PROVIDER_ID
 from crowd.producers.admission.rate_limit import client_key
 from crowd.producers.admission.verdict import AdmissionRequest, Rejection, RejectionReason
+from crowd.producers.replies import allowed_methods_reply
 from crowd.producers.url_rules import PREFIX_ROOT_SUFFIX, USUAL_METHODS, find_route_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
-    from werkzeug.routing import Map
 
     from crowd.http.server.headers import ClassifiedHeaders, Header
-    from crowd.http.server.request import RequestConnection
+    from crowd.http.server.request import Request, RequestConnection
     from crowd.http.server.response import Reply
     from crowd.http.server.trusted_proxies import TrustedProxies
-    from crowd.producers.admission.body_check import BodyCheck, CheckedBody
     from crowd.producers.admission.checks import RouteAdmission
-    from crowd.producers.admission.verdict import Verdict
+    from crowd.producers.admission.verdict import EventId, Verdict
+    from crowd.producers.validation_queue import ValidationQueue
 
 _PROBLEMS: Final = {problem.name: problem for problem in problems.PROBLEMS}
 
 
 class RejectionCounters:
-    """Counts of rejected requests by reason, and of messages without a provider id.
+    """Metrics of the admission checks, which survive a configuration reload.
 
-    They survive a reload, which replaces the checks.
+    They count rejected requests by reason, and messages that lack their webhook event id.
     """
 
     def __init__(self) -> None:
@@ -46,108 +48,87 @@ class RejectionCounters:
         self.missing_ids = 0
 
 
-class BodyCheckExecutor(Protocol):
-    def submit(
-        self, check: BodyCheck, request: AdmissionRequest, producer: str
-    ) -> Deferred[CheckedBody | Rejection]:
-        """Queue an expensive body check. Fails with RefusedError on timeout or error."""
-
-
+@dataclass(eq=False)
 class AdmissionRegistry:
-    """The admission checks of all routes, by route path. Reactor thread only.
+    """Finds and runs the admission checks (authentication, CORS, validation) of a request's route.
 
-    `seconds` is a monotonic clock. The client addresses reported by `proxies` are trusted. Without
-    `checks`, all bodies are checked synchronously.
+    `by_route` is keyed by route path. `trusted_proxies` may report the client's address. Without
+    `validation_queue`, all bodies are checked synchronously. `url_map` is set by the producer API.
+    Reactor thread only.
     """
 
     _log = Logger()
 
-    def __init__(
-        self,
-        by_route: Mapping[str, RouteAdmission],
-        wall_us: Callable[[], int],
-        seconds: Callable[[], float],
-        counters: RejectionCounters | None = None,
-        proxies: TrustedProxies | None = None,
-        checks: BodyCheckExecutor | None = None,
-    ) -> None:
-        self._checks = checks
-        self._by_route = dict(by_route)
-        self._proxies = proxies
+    by_route: Mapping[str, RouteAdmission]
+    wall_us: Callable[[], int]
+    monotonic_s: Callable[[], float]
+    counters: RejectionCounters = field(default_factory=RejectionCounters)
+    trusted_proxies: TrustedProxies | None = None
+    validation_queue: ValidationQueue | None = None
+    url_map: Map = field(default_factory=Map)
+
+    def __post_init__(self) -> None:
         # Small bodies arrive with their head, so they skip the early check and its route lookup.
         self.early_check_bytes = min(
-            [each.early_check_bytes for each in by_route.values()], default=0
+            [each.early_check_bytes for each in self.by_route.values()], default=0
         )
-        self._wall_us = wall_us
-        self._seconds = seconds
-        self._counters = counters or RejectionCounters()
-        self._url_map: Map | None = None
         self._routes_with_missing_ids: set[str] = set()
 
-    def set_url_map(self, url_map: Map) -> None:
-        self._url_map = url_map
-
     def __bool__(self) -> bool:
-        return bool(self._by_route)
-
-    def checks_for_route(self, path: str) -> RouteAdmission | None:
-        return self._by_route.get(path)
+        return bool(self.by_route)
 
     def build_admission_request(
         self,
-        method: bytes,
-        fields: ClassifiedHeaders,
-        body: bytes,
-        client: bytes,
+        request: Request,
+        client_ip: bytes,
         scheme: bytes,
-        transport: Any,
+        body: bytes = b"",
         target: bytes = b"",
     ) -> AdmissionRequest:
         return AdmissionRequest(
-            method, fields.forwarded, body, client, self._wall_us() / 1e6, self._seconds(),
-            partial(certificate_names, transport), scheme == b"https", target,
+            request.method, request.fields.forwarded, body, client_ip, self.wall_us() / 1e6,
+            self.monotonic_s(), partial(certificate_names, request.connection.transport),
+            scheme == b"https", target,
         )  # fmt: skip
 
-    def build_bodiless_request(
+    def admission_request_from_head(
         self,
         connection: RequestConnection,
         method: bytes,
-        fields: ClassifiedHeaders,
+        headers: list[Header],
         target: bytes = b"",
     ) -> AdmissionRequest:
-        client = connection.client
-        if self._proxies is not None:
-            client = self._proxies.client_address(client, fields.forwarded)
-        return self.build_admission_request(
-            method, fields, b"", client, connection.scheme, connection.transport, target
-        )
+        client_ip = connection.client
+        if self.trusted_proxies is not None:
+            client_ip = self.trusted_proxies.client_address(client_ip, headers)
+        return AdmissionRequest(
+            method, headers, b"", client_ip, self.wall_us() / 1e6, self.monotonic_s(),
+            partial(certificate_names, connection.transport), connection.scheme == b"https", target,
+        )  # fmt: skip
 
     def admit(
         self, admission: RouteAdmission, request: AdmissionRequest
     ) -> Verdict | Deferred[Verdict]:
-        """Run the admission checks; return the verdict, or its Deferred if the body is costly."""
+        """Run a route's checks. The result is a Deferred if a helper process validates the body."""
         verdict = admission.admit_without_body_check(request)
         if isinstance(verdict, Rejection):
             return verdict
-        if self._checks is None or admission.check.is_cheap_enough_for_reactor(request):
-            return combine_head_and_body_verdicts(verdict, admission.check.validate(request))
-        producer = verdict.credential or str(client_key(request.client))
-        checked = self._checks.submit(admission.check, request, producer)
-        return checked.addCallback(
-            lambda checked_body: combine_head_and_body_verdicts(verdict, checked_body)
-        )
+        body_check = admission.body_check
+        if self.validation_queue is None or body_check.is_cheap_enough_for_reactor(request):
+            return with_body_check_result(verdict, body_check.validate(request))
+        producer = verdict.producer_name or str(client_key(request.client))
+        checked = self.validation_queue.submit(body_check, request, producer)
+        return checked.addCallback(partial(with_body_check_result, verdict))
 
-    def count_missing_provider_ids(
-        self, path: str, identities: Sequence[tuple[bytes, bytes]]
-    ) -> None:
-        missing = sum(source == NO_PROVIDER_ID for source, _ in identities)
-        self._counters.missing_ids += missing
-        if missing and path not in self._routes_with_missing_ids:
-            self._routes_with_missing_ids.add(path)
+    def count_missing_event_ids(self, route_path: str, event_ids: Sequence[EventId]) -> None:
+        missing = sum(source == NO_PROVIDER_ID for source, _ in event_ids)
+        self.counters.missing_ids += missing
+        if missing and route_path not in self._routes_with_missing_ids:
+            self._routes_with_missing_ids.add(route_path)
             self._log.warn(
                 "a message on route {route} lacks the value that `idempotency` selects, so its retries "
                 "may be stored twice; see crowd_idempotency_missing_total (logged once)",
-                route=path,
+                route=route_path,
             )
 
     def check_before_body(
@@ -155,11 +136,11 @@ class AdmissionRegistry:
         *, expects_continue: bool,
     ) -> Reply | None:  # fmt: skip
         """Return a rejection to send before the body is read, or None."""
-        admission = self._by_route.get(endpoint.removesuffix(PREFIX_ROOT_SUFFIX))
+        admission = self.by_route.get(endpoint.removesuffix(PREFIX_ROOT_SUFFIX))
         if admission is None:
             return None
         length = fields.length or 0 if fields.transfer is None else None
-        request = self.build_bodiless_request(connection, method, fields)
+        request = self.admission_request_from_head(connection, method, fields.forwarded)
         rejection = admission.check_before_body(request, length, expects_continue=expects_continue)
         return None if rejection is None else self.rejection_reply(rejection)
 
@@ -167,15 +148,17 @@ class AdmissionRegistry:
         """Respond to OPTIONS. A CORS preflight uses the policy of the actual request's route."""
         method = preflight_method(headers)
         if method is None:
-            allowed = ", ".join(self._allowed_methods(target)).encode("ascii")
-            return make_reply(NO_CONTENT, ((b"Allow", allowed),), b"")
-        admission = self._checks_for_request(method, target)
+            return allowed_methods_reply(self._allowed_methods(target))
+        admission = self._find_route_checks(method, target)
         if admission is None:
             return problems.problem_reply(problems.NOT_ALLOWED, allow=self._allowed_methods(target))
-        fields = admission.preflight_headers(headers)
-        if isinstance(fields, Rejection):
-            return self.rejection_reply(fields)
-        return make_reply(NO_CONTENT, fields, b"")
+        return self.route_preflight_reply(admission, headers)
+
+    def route_preflight_reply(self, admission: RouteAdmission, headers: Sequence[Header]) -> Reply:
+        cors_headers = admission.preflight_headers(headers)
+        if isinstance(cors_headers, Rejection):
+            return self.rejection_reply(cors_headers)
+        return make_reply(NO_CONTENT, cors_headers, b"")
 
     def cors_headers(
         self, method: bytes, target: bytes, headers: Sequence[Header]
@@ -183,26 +166,24 @@ class AdmissionRegistry:
         """Return the CORS headers for an error response to this request."""
         if not any(name.lower() == b"origin" for name, _ in headers):
             return ()
-        admission = self._checks_for_request(method, target)
+        admission = self._find_route_checks(method, target)
         for other in self._allowed_methods(target) if admission is None else ():
-            admission = admission or self._checks_for_request(other.encode("ascii"), target)
+            admission = admission or self._find_route_checks(other.encode("ascii"), target)
         return () if admission is None else admission.cors_headers(headers)
 
-    def _checks_for_request(self, method: bytes, target: bytes) -> RouteAdmission | None:
-        assert self._url_map is not None, "set_url_map was not called"
-        return self._by_route.get(find_route_path(self._url_map, method, target))
+    def _find_route_checks(self, method: bytes, target: bytes) -> RouteAdmission | None:
+        return self.by_route.get(find_route_path(self.url_map, method, target))
 
     def _allowed_methods(self, target: bytes) -> tuple[str, ...]:
-        assert self._url_map is not None, "set_url_map was not called"
         text = unquote_to_bytes(target.partition(b"?")[0]).decode("utf-8", "replace")
-        adapter = self._url_map.bind("", path_info=text)
+        adapter = self.url_map.bind("", path_info=text)
         allowed = tuple(sorted(adapter.allowed_methods()))
         # Werkzeug lists no methods for a path that has a rule for every method.
         return allowed or (USUAL_METHODS if adapter.test(method="GET") else ())
 
     def rejection_reply(self, rejection: Rejection) -> Reply:
         """Count a rejection and return its error response."""
-        self._counters.by_reason[rejection.reason] += 1
+        self.counters.by_reason[rejection.reason] += 1
         return problems.problem_reply(
             _PROBLEMS[rejection.reason.value],
             rejection.detail,

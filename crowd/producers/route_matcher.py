@@ -26,46 +26,46 @@ _UNDECIDED: Final = "\0"
 """Result in place of an endpoint: a rule that is not in the tree may take precedence."""
 
 
-class _Node:
+class _RuleTreeNode:
     """Node of the URL rule tree: the rules that share a path prefix, with endpoints by method."""
 
     __slots__ = ("ends", "has_complex_rules", "literals", "rest", "variable")
 
     def __init__(self) -> None:
-        self.literals: dict[str, _Node] = {}
-        self.variable: _Node | None = None
+        self.literals: dict[str, _RuleTreeNode] = {}
+        self.variable: _RuleTreeNode | None = None
         self.rest: dict[bytes, str] = {}
         self.has_complex_rules = False
         self.ends: dict[tuple[bytes, str], str] = {}
         """Rules that end here, by method and by their trailing slash ("/" or "")."""
 
-    def find(self, method: bytes, path: str) -> str | None:
-        """Return the endpoint for `path`, the non-empty rest after this node; None if no match."""
+    def find_endpoint(self, method: bytes, path: str) -> str | None:
+        """Return the Klein endpoint name for `path`, the non-empty rest after this node, if any."""
         segment, slash, remainder = path.partition("/")
         child = self.literals.get(segment)
         if child is not None and (
-            found := child.find(method, remainder)
+            found := child.find_endpoint(method, remainder)
             if remainder
-            else child.match_path_end(method, slash)
+            else child.endpoint_ending_here(method, slash)
         ):
             return found
         if self.has_complex_rules:
             return _UNDECIDED
         child = self.variable
         if child is not None and (
-            found := child.find(method, remainder)
+            found := child.find_endpoint(method, remainder)
             if remainder
-            else child.match_path_end(method, slash)
+            else child.endpoint_ending_here(method, slash)
         ):
             return found
         return self.rest.get(method)
 
-    def match_path_end(self, method: bytes, slash: str) -> str | None:
-        """Return the endpoint of a path that ends at this node. `slash` is its final "/" or ""."""
-        found = self.ends.get((method, slash))
+    def endpoint_ending_here(self, method: bytes, trailing_slash: str) -> str | None:
+        """Return the Klein endpoint name for a path with no segments beyond this node, if any."""
+        found = self.ends.get((method, trailing_slash))
         if found is None and self.has_complex_rules:  # a converter may accept an empty segment
             return _UNDECIDED
-        return found or self.ends.get((method, "" if slash else "/"))
+        return found or self.ends.get((method, "" if trailing_slash else "/"))
 
 
 class RouteMatcher:
@@ -73,7 +73,7 @@ class RouteMatcher:
 
     def __init__(self, url_map: Map) -> None:
         self._url_map = url_map
-        self._root = _Node()
+        self._root = _RuleTreeNode()
         rules = list(url_map.iter_rules())
         # These rules make Werkzeug redirect, or match paths that the tree does not model.
         if not any(
@@ -85,12 +85,17 @@ class RouteMatcher:
                 self._add_rule(rule, [method.encode() for method in methods])
 
     def match(self, method: bytes, path: bytes) -> str:
-        """Return a request's endpoint. Raises like `match_request`."""
+        """Return the name of the Klein endpoint (handler) for a request's method and path.
+
+        Raises Werkzeug's 404 or 405 exception, or BadPathError for an ambiguous path.
+        """
         interpretations = possible_path_interpretations(path)
         text = interpretations[0]
         if len(interpretations) == 1 and text[:1] == "/" and "//" not in text and "\n" not in text:
-            root = self._root
-            found = root.match_path_end(method, "/") if text == "/" else root.find(method, text[1:])
+            if text == "/":
+                found = self._root.endpoint_ending_here(method, "/")
+            else:
+                found = self._root.find_endpoint(method, text[1:])
             if found is not None and found is not _UNDECIDED:
                 return found
         return match_request(self._url_map, method, path)
@@ -102,9 +107,9 @@ class RouteMatcher:
         node = self._root
         for position, segment in enumerate(segments, 1):
             if "<" not in segment:
-                node = node.literals.setdefault(segment, _Node())
+                node = node.literals.setdefault(segment, _RuleTreeNode())
             elif _VARIABLE.fullmatch(segment):
-                node.variable = node.variable or _Node()
+                node.variable = node.variable or _RuleTreeNode()
                 node = node.variable
             elif position == len(segments) and not slash and _REST.fullmatch(segment):
                 node.rest = dict.fromkeys(methods, rule.endpoint) | node.rest

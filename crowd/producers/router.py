@@ -38,25 +38,27 @@ if TYPE_CHECKING:
 
 
 class Router:
-    """Dispatcher for the handlers of `app`, which must all be registered. Reactor thread only.
+    """Passes each HTTP request to the Klein handler of its route. Reactor thread only.
+
+    Routes that are added to `app` after the router is built are not supported.
 
     A handler gets only the request. Path variables are not passed, because users name them, and a
     name such as ``endpoint`` would collide with Klein's own parameters.
 
     A handler must call ``request.reply``, now or later. If it raises or its Deferred fails, the
     router sends the error response. `hosts` are lower-case; if empty, any host is accepted. The
-    routes whose paths are in `streamed` get large bodies as a stream.
+    routes whose paths are in `streamed_routes` get large bodies as a stream.
     """
 
     log = Logger()
 
     def __init__(
         self, app: Klein, hosts: Iterable[bytes] = (), admissions: AdmissionRegistry | None = None,
-        replies: Mapping[str, RouteReplies] | None = None, streamed: Collection[str] = (),
+        replies: Mapping[str, RouteReplies] | None = None, streamed_routes: Collection[str] = (),
     ) -> None:  # fmt: skip
-        self._streamed = frozenset(streamed)
+        self._streamed = frozenset(streamed_routes)
         self.streams_body: Callable[[bytes, bytes], bool] | None = (
-            self._should_stream_body if streamed else None
+            self._should_stream_body if streamed_routes else None
         )
         self._hosts = frozenset(hosts)
         self.check_before_body = self._check_before_body if admissions else None
@@ -88,10 +90,8 @@ class Router:
             return problem_reply(UNKNOWN_HOST)
         try:
             self._match(method, target.partition(b"?")[0])
-        except BadPathError as error:
-            return problem_reply(BAD_TARGET, str(error))
-        except HTTPException as error:
-            return reply_for_exception(error)
+        except (BadPathError, HTTPException) as error:
+            return _error_reply(error)
         return None
 
     def _should_stream_body(self, method: bytes, target: bytes) -> bool:
@@ -134,13 +134,16 @@ class Router:
         self._send_error_response(request, failure_value(failure))
 
     def _send_error_response(self, request: Request, error: BaseException) -> None:
-        if isinstance(error, BadPathError):
-            reply = problem_reply(BAD_TARGET, str(error))
-        else:
-            reply = reply_for_exception(error)
+        reply = _error_reply(error)
         if reply.status == 500:
             self.log.failure("internal error in a request handler", failure=Failure(error))  # type: ignore[no-untyped-call]  # Twisted's
         if not request.finished:
             adapt_error = self.adapt_error
             head = request.method, request.uri, request.fields.forwarded
             request.reply(*((reply, ()) if adapt_error is None else adapt_error(*head, reply)))
+
+
+def _error_reply(error: BaseException) -> Reply:
+    if isinstance(error, BadPathError):
+        return problem_reply(BAD_TARGET, str(error))
+    return reply_for_exception(error)

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import enum
 import json
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote_to_bytes
 
@@ -23,6 +25,7 @@ from crowd.http.server.problems import (
 )
 from crowd.http.server.response import Reply, make_reply
 from crowd.producers.admission.verdict import Rejection
+from crowd.producers.replies import NO_STORE, allowed_methods_reply
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -30,43 +33,15 @@ if TYPE_CHECKING:
     from klein import Klein
     from twisted.internet.defer import Deferred
 
-    from crowd.http.server.headers import ClassifiedHeaders, Header
+    from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
+    from crowd.ledger.message_status import MessageStatus
     from crowd.model.message import MessageIds, Position
-    from crowd.producers.admission.checks import RouteAdmission
     from crowd.producers.route_admission import AdmissionRegistry
 
 STATUS_PATH_PREFIX: Final = "/.crowd/messages/"
 _METHODS: Final = ("GET", "HEAD", "OPTIONS")
-_HEADERS: Final = (
-    (b"Content-Type", b"application/json;charset=UTF-8"),
-    (b"Cache-Control", b"no-store"),
-)
-
-
-class ConsumerStatusView(Protocol):
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def state(self) -> str:
-        """``accepted``, ``delivered``, ``retrying``, ``dead`` or ``settled``."""
-
-    @property
-    def attempts(self) -> int:
-        """The number of attempts known to have failed."""
-
-
-class MessageStatusView(Protocol):
-    @property
-    def route(self) -> str: ...
-
-    @property
-    def state(self) -> str:
-        """The worst state among the message's consumers."""
-
-    @property
-    def consumers(self) -> tuple[ConsumerStatusView, ...]: ...
+_HEADERS: Final = ((b"Content-Type", b"application/json;charset=UTF-8"), NO_STORE)
 
 
 class NotFoundReason(enum.Enum):
@@ -80,45 +55,32 @@ class MessageStatusSource(Protocol):
     """Lookup of message status in this node's replicated state."""
 
     @property
-    def ids(self) -> MessageIds: ...
+    def ids(self) -> MessageIds:
+        """The mapping between message ids and positions (sequence numbers)."""
 
-    def find(self, position: Position) -> Deferred[Any]:
-        """Look up a message; the Deferred fires with a `MessageStatusView` or a `NotFoundReason`.
-
-        It fails with RefusedError if the status is unavailable.
-        """
+    def find_status(self, position: Position) -> Deferred[MessageStatus | NotFoundReason]:
+        """Look up a message's delivery status. Fails with RefusedError if it is unavailable."""
 
 
+@dataclass(eq=False)
 class MessageStatusAPI:
     """Handlers for the paths under ``/.crowd``. Reactor thread only.
 
-    `routes` are this node's route paths; messages of other routes are reported as unknown. For
-    routes in `waits`, the response lists the consumers even if the route has no authentication.
+    Messages of routes outside `route_paths` are reported as unknown. For `routes_listing_consumers`,
+    the response lists the consumers even if the route has no authentication.
     """
 
-    def __init__(
-        self,
-        statuses: MessageStatusSource,
-        routes: Container[str],
-        admissions: AdmissionRegistry,
-        waits: Container[str] = (),
-    ) -> None:
-        self._statuses = statuses
-        self._routes = routes
-        self._admissions = admissions
-        self._waits = waits
+    statuses: MessageStatusSource
+    route_paths: Container[str]
+    admissions: AdmissionRegistry
+    routes_listing_consumers: Container[str] = ()
 
     def register_routes(self, app: Klein) -> None:
+        route = partial(app.route, strict_slashes=False)
         for index, rule in enumerate(("/.crowd", "/.crowd/", "/.crowd/<path:rest>")):
-            app.route(rule, endpoint=f".crowd {index}", strict_slashes=False)(
-                self._handle_unknown_path
-            )
-        app.route(
-            f"{STATUS_PATH_PREFIX}<name>",
-            methods=_METHODS,
-            endpoint=".crowd messages",
-            strict_slashes=False,
-        )(self._handle_status_query)
+            route(rule, endpoint=f".crowd {index}")(self._handle_unknown_path)
+        rule = f"{STATUS_PATH_PREFIX}<name>"
+        route(rule, methods=_METHODS, endpoint=".crowd messages")(self._handle_status_query)
 
     def _handle_unknown_path(self, request: Request) -> None:
         if f"/{_split_last_segment(request.uri)[0]}/" == STATUS_PATH_PREFIX:
@@ -127,63 +89,51 @@ class MessageStatusAPI:
             request.reply(problem_reply(NOT_FOUND))
 
     def _handle_status_query(self, request: Request) -> Deferred[None] | None:
-        position = self._parse_message_id(_split_last_segment(request.uri)[1])
-        if isinstance(position, Reply):
-            request.reply(position)
+        try:
+            position = self.statuses.ids.position_for_id(_split_last_segment(request.uri)[1])
+        except ValueError:
+            request.reply(_INVALID_ID)
             return None
-        return self._statuses.find(position).addCallback(
-            lambda found: request.reply(*self._build_response(found, request, position))
+        if position is None:
+            request.reply(_OTHER_CLUSTER)
+            return None
+        return self.statuses.find_status(position).addCallback(
+            lambda status: request.reply(*self._status_reply_and_cors_headers(request, status))
         )
 
-    def _build_response(
-        self, found: MessageStatusView | NotFoundReason, request: Request, position: Position
+    def _status_reply_and_cors_headers(
+        self, request: Request, status: MessageStatus | NotFoundReason
     ) -> tuple[Reply, tuple[Header, ...]]:
-        if isinstance(found, NotFoundReason):
-            return _ABSENT[found], ()
-        if found.route not in self._routes:
+        if isinstance(status, NotFoundReason):
+            return _ABSENT[status], ()
+        if status.route not in self.route_paths:
             return _UNKNOWN_ROUTE, ()
-        fields = request.fields
-        admission = self._admissions.checks_for_route(found.route)
+        headers = request.fields.forwarded
+        admission = self.admissions.by_route.get(status.route)
         if request.method == b"OPTIONS":
-            return self._preflight_reply(admission, fields), ()
-        extra: tuple[Header, ...] = ()
+            if admission is not None and admission.has_cors:
+                return self.admissions.route_preflight_reply(admission, headers), ()
+            return allowed_methods_reply(_METHODS), ()
+        cors_headers: tuple[Header, ...] = ()
         if admission is not None:
-            candidate = self._admissions.build_bodiless_request(
-                request.connection, request.method, fields, request.uri
+            candidate = self.admissions.admission_request_from_head(
+                request.connection, request.method, headers, request.uri
             )
             verdict = admission.admit_status_query(candidate)
             if isinstance(verdict, Rejection):
-                cors = admission.cors_headers(fields.forwarded)
-                return self._admissions.rejection_reply(verdict), cors
-            extra = verdict.response_headers
+                return self.admissions.rejection_reply(verdict), admission.cors_headers(headers)
+            cors_headers = verdict.cors_headers
         is_authenticated = admission is not None and admission.requires_auth
-        with_consumers = is_authenticated or found.route in self._waits
-        name = self._statuses.ids.id_for_position(position)
-        return _status_reply(name, position, found, with_consumers=with_consumers), extra
-
-    def _parse_message_id(self, name: str) -> Position | Reply:
-        try:
-            position = self._statuses.ids.position_for_id(name)
-        except ValueError:
-            return problem_reply(
-                UNKNOWN_MESSAGE,
-                "Invalid message id; expected the 25-character value of a Crowd-Message-Id header",
-            )
-        if position is None:
-            return problem_reply(UNKNOWN_MESSAGE, "The message id belongs to another cluster")
-        return position
-
-    def _preflight_reply(
-        self, admission: RouteAdmission | None, fields: ClassifiedHeaders
-    ) -> Reply:
-        if admission is not None and admission.has_cors:
-            candidate = admission.preflight_headers(fields.forwarded)
-            if not isinstance(candidate, Rejection):
-                return make_reply(204, candidate, b"")
-            return self._admissions.rejection_reply(candidate)
-        return make_reply(204, ((b"Allow", ", ".join(_METHODS).encode("ascii")),), b"")
+        with_consumers = is_authenticated or status.route in self.routes_listing_consumers
+        message_id = self.statuses.ids.id_for_position(status.position)
+        return _status_reply(message_id, status, with_consumers=with_consumers), cors_headers
 
 
+_INVALID_ID: Final = problem_reply(
+    UNKNOWN_MESSAGE,
+    "Invalid message id; expected the 25-character value of a Crowd-Message-Id header",
+)
+_OTHER_CLUSTER: Final = problem_reply(UNKNOWN_MESSAGE, "The message id belongs to another cluster")
 _UNKNOWN_ROUTE: Final = problem_reply(
     UNKNOWN_MESSAGE, "The message's route is not configured on this node"
 )
@@ -195,10 +145,12 @@ _ABSENT: Final = {
 }
 
 
-def _status_reply(
-    name: str, position: Position, status: MessageStatusView, *, with_consumers: bool
-) -> Reply:
-    document: dict[str, Any] = {"id": name, "position": position, "state": status.state}
+def _status_reply(message_id: str, status: MessageStatus, *, with_consumers: bool) -> Reply:
+    document: dict[str, Any] = {
+        "id": message_id,
+        "position": status.position,
+        "state": status.state,
+    }
     if with_consumers:
         document["consumers"] = [
             {"name": each.name, "state": each.state}

@@ -6,16 +6,13 @@ It is started by ``crowd.producers.validation_queue``, and serves one request at
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from crowd.producers.admission.body_check import BodyCheck, BodyCheckSettings
-from crowd.producers.admission.verdict import AdmissionRequest, Header, Rejection
+from crowd.producers.admission.verdict import AdmissionRequest, EventId, Header, Rejection
 from crowd.sockets.child_main import describe_internal_error, run_helper_process
-
-if TYPE_CHECKING:
-    from crowd.producers.admission.body_check import CheckedBody
 
 NICE: Final = 5
 """Lower priority, so that the reactor's process runs first when all cores are busy."""
@@ -29,10 +26,10 @@ settings of an evicted check.
 class BodyToCheck(msgspec.Struct, frozen=True, array_like=True):
     """Request to the helper process to validate one body.
 
-    `check` is the number of the compiled check; `settings` defines a check that is not cached.
+    `check_id` identifies the compiled check; `settings` defines a check that is not cached.
     """
 
-    check: int
+    check_id: int
     settings: BodyCheckSettings | None
     method: bytes
     headers: list[Header]
@@ -41,7 +38,7 @@ class BodyToCheck(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BodyCheckResult(msgspec.Struct, frozen=True, array_like=True):
-    """Validation result: a rejection, or a bulk body's elements and its messages' identities.
+    """Validation result: a rejection, or a bulk body's elements and its messages' event ids.
 
     `internal_error` describes an internal error in the helper process.
     """
@@ -49,23 +46,12 @@ class BodyCheckResult(msgspec.Struct, frozen=True, array_like=True):
     rejection: Rejection | None = None
     bodies: list[bytes] | None = None
     content_type: bytes = b""
-    events: tuple[tuple[bytes, bytes], ...] = ()
+    event_ids: tuple[EventId, ...] = ()
     internal_error: str = ""
 
 
-def encode_body_check_result(found: CheckedBody | Rejection) -> BodyCheckResult:
-    """Convert the result of a check to its wire message."""
-    if isinstance(found, Rejection):
-        return BodyCheckResult(found)
-    events = tuple(found.events)
-    if found.elements is None:
-        return BodyCheckResult(events=events)
-    bodies = [bytes(body) for body in found.elements.bodies]
-    return BodyCheckResult(None, bodies, found.elements.content_type, events)
-
-
 class BodyValidator:
-    """Request handler of the helper process, which caches compiled checks by number."""
+    """Validates request bodies in the helper process, and caches the routes' compiled checks."""
 
     def __init__(self) -> None:
         self._checks: dict[int, BodyCheck] = {}
@@ -77,11 +63,18 @@ class BodyValidator:
             if request.settings is not None:
                 if len(checks) == CACHED_MAX:
                     del checks[next(iter(checks))]
-                checks[request.check] = BodyCheck(request.settings)
+                checks[request.check_id] = BodyCheck(request.settings)
             candidate = AdmissionRequest(
                 request.method, request.headers, request.body, b"", 0.0, 0.0, target=request.target
             )
-            return encode_body_check_result(checks[request.check].validate(candidate))
+            checked = checks[request.check_id].validate(candidate)
+            if isinstance(checked, Rejection):
+                return BodyCheckResult(checked)
+            event_ids, elements = tuple(checked.event_ids), checked.elements
+            if elements is None:
+                return BodyCheckResult(event_ids=event_ids)
+            bodies = [bytes(body) for body in elements.bodies]
+            return BodyCheckResult(None, bodies, elements.content_type, event_ids)
         except (Exception, MemoryError) as error:  # noqa: BLE001 - the parent logs it
             return BodyCheckResult(internal_error=describe_internal_error(error))
 

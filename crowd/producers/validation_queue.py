@@ -2,9 +2,9 @@
 
 Validating a 16 MiB body takes over a second, and a few KB of gzip can expand to that size. This
 would stall the reactor, and a thread would not help because it would hold the GIL. Bodies are
-therefore sent to ``crowd.producers.validation_process``, which is started on first use. They are validated one
-at a time, round-robin by producer, and rejected if they wait too long. The checks themselves are in
-``crowd.producers.admission``.
+therefore sent to ``crowd.producers.validation_process``, which is started on first use. They are
+validated one at a time, round-robin by producer, and rejected if they wait too long. The checks
+themselves are in ``crowd.producers.admission``.
 
 Queued bodies count against `limits.in_flight`, which limits the size of the queue.
 """
@@ -56,20 +56,19 @@ class _BodyValidationJob(NamedTuple):
 class ValidationQueue:
     """Queue of large bodies that await validation. Reactor thread only.
 
-    `start` spawns the helper process, connects a `HelperProcessConnection` to it, and returns a function that
+    `spawn_helper` starts the helper process on the given connection, and returns a function that
     kills it. It raises OSError if the process cannot be started.
     """
 
     _log = Logger()
 
     def __init__(
-        self, clock: Clock, start: Callable[[HelperProcessConnection], Callable[[], None]]
+        self, clock: Clock, spawn_helper: Callable[[HelperProcessConnection], Callable[[], None]]
     ) -> None:
         self._clock = clock
-        self._start = start
-        self._waiting: dict[
-            str, deque[_BodyValidationJob]
-        ] = {}  # by producer, in round-robin order
+        self._spawn_helper = spawn_helper
+        # By producer, in round-robin order.
+        self._waiting: dict[str, deque[_BodyValidationJob]] = {}
         self._in_flight: _BodyValidationJob | None = None
         self._timeout: Timer | None = None
         self._connection: HelperProcessConnection | None = None
@@ -79,17 +78,20 @@ class ValidationQueue:
         self._last_number = 0
 
     def submit(
-        self, check: BodyCheck, request: AdmissionRequest, producer: str
+        self, body_check: BodyCheck, request: AdmissionRequest, producer_id: str
     ) -> Deferred[CheckedBody | Rejection]:
-        """Queue a body check. The Deferred fails with RefusedError on timeout or error."""
+        """Queue a request's body for validation, behind earlier bodies of the same producer.
+
+        The Deferred fails with RefusedError on timeout or error.
+        """
         done: Deferred[CheckedBody | Rejection] = Deferred()
-        job = _BodyValidationJob(check, request, self._clock.seconds() + WAIT_S, done)
-        self._waiting.setdefault(producer, deque()).append(job)
+        job = _BodyValidationJob(body_check, request, self._clock.seconds() + WAIT_S, done)
+        self._waiting.setdefault(producer_id, deque()).append(job)
         self._start_next_job()
         return done
 
     def _start_next_job(self) -> None:
-        """Start the next producer's oldest job, unless a job is in flight."""
+        """If the helper process is idle, send it a queued body. Producers take turns."""
         while self._waiting and self._in_flight is None:
             producer, jobs = next(iter(self._waiting.items()))
             del self._waiting[producer]
@@ -107,7 +109,7 @@ class ValidationQueue:
                 self._on_result, self._on_helper_process_lost, BodyCheckResult
             )
             try:
-                self._kill_helper = self._start(connection)
+                self._kill_helper = self._spawn_helper(connection)
             except OSError as error:
                 self._log.error(
                     "cannot start the body validation process: {error}", error=str(error)
@@ -165,4 +167,4 @@ def _decode_body_check_result(result: BodyCheckResult) -> CheckedBody:
     elements = None
     if result.bodies is not None:
         elements = BulkElements([msgspec.Raw(body) for body in result.bodies], result.content_type)
-    return CheckedBody(elements, result.events)
+    return CheckedBody(elements, result.event_ids)

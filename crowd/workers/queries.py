@@ -1,6 +1,6 @@
 """A worker's client for message status queries and for waiting on consumer responses.
 
-Implements `MessageStatusSource` and `ConsumerResponseSource` of `crowd.producers` by forwarding to
+Implements `MessageStatusSource` and `DeliveryResultSource` of `crowd.producers` by forwarding to
 the engine process. Used in the reactor thread only.
 """
 
@@ -50,7 +50,7 @@ class EngineQueryClient:
 
     # --- Calls from request handlers ---
 
-    def find(self, position: Position) -> Deferred[MessageStatus | NotFoundReason]:
+    def find_status(self, position: Position) -> Deferred[MessageStatus | NotFoundReason]:
         """Fire with a message's status; fail with a RefusedError if overloaded or disconnected.
 
         The position comes from a client-supplied id. One that is out of range cannot be encoded in

@@ -22,7 +22,8 @@ from twisted.logger import Logger
 
 from crowd.http.server.listener import set_zero_listen_backlog
 from crowd.model.backoff import exponential_delay_s
-from crowd.producers.ingress import DRAIN_S, IngressBackend, RouterBuilder
+from crowd.producers.ingress import DRAIN_S, IngressBackend, ReadinessCheck, RouterBuilder
+from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.workers.wire import Drain, RenewTLSFiles, build_configure_frame
 from crowd.workers.worker_handle import WorkerHandle, counter_samples, sum_metric_samples
 
@@ -111,7 +112,8 @@ class WorkerSupervisor(Service):
         """
         self._name = name
         self._tls = tls
-        self._routes = RouterBuilder(clock, _NO_DEPENDENCIES, 1, name)
+        self._upstreams = UpstreamRegistry(clock, 1, name)
+        self._routes = RouterBuilder(_NO_DEPENDENCIES, self._upstreams)
         self._configure_frame = self._build_configure_frame(configuration)
         self.listening: Deferred[Any] = Deferred()
         self.draining = False
@@ -154,13 +156,14 @@ class WorkerSupervisor(Service):
             sums["crowd_worker_in_flight_bytes" + label] = slot.worker.in_flight_bytes
         return sums
 
-    def readiness_checks(self) -> list[tuple[str, bool, str]]:
+    def readiness_checks(self) -> list[ReadinessCheck]:
         """Return the ``/readyz`` check, which passes if at least one worker is ready."""
         # A node with only pass-through routes has none in the log that a worker could be waiting for.
         stores = bool(self._configuration.routes)
         workers = [slot.worker for slot in self._slots]
         ready = sum(worker.accepts_messages if stores else worker.ready for worker in workers)
-        return [("workers", ready > 0 or self.draining, f"{ready} of {len(self._slots)}")]
+        description = f"{ready} of {len(self._slots)}"
+        return [ReadinessCheck("workers", ready > 0 or self.draining, description)]
 
     def worker_statuses(self) -> list[dict[str, Any]]:
         """Return each worker's status for ``/api/status``."""
@@ -211,7 +214,7 @@ class WorkerSupervisor(Service):
     def _build_configure_frame(self, configuration: Configuration) -> Configure:
         """Build the `Configure` frame; raise ConfigurationError if workers could not use it."""
         self._routes.build_router(configuration)
-        self._routes.upstreams.close_unused_upstreams(())
+        self._upstreams.close_unused_upstreams(())
         files = {} if self._tls is None else self._tls.contents
         return build_configure_frame(configuration, configuration.node.workers, self._name, files)
 

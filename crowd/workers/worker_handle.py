@@ -42,10 +42,11 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.response_waiters import WaitResult
+    from crowd.ledger.message_status import MessageStatus
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
-    from crowd.producers.status_api import MessageStatusSource, MessageStatusView
-    from crowd.producers.wait_for_response import ConsumerResponseSource
+    from crowd.producers.status_api import MessageStatusSource
+    from crowd.producers.wait_for_response import DeliveryResultSource
     from crowd.replica.proposal import AcceptResult, Submission
     from crowd.workers.ipc import WorkerLink
     from crowd.workers.wire import EngineState, MetricSamples, ToWorker
@@ -64,7 +65,7 @@ class EngineServices(NamedTuple):
 
     accept_many: Callable[[Iterable[Submission], float], None]
     statuses: MessageStatusSource
-    waits: ConsumerResponseSource
+    waits: DeliveryResultSource
 
 
 class _PendingWorkerBatch(msgspec.Struct, eq=False):
@@ -255,7 +256,7 @@ class WorkerHandle:
     def _respond_to_status_query(self, query: FindMessage) -> None:
         """Respond to a status query. The local ledger lookup cannot fail."""
 
-        def respond(found: MessageStatusView | NotFoundReason) -> None:
+        def respond(found: MessageStatus | NotFoundReason) -> None:
             if isinstance(found, NotFoundReason):
                 self.send_frame(MessageStatusResponse(query.number, None, found.value, ()))
                 return
@@ -264,7 +265,7 @@ class WorkerHandle:
                 MessageStatusResponse(query.number, found.route, found.state, consumers)
             )
 
-        self._engine.statuses.find(query.position).addCallback(respond)
+        self._engine.statuses.find_status(query.position).addCallback(respond)
 
     def _start_consumer_result_wait(self, wait: AwaitConsumer) -> None:
         def respond(outcome: WaitResult | None) -> None:

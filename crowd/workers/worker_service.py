@@ -166,7 +166,7 @@ class WorkerService:
             self._endpoints,
             frame.via_name,
             tls,
-            share=frame.workers,
+            process_count=frame.workers,
         )
 
     def _start_ingress(self) -> None:

@@ -33,6 +33,7 @@ from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.response_waits import ConsumerResponseWaits
 from crowd.producers.ingress import IngressBackend, RouterBuilder, per_process_limits
 from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter
+from crowd.producers.proxy.upstream import UpstreamRegistry
 from tests.bench.batching import Stage
 from tests.bench.traffic import Traffic, response
 from tests.unit.replica.cluster import Cluster
@@ -164,7 +165,7 @@ class Workload:
         waits = ConsumerResponseWaits(clock, engine, dispatcher.awaited)
         behind = IngressBackend(LocalMessageLog(engine), LocalMessageLog(engine), waits)
         slots = PassThroughConnectionLimiter(1024, 1024)
-        router = RouterBuilder(clock, behind, 1024, b"node", slots=slots).build_router(
+        router = RouterBuilder(behind, UpstreamRegistry(clock, 1024, b"node"), slots).build_router(
             configuration
         )
         return HTTPChannelFactory(clock, router, per_process_limits(configuration), lambda: 0)

@@ -11,21 +11,24 @@ import random
 
 import msgspec
 
-from crowd.producers.wait_for_response import SynchronousWrites
+from crowd.producers.wait_for_response import ConsumerResponseRelay
 
 ROUTE = "/orders"
 WAIT_S = 3.0
 NOT_IDEMPOTENT = ("idempotent", "false")
 
 
-class Marking(SynchronousWrites):
+class Marking(ConsumerResponseRelay):
     """Marks the messages of `ROUTE`, and leaves the wait itself to the simulated producer."""
 
     def __init__(self, waits, clock):
         super().__init__(waits, {ROUTE: WAIT_S}, clock, upstream_routes=(ROUTE,))
 
-    def wait_for_consumer(self, wait, position, request, producer):
-        return None
+    def plan_wait(self, *args, **kwargs):
+        wait, headers = super().plan_wait(*args, **kwargs)
+        if wait is not None:
+            wait.consumer = None
+        return wait, headers
 
 
 def in_front(definition, plan):

@@ -13,11 +13,11 @@ FAILOVER = "tests/unit/delivery/test_scenarios.py::test_scenario[oldest-first-af
 FRONT = (
     Mutation(
         "keys of all clients", "a key belongs to one client of the API", "crowd/producers/api.py",
-        "if identity else verdict.credential", "if False else verdict.credential", profile="front",
+        "if identity else producer", "if False else producer", profile="front",
     ),
     Mutation(
         "keys of all sessions", "cookies count where the response is returned",
-        "crowd/producers/api.py", "with_cookies=gets_response", "with_cookies=False", profile="front",
+        "crowd/producers/api.py", "with_cookies=may_relay_response", "with_cookies=False", profile="front",
     ),
     Mutation(
         "a rejection is a delivery", "a rejection that the client receives is logged", PIPELINE,

@@ -18,12 +18,12 @@ KEYED = (
     # --- Key scope and digests --------------------------------------------------------------------
     Mutation(
         "keys ignore the credential", "an idempotency key is scoped to its credential", NAMED,
-        "_key_digest_prefix(path, credential)", '_key_digest_prefix(path, "")',
+        "_encode_route_and_scope(route_path, scope)", '_encode_route_and_scope(route_path, "")',
         profile="keys",
     ),
     Mutation(
         "keys ignore the route", "an idempotency key is scoped to its route", NAMED,
-        "_key_digest_prefix(path, credential)", '_key_digest_prefix("", credential)',
+        "_encode_route_and_scope(route_path, scope)", '_encode_route_and_scope("", scope)',
         profile="keys",
     ),
     Mutation(
@@ -33,13 +33,13 @@ KEYED = (
     ),
     Mutation(
         "request digest omits the target", "a different target is a different request", NAMED,
-        "if count else (method, target)))",
-        "if count else (method,)))",
+        "if bulk_count else (method, target)))",
+        "if bulk_count else (method,)))",
         profile="keys",
     ),
     Mutation(
         "event key omits the source", "two event sources may use the same id", NAMED,
-        "pack((path, credential, source, event))", "pack((path, credential, event))",
+        "pack((route_path, scope, event_source, event_id))", "pack((route_path, scope, event_id))",
         profile="keys",
     ),
     # --- Provider ids -----------------------------------------------------------------------------
@@ -55,7 +55,7 @@ KEYED = (
     ),
     Mutation(
         "provider id ignores the producer", "two producers may use the same id", NAMED,
-        "pack((path, credential, source, event))", "pack((path, source, event))",
+        "pack((route_path, scope, event_source, event_id))", "pack((route_path, event_source, event_id))",
         profile="ids",
     ),
     Mutation(
@@ -77,13 +77,13 @@ KEYED = (
     Mutation(
         "bulk messages without an id share a key", "a bulk message without the id is stored",
         "crowd/producers/bulk_request.py",
-        "            if event\n", "",
+        "        if event_id\n", "",
         profile="ids",
     ),
     Mutation(
         "Idempotency-Key overrides the provider id", "a provider's retry is never a conflict",
         "crowd/producers/api.py",
-        "fields.idempotency and not verdict.events", "fields.idempotency",
+        "fields.idempotency and not verdict.event_ids", "fields.idempotency",
         profile="ids",
     ),
     # --- Deduplication ----------------------------------------------------------------------------
@@ -259,7 +259,7 @@ KEYED = (
     Mutation(
         "bulk key covers one message", "a key covers all messages of a bulk request",
         "crowd/producers/api.py",
-        "pack_idempotency_key_record(0, digests, len(stored))", "pack_idempotency_key_record(0, digests)",
+        "pack_idempotency_key_record(0, digests, len(messages))", "pack_idempotency_key_record(0, digests)",
         profile="keys",
     ),
     Mutation(
@@ -354,7 +354,7 @@ KEYED = (
     Mutation(
         "wrong id in the bulk response", "the response header has the first message's id",
         "crowd/producers/bulk_request.py",
-        "    if group.replayed and group.replayed[0][0] == 0:\n", "    if False:\n",
+        "    if result.replayed and result.replayed[0][0] == 0:\n", "    if False:\n",
         profile="keys",
     ),
 )  # fmt: skip

@@ -31,10 +31,15 @@ KEY_BODY_BYTES_MAX: Final = 64 * 1024
 
 _AUTHORIZATION: Final = b"authorization"
 
+_UserAndKey = tuple[str | None, bytes]
+"""A presented API key. Only Basic authentication has a user name."""
+
 
 class ApiKeyAuthenticator:
+    """Verifier of API keys. `sources` (``key_from``) lists where a request may carry its key."""
+
     def __init__(self, policies: Iterable[ApiKeyPolicy], sources: Sequence[str]) -> None:
-        self._names = {
+        self._producer_by_digest = {
             bytes.fromhex(each): policy.name for policy in policies for each in policy.sha256
         }
         self._bearer = "bearer" in sources
@@ -76,7 +81,7 @@ class ApiKeyAuthenticator:
         if len(presented) != 1:
             return self._several if presented else self._missing
         header, (user, key) = presented[0]
-        name = self._names.get(sha256(key).digest()) if key else None
+        name = self._producer_by_digest.get(sha256(key).digest()) if key else None
         if name is None or user not in (None, name):
             return self._unknown
         forwarded = headers.copy()
@@ -93,30 +98,32 @@ class ApiKeyAuthenticator:
         rejection = self._missing
         for selector in self.selectors:
             if selector.reads_body and len(request.body) > KEY_BODY_BYTES_MAX:
-                rejection = self._unreadable(f"the body exceeds {KEY_BODY_BYTES_MAX:,} bytes")
+                rejection = self._unreadable_key_rejection(
+                    f"the body exceeds {KEY_BODY_BYTES_MAX:,} bytes"
+                )
                 continue
             try:
                 key = view.select_text(selector)
             except UnreadableBodyError as error:
-                rejection = self._unreadable(str(error))
+                rejection = self._unreadable_key_rejection(str(error))
                 continue
             if key:
-                name = self._names.get(sha256(key.encode()).digest())
-                return (
-                    self._unknown if name is None else AuthenticatedProducer(name, request.headers)
-                )
+                name = self._producer_by_digest.get(sha256(key.encode()).digest())
+                if name is None:
+                    return self._unknown
+                return AuthenticatedProducer(name, request.headers)
         return rejection
 
-    def _unreadable(self, reason: str) -> Rejection:
+    def _unreadable_key_rejection(self, reason: str) -> Rejection:
         detail = f"The API key cannot be read, because {reason}"
         return Rejection(RejectionReason.NO_CREDENTIAL, detail, self._missing.headers, absent=True)
 
-    def _parse_key_header(self, header: bytes, value: bytes) -> tuple[str | None, bytes] | None:
-        """Return the user (Basic only) and key in a header, or None if it is not a key header."""
-        header = header.lower()
-        if header not in self._key_headers:
+    def _parse_key_header(self, name: bytes, value: bytes) -> _UserAndKey | None:
+        """Return the API key in a request header, or None if that header does not carry one."""
+        name = name.lower()
+        if name not in self._key_headers:
             return None
-        if header != _AUTHORIZATION:
+        if name != _AUTHORIZATION:
             return None, value
         scheme, _, rest = value.partition(b" ")
         scheme = scheme.lower()
@@ -146,10 +153,10 @@ def _decode_basic_credentials(encoded: bytes) -> tuple[str, bytes]:
     return (user.decode("ascii", "replace"), key) if colon else ("", b"")
 
 
-def _www_authenticate_headers(sources: Sequence[str]) -> tuple[Header, ...]:
+def _www_authenticate_headers(key_sources: Sequence[str]) -> tuple[Header, ...]:
     """Return the WWW-Authenticate headers that a 401 requires (RFC 9110 section 11.6.1)."""
     schemes = {"basic": b'Basic realm="crowd", charset="UTF-8"', "bearer": b'Bearer realm="crowd"'}
-    named = [schemes[each] for each in sources if each in schemes]
+    named = [schemes[each] for each in key_sources if each in schemes]
     # No scheme is registered for a key in a custom header; Bearer is the closest.
     return tuple((b"WWW-Authenticate", each) for each in named or [schemes["bearer"]])
 

@@ -21,7 +21,7 @@ from crowd.model.cloudevent import BATCH_MEDIA_TYPE, EVENT_MEDIA_TYPE
 from crowd.producers.admission.content import decompress_body, invalid_json_rejection
 from crowd.producers.admission.json_check import (
     NotJsonError,
-    encoding_error,
+    invalid_unicode_error,
     syntax_error,
     too_deep_message,
 )
@@ -65,48 +65,44 @@ class MalformedBulkError(NotJsonError):
 class TooManyElementsError(Exception): ...
 
 
-class BulkSplitter:
-    def __init__(self, bytes_max: int) -> None:
-        """Limit decompressed bodies to `bytes_max`."""
-        self._bytes_max = bytes_max
+def split_bulk_body(
+    request: AdmissionRequest, decoded_bytes_max: int
+) -> BulkElements | Rejection | None:
+    """Split a request's body into messages; return None if it is a single message.
 
-    def split(self, request: AdmissionRequest) -> BulkElements | Rejection | None:
-        """Return the request's elements, a rejection, or None if it is a single message.
-
-        Unless it is a CloudEvents batch, a request with a ``ce-specversion`` header is a single
-        event whose body is the event's data.
-        """
-        media = request.media_type()
-        if media not in BULK_MEDIA_TYPES or (
-            media != BATCH_MEDIA_TYPE and request.header_values(b"ce-specversion")
-        ):
-            return None
-        body = decompress_body(request, self._bytes_max)
-        if isinstance(body, Rejection):
-            return body
-        if media == JSON and not _ARRAY.match(body):
-            return None
-        bodies = _split_by_media_type(media, body)
-        if isinstance(bodies, Rejection):
-            return bodies
-        return BulkElements(bodies, EVENT_MEDIA_TYPE if media == BATCH_MEDIA_TYPE else JSON)
+    Unless it is a CloudEvents batch, a request with a ``ce-specversion`` header is a single event
+    whose body is the event's data.
+    """
+    media = request.media_type()
+    if media not in BULK_MEDIA_TYPES or (
+        media != BATCH_MEDIA_TYPE and request.header_values(b"ce-specversion")
+    ):
+        return None
+    body = decompress_body(request, decoded_bytes_max)
+    if isinstance(body, Rejection):
+        return body
+    if media == JSON and not _ARRAY.match(body):
+        return None
+    bodies = _split_by_media_type(media, body)
+    if isinstance(bodies, Rejection):
+        return bodies
+    return BulkElements(bodies, EVENT_MEDIA_TYPE if media == BATCH_MEDIA_TYPE else JSON)
 
 
-def _split_by_media_type(media: bytes, body: bytes) -> Sequence[Raw] | Rejection:
+def _split_by_media_type(media_type: bytes, body: bytes) -> Sequence[Raw] | Rejection:
     if len(body) > BYTES_MAX:
         detail = f"The limit is {BYTES_MAX:,} bytes; split the bulk request"
         return Rejection(RejectionReason.BODY, detail)
-    if media == BATCH_MEDIA_TYPE and not _ARRAY.match(body):
+    if media_type == BATCH_MEDIA_TYPE and not _ARRAY.match(body):
         detail = "A CloudEvents batch must be a JSON array"
         return Rejection(RejectionReason.MALFORMED, detail)
     try:
-        bodies = split_lines(body) if media in _NDJSON_TYPES else split_array(body)
+        bodies = split_lines(body) if media_type in _NDJSON_TYPES else split_array(body)
     except TooManyElementsError:
         detail = f"The limit is {ELEMENTS_MAX:,} messages; split the bulk request"
         return Rejection(RejectionReason.BODY, detail)
     except MalformedBulkError as error:
-        facts = () if error.index is None else (("index", error.index),)
-        return invalid_json_rejection(error, body, facts)
+        return invalid_json_rejection(error, body, error.index)
     return bodies or Rejection(RejectionReason.MALFORMED, "The bulk request contains no messages")
 
 
@@ -137,26 +133,29 @@ def _parse_lines(lines: Sequence[bytes]) -> Sequence[Raw]:
     for line in lines:
         value = line.strip(_SPACE)
         if value:
-            at = start + len(line) - len(line.lstrip(_SPACE))
-            found.append(_parse_line(value, at, len(found)))
+            line_offset = start + len(line) - len(line.lstrip(_SPACE))
+            found.append(_parse_line(value, line_offset, len(found)))
         start += len(line) + 1
     return found
 
 
-def _parse_line(line: bytes, at: int, index: int) -> Raw:
-    """Return the single JSON value in `line`, which starts at offset `at` of the body."""
+def _parse_line(line: bytes, offset_in_body: int, element_index: int) -> Raw:
+    """Return the single JSON value in one line of NDJSON, or raise MalformedBulkError."""
     try:
         values = _decode_lines(line)
         line.decode("utf-8")
     except RecursionError:
-        raise MalformedBulkError(too_deep_message(_REPORTED_DEPTH), at, index) from None
+        error = NotJsonError(too_deep_message(_REPORTED_DEPTH), 0)
     except UnicodeDecodeError:
-        raise _json_error_with_location(encoding_error(line), at, index) from None
-    except msgspec.MsgspecError as error:
-        raise _json_error_with_location(syntax_error(str(error), line), at, index) from None
-    if len(values) != 1:
-        raise MalformedBulkError("a line has more than one JSON value", at, index)
-    return values[0]
+        error = invalid_unicode_error(line)
+    except msgspec.MsgspecError as decode_error:
+        error = syntax_error(str(decode_error), line)
+    else:
+        if len(values) == 1:
+            return values[0]
+        error = NotJsonError("a line has more than one JSON value", 0)
+    offset = None if error.offset is None else offset_in_body + error.offset
+    raise MalformedBulkError(error.reason, offset, element_index)
 
 
 def split_array(body: bytes) -> Sequence[Raw]:
@@ -166,27 +165,18 @@ def split_array(body: bytes) -> Sequence[Raw]:
         if not body.isascii():
             body.decode("utf-8")
     except RecursionError:
-        index = _element_index_at(body, len(body))
-        raise MalformedBulkError(too_deep_message(_REPORTED_DEPTH), None, index) from None
+        error, valid_bytes = NotJsonError(too_deep_message(_REPORTED_DEPTH)), len(body)
     except UnicodeDecodeError:
-        error = encoding_error(body)
-        raise _json_error_with_location(
-            error, 0, _element_index_at(body, error.offset or 0)
-        ) from None
+        error = invalid_unicode_error(body)
+        valid_bytes = error.offset or 0
     except msgspec.MsgspecError as decode_error:
         error = syntax_error(str(decode_error), body)
-        index = _element_index_at(body, len(body) if error.offset is None else error.offset)
-        raise _json_error_with_location(error, 0, index) from None
-    if len(values) > ELEMENTS_MAX:
-        raise TooManyElementsError
-    return values
-
-
-def _json_error_with_location(
-    error: NotJsonError, at: int, index: int | None
-) -> MalformedBulkError:
-    offset = None if error.offset is None else at + error.offset
-    return MalformedBulkError(error.reason, offset, index)
+        valid_bytes = len(body) if error.offset is None else error.offset
+    else:
+        if len(values) > ELEMENTS_MAX:
+            raise TooManyElementsError
+        return values
+    raise MalformedBulkError(error.reason, error.offset, _element_index_at(body, valid_bytes))
 
 
 def _element_index_at(body: bytes, offset: int) -> int | None:
@@ -212,7 +202,7 @@ def _element_index_at(body: bytes, offset: int) -> int | None:
     raise TooManyElementsError
 
 
-def _skip_spaces(text: str, at: int) -> int:
-    found = _SPACES.match(text, at)
+def _skip_spaces(text: str, offset: int) -> int:
+    found = _SPACES.match(text, offset)
     assert found is not None, "the whitespace pattern must match at any offset"
     return found.end()

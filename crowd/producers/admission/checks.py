@@ -5,7 +5,9 @@ The order is: rate limit by address, CORS, authentication, rate limit by produce
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from crowd.producers.admission.api_keys import ApiKeyAuthenticator
 from crowd.producers.admission.body_check import BodyCheck, body_check_settings
@@ -15,7 +17,6 @@ from crowd.producers.admission.cors import CorsChecker
 from crowd.producers.admission.rate_limit import ProducerRateLimiter, client_key
 from crowd.producers.admission.signatures import SignatureAuthenticator
 from crowd.producers.admission.verdict import (
-    AdmissionRequest,
     Admitted,
     AuthenticatedProducer,
     Rejection,
@@ -26,45 +27,41 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.config.policy import AdmissionPolicy
+    from crowd.delivery.secrets import Keyring
     from crowd.producers.admission.body_check import CheckedBody
-    from crowd.producers.admission.signatures import VerifierSource
-    from crowd.producers.admission.verdict import Header, Verdict
+    from crowd.producers.admission.signatures import SignatureVerifier
+    from crowd.producers.admission.verdict import AdmissionRequest, Header, Verdict
 
 EARLY_BYTES: Final = 16 * 1024
 """Larger requests are checked before the body is read. Smaller ones are checked afterwards,
 which keeps the connection open after a rejection.
 """
 
+ProducerAuthenticator = ApiKeyAuthenticator | CertificateAuthenticator | SignatureAuthenticator
 
 _NO_BROWSERS: Final = Rejection(RejectionReason.FOREIGN_PAGE, "CORS is not enabled on this route")
-
-
 _NO_STATUS_AUTH: Final = Rejection(
     RejectionReason.SIGNATURE,
     "Status queries are not available on a route that authenticates only by signature",
 )
 
 
-class ProducerAuthenticator(Protocol):
-    """One authentication method: API keys, client certificates or signatures."""
-
-    def authenticate(self, request: AdmissionRequest) -> AuthenticatedProducer | Rejection: ...
-
-
 class RouteAdmission:
-    """The admission checks of one route.
+    """The checks that a request to one route must pass before it is stored or proxied.
 
     A request with a body of at most `early_check_bytes` needs no check before its body has arrived.
     The constructor raises ValueError for an invalid policy.
     """
 
-    def __init__(self, policy: AdmissionPolicy, secrets: VerifierSource | None = None) -> None:
+    def __init__(
+        self, policy: AdmissionPolicy, secrets: Keyring[SignatureVerifier] | None = None
+    ) -> None:
         self._requires_any = policy.require == "any"
         self._keys = ApiKeyAuthenticator(policy.keys, policy.key_from) if policy.keys else None
         self.query_key_names = frozenset() if self._keys is None else self._keys.query_names
         self._cors = CorsChecker(policy.cors, policy.methods) if policy.cors else None
-        self.check = BodyCheck(body_check_settings(policy))
-        self._content = self.check.content
+        self.body_check = BodyCheck(body_check_settings(policy))
+        self._content = self.body_check.content
         self._rate = ProducerRateLimiter(policy.rate) if policy.rate else None
         route_bytes_max = policy.content.body_bytes_max if policy.content else EARLY_BYTES
         self.early_check_bytes = min(EARLY_BYTES, route_bytes_max)
@@ -86,29 +83,23 @@ class RouteAdmission:
         others = (self._cors, self._content, self._rate, certificates, signatures)
         checks_body = policy.many or policy.idempotency != "header"
         has_other_checks = checks_body or any(each is not None for each in others)
+        self.requires_auth = bool(self._authenticators)
+        self.has_cors = self._cors is not None
         self._only_keys = None if has_other_checks else self._keys
 
     def admit(self, request: AdmissionRequest) -> Verdict:
-        identity = self.admit_without_body_check(request)
-        if isinstance(identity, Rejection):
-            return identity
-        return combine_head_and_body_verdicts(identity, self.check.validate(request))
+        """Run all checks synchronously, however large the body is."""
+        verdict = self.admit_without_body_check(request)
+        if isinstance(verdict, Rejection):
+            return verdict
+        return with_body_check_result(verdict, self.body_check.validate(request))
 
     def admit_without_body_check(self, request: AdmissionRequest) -> Verdict:
-        early = self._rate_limit_by_address(request)
-        if early is not None:
-            return early
-        cors_headers = self._check_origin(request)
-        if isinstance(cors_headers, Rejection):
-            return cors_headers
-        identity = self._authenticate(request, self._authenticators)
-        if isinstance(identity, Rejection):
-            return identity
-        rejection = self._rate_limit_by_producer(request, identity.name)
-        if rejection is None and self._content is not None:
-            rejection = self._content.check_size_limits(request.headers, len(request.body))
-            rejection = rejection or self._content.check_content_type_if_needed(request)
-        return rejection or Admitted(identity.name, identity.headers_with_name(), cors_headers)
+        verdict = self._check_sender(request, self._authenticators)
+        if self._content is None or isinstance(verdict, Rejection):
+            return verdict
+        rejection = self._content.check_size_limits(request.headers, len(request.body))
+        return rejection or self._content.check_content_type_if_needed(request) or verdict
 
     def admit_by_header_key_alone(self, headers: list[Header]) -> Admitted | None:
         """Fast path for routes that check only an API key header; None if full checks must run."""
@@ -119,27 +110,25 @@ class RouteAdmission:
 
     def admit_status_query(self, request: AdmissionRequest) -> Verdict:
         """Authenticate and rate limit a message status query like a write to the same route."""
-        early = self._rate_limit_by_address(request)
-        if early is not None:
-            return early
+        return self._check_sender(request, self._query_authenticators)
+
+    def _check_sender(
+        self, request: AdmissionRequest, authenticators: Sequence[ProducerAuthenticator]
+    ) -> Verdict:
+        """Apply the rate limit, the CORS policy and authentication."""
+        if rejection := self._rate_limit_by_address(request):
+            return rejection
         cors_headers = self._check_origin(request)
         if isinstance(cors_headers, Rejection):
             return cors_headers
-        if self._authenticators and not self._query_authenticators:
+        if self._authenticators and not authenticators:
             return _NO_STATUS_AUTH
-        identity = self._authenticate(request, self._query_authenticators)
-        if isinstance(identity, Rejection):
-            return identity
-        early = self._rate_limit_by_producer(request, identity.name)
-        return Admitted(identity.name, identity.headers, cors_headers) if early is None else early
-
-    @property
-    def requires_auth(self) -> bool:
-        return bool(self._authenticators)
-
-    @property
-    def has_cors(self) -> bool:
-        return self._cors is not None
+        producer = self._authenticate(request, authenticators)
+        if isinstance(producer, Rejection):
+            return producer
+        if self._rate is not None and not self._rate.by_address:
+            rejection = self._rate.check_rate(producer.name, request.now_s)
+        return rejection or Admitted(producer.name, producer.headers_with_name(), cors_headers)
 
     def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | Rejection:
         return _NO_BROWSERS if self._cors is None else self._cors.preflight_headers(headers)
@@ -151,14 +140,13 @@ class RouteAdmission:
         self, request: AdmissionRequest, body_bytes: int | None, *, expects_continue: bool
     ) -> Rejection | None:
         """Return a rejection based on the head alone. `body_bytes` is the declared size, if any."""
-        content = self._content
         if expects_continue or body_bytes is None or body_bytes > EARLY_BYTES:
             rejection = self._check_request_head(request, body_bytes)
             if rejection is not None:
                 return self._rate_limit_by_address(request) or rejection
-        return (
-            None if content is None else content.check_size_limits(request.headers, body_bytes or 0)
-        )
+        if self._content is None:
+            return None
+        return self._content.check_size_limits(request.headers, body_bytes or 0)
 
     def _check_request_head(
         self, request: AdmissionRequest, body_bytes: int | None
@@ -182,24 +170,19 @@ class RouteAdmission:
             return None
         return self._rate.check_rate(client_key(request.client), request.now_s)
 
-    def _rate_limit_by_producer(self, request: AdmissionRequest, name: str) -> Rejection | None:
-        if self._rate is None or self._rate.by_address:
-            return None
-        return self._rate.check_rate(name, request.now_s)
-
     def _check_origin(self, request: AdmissionRequest) -> tuple[Header, ...] | Rejection:
         if self._cors is None:
             return ()
         return self._cors.check_origin(request.headers, over_tls=request.over_tls)
 
     def _authenticate(
-        self, request: AdmissionRequest, methods: Sequence[ProducerAuthenticator]
+        self, request: AdmissionRequest, authenticators: Sequence[ProducerAuthenticator]
     ) -> AuthenticatedProducer | Rejection:
-        """Authenticate by all or any of `methods`. The first that succeeds names the producer."""
+        """Require all or any of `authenticators`. The first that succeeds names the producer."""
         if self._requires_any:
-            return self._authenticate_any(request, methods)
+            return self._authenticate_any(request, authenticators)
         found: AuthenticatedProducer | None = None
-        for each in methods:
+        for each in authenticators:
             identity = each.authenticate(request)
             if isinstance(identity, Rejection):
                 return identity
@@ -208,17 +191,16 @@ class RouteAdmission:
         return found or AuthenticatedProducer("", request.headers)
 
     def _authenticate_any(
-        self, request: AdmissionRequest, methods: Sequence[ProducerAuthenticator]
+        self, request: AdmissionRequest, authenticators: Sequence[ProducerAuthenticator]
     ) -> AuthenticatedProducer | Rejection:
         rejections: list[Rejection] = []
-        for each in methods:
+        for each in authenticators:
             identity = each.authenticate(request)
             if isinstance(identity, AuthenticatedProducer):
                 if self._keys is None or each is self._keys:
                     return identity
-                return AuthenticatedProducer(
-                    identity.name, self._keys.strip_api_keys(identity.headers)
-                )
+                headers = self._keys.strip_api_keys(identity.headers)
+                return AuthenticatedProducer(identity.name, headers)
             rejections.append(identity)
         # Prefer a temporary failure to check, because a retry may succeed. Next prefer a wrong
         # credential, which is more informative than a missing one.
@@ -228,14 +210,8 @@ class RouteAdmission:
         return rejections[0] if rejections else AuthenticatedProducer("", request.headers)
 
 
-def combine_head_and_body_verdicts(identity: Admitted, found: CheckedBody | Rejection) -> Verdict:
-    """Combine the verdict on a request's head with the result of its body check."""
-    if isinstance(found, Rejection):
-        return found
-    return Admitted(
-        identity.credential,
-        identity.headers,
-        identity.response_headers,
-        found.elements,
-        found.events,
-    )
+def with_body_check_result(admitted: Admitted, body_result: CheckedBody | Rejection) -> Verdict:
+    """Add a valid body's messages and event ids to `admitted`, or return the body's rejection."""
+    if isinstance(body_result, Rejection):
+        return body_result
+    return replace(admitted, elements=body_result.elements, event_ids=body_result.event_ids)

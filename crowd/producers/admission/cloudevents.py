@@ -20,11 +20,9 @@ from crowd.producers.admission.verdict import Rejection, RejectionReason
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.producers.admission.verdict import AdmissionRequest, BulkElements
+    from crowd.producers.admission.verdict import AdmissionRequest, BulkElements, EventId
 
 _Text = Annotated[str, msgspec.Meta(min_length=1, max_length=4_096)]
-
-EventSourceAndId = tuple[bytes, bytes]
 
 
 class _EventIdentity(msgspec.Struct, gc=False):
@@ -35,59 +33,55 @@ class _EventIdentity(msgspec.Struct, gc=False):
 _decode_identity: Final = msgspec.json.Decoder(_EventIdentity).decode
 
 
-def event_identities(
-    request: AdmissionRequest, elements: BulkElements | None, bytes_max: int
-) -> Sequence[EventSourceAndId] | Rejection:
-    """Return the source and id of each message in the request; empty if it has no events.
+def read_cloudevent_ids(
+    request: AdmissionRequest, elements: BulkElements | None, decoded_bytes_max: int
+) -> Sequence[EventId] | Rejection:
+    """Return the source and id of each CloudEvent in the request; empty if it has none.
 
     The result is also empty if there is an Idempotency-Key, which takes precedence. An event
-    without a source or id is rejected. `bytes_max` limits the decompressed body.
+    without a source or id is rejected.
     """
     if request.header_values(b"idempotency-key"):
         return ()
     if elements is not None:
-        return _batch_identities(elements) if elements.content_type == EVENT_MEDIA_TYPE else ()
+        if elements.content_type != EVENT_MEDIA_TYPE:
+            return ()
+        return _read_json_event_ids(elements.bodies, is_batch=True)
     if request.media_type() == EVENT_MEDIA_TYPE:
-        body = decompress_body(request, bytes_max)
-        if isinstance(body, Rejection):
-            return body
-        name = _structured_mode_identity(body)
-        return Rejection(RejectionReason.MALFORMED, name) if isinstance(name, str) else (name,)
-    return _binary_mode_identity(request) if request.header_values(b"ce-specversion") else ()
+        body = decompress_body(request, decoded_bytes_max)
+        return body if isinstance(body, Rejection) else _read_json_event_ids([body], is_batch=False)
+    return _read_header_event_id(request) if request.header_values(b"ce-specversion") else ()
 
 
-def _batch_identities(elements: BulkElements) -> Sequence[EventSourceAndId] | Rejection:
-    names = []
-    for index, body in enumerate(elements.bodies):
-        name = _structured_mode_identity(body)
-        if isinstance(name, str):
-            return Rejection(
-                RejectionReason.MALFORMED, f"Element {index}: {name}", facts=(("index", index),)
-            )
-        names.append(name)
-    return names
+def _read_json_event_ids(
+    bodies: Sequence[bytes | msgspec.Raw], *, is_batch: bool
+) -> Sequence[EventId] | Rejection:
+    event_ids = []
+    for index, body in enumerate(bodies):
+        try:
+            event = _decode_identity(body)
+            event_ids.append((event.source.encode("utf-8"), event.id.encode("utf-8")))
+        except (RecursionError, ValueError) as error:  # msgspec's errors are ValueErrors
+            detail = f"A CloudEvent needs a source and an id: {str(error) or 'nested too deeply'}"
+            if not is_batch:
+                return Rejection(RejectionReason.MALFORMED, detail)
+            facts = (("index", index),)
+            return Rejection(RejectionReason.MALFORMED, f"Element {index}: {detail}", facts=facts)
+    return tuple(event_ids)
 
 
-def _structured_mode_identity(body: bytes | msgspec.Raw) -> EventSourceAndId | str:
-    try:
-        identity = _decode_identity(body)
-        return identity.source.encode("utf-8"), identity.id.encode("utf-8")
-    except (RecursionError, ValueError) as error:  # msgspec's errors are ValueErrors
-        return f"A CloudEvent needs a source and an id: {str(error) or 'nested too deeply'}"
-
-
-def _binary_mode_identity(request: AdmissionRequest) -> Sequence[EventSourceAndId] | Rejection:
-    name = []
-    for field in (b"ce-source", b"ce-id"):
-        values = request.header_values(field)
+def _read_header_event_id(request: AdmissionRequest) -> Sequence[EventId] | Rejection:
+    parts = []
+    for name in (b"ce-source", b"ce-id"):
+        values = request.header_values(name)
         try:
             value = decode_header_value(values[0]).encode("utf-8") if len(values) == 1 else b""
         except UnicodeDecodeError:
             value = b""
         if not 0 < len(value) <= 4_096:
             detail = (
-                f"A CloudEvent needs one {field.decode('ascii')} header of 1 to 4,096 UTF-8 bytes"
+                f"A CloudEvent needs one {name.decode('ascii')} header of 1 to 4,096 UTF-8 bytes"
             )
             return Rejection(RejectionReason.MALFORMED, detail)
-        name.append(value)
-    return ((name[0], name[1]),)
+        parts.append(value)
+    return ((parts[0], parts[1]),)

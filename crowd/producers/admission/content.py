@@ -6,7 +6,7 @@ never modify the body, which is stored as received (I9).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.json_schema import compile_schema
 from crowd.model.content_encoding import WBITS_BY_CODING, TooLargeError, decode
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import msgspec
 
     from crowd.config.policy import ContentPolicy
-    from crowd.producers.admission.verdict import AdmissionRequest, Header
+    from crowd.producers.admission.verdict import AdmissionRequest, BulkElements, Header
 
 _BOM: Final = b"\xef\xbb\xbf"
 """Some programs put a byte order mark before JSON, and parsers may ignore it (RFC 8259, 8.1)."""
@@ -47,42 +47,45 @@ class ContentValidator:
     def check_size_limits(self, headers: Sequence[Header], body_bytes: int) -> Rejection | None:
         policy = self._policy
         if body_bytes > policy.body_bytes_max:
-            return Rejection(
-                RejectionReason.BODY, f"This route's limit is {policy.body_bytes_max:,} bytes"
-            )
+            return _over_limit_rejection(RejectionReason.BODY, policy.body_bytes_max, "bytes")
         if len(headers) > policy.fields_max:
-            return Rejection(
-                RejectionReason.HEAD, f"This route's limit is {policy.fields_max:,} headers"
-            )
+            return _over_limit_rejection(RejectionReason.HEAD, policy.fields_max, "headers")
         head_bytes = sum(len(name) + len(value) + 4 for name, value in headers)
         if head_bytes > policy.head_bytes_max:
-            return Rejection(
-                RejectionReason.HEAD, f"This route's limit is {policy.head_bytes_max:,} bytes"
-            )
+            return _over_limit_rejection(RejectionReason.HEAD, policy.head_bytes_max, "bytes")
         return None
 
     def check_content_type_if_needed(self, request: AdmissionRequest) -> Rejection | None:
         """Check the Content-Type of a complete request. A bodiless GET or DELETE is exempt."""
         return None if _is_bodiless(request) else self.check_content_type(request)
 
-    def check_body(self, request: AdmissionRequest) -> Rejection | None:
-        if _is_bodiless(request) or not self._policy.json:
+    def check_body(
+        self, request: AdmissionRequest, elements: BulkElements | None = None
+    ) -> Rejection | None:
+        """Check the JSON syntax and schema of the body, or of each element of a bulk body."""
+        if not self._policy.json:
             return None
-        return self._check_json(request)
+        if elements is not None:
+            return self._check_bulk_elements(elements.bodies)
+        if _is_bodiless(request):
+            return None
+        body = decompress_body(request, self._policy.decoded_bytes_max)
+        if isinstance(body, Rejection):
+            return body
+        try:
+            return self._parse_and_check_schema(body)
+        except NotJsonError as error:
+            return invalid_json_rejection(error, body)
 
-    def check_bulk_elements(self, bodies: Iterable[msgspec.Raw]) -> Rejection | None:
-        policy = self._policy
-        if not policy.json:
-            return None
+    def _check_bulk_elements(self, bodies: Iterable[msgspec.Raw]) -> Rejection | None:
         for index, body in enumerate(bodies):
             facts = (("index", index),)
             try:
-                value = parse_strict_json(bytes(body), depth=policy.depth, unique=policy.unique)
+                rejection = self._parse_and_check_schema(bytes(body))
             except NotJsonError as error:
                 location = "" if error.offset is None else f", at its byte {error.offset}"
                 reason = f"Element {index} is not valid JSON: {error.reason}{location}"
                 return Rejection(RejectionReason.MALFORMED, reason, facts=facts)
-            rejection = None if self._schema is None else self._check_schema(value)
             if rejection is not None:
                 detail = f"Element {index}: {rejection.detail}"
                 return Rejection(rejection.reason, detail, facts=(*facts, *rejection.facts))
@@ -100,25 +103,20 @@ class ContentValidator:
         detail = f"Content-Type is {found}; expected {' or '.join(self._policy.types)}"
         return Rejection(RejectionReason.TYPE, detail, self._accepted)
 
-    def _check_json(self, request: AdmissionRequest) -> Rejection | None:
+    def _parse_and_check_schema(self, body: bytes) -> Rejection | None:
+        """Return a rejection if `body` violates the route's schema. Raises NotJsonError."""
         policy = self._policy
-        body = decompress_body(request, policy.decoded_bytes_max)
-        if isinstance(body, Rejection):
-            return body
-        try:
-            value = parse_strict_json(body, depth=policy.depth, unique=policy.unique)
-        except NotJsonError as error:
-            return invalid_json_rejection(error, body)
-        return None if self._schema is None else self._check_schema(value)
-
-    def _check_schema(self, value: Any) -> Rejection | None:
-        assert self._schema is not None
-        found = self._schema.first_violation(value)
-        if found is None:
+        value = parse_strict_json(body, depth_max=policy.depth, unique_keys=policy.unique)
+        violation = None if self._schema is None else self._schema.first_violation(value)
+        if violation is None:
             return None
-        pointer, detail = found
+        pointer, detail = violation
         facts = () if pointer is None else (("pointer", pointer),)
         return Rejection(RejectionReason.SCHEMA, detail, facts=facts)
+
+
+def _over_limit_rejection(reason: RejectionReason, limit: int, unit: str) -> Rejection:
+    return Rejection(reason, f"This route's limit is {limit:,} {unit}")
 
 
 def _is_bodiless(request: AdmissionRequest) -> bool:
@@ -152,8 +150,11 @@ def decompress_body(request: AdmissionRequest, bytes_max: int) -> bytes | Reject
 
 
 def invalid_json_rejection(
-    error: NotJsonError, body: bytes, facts: tuple[tuple[str, int], ...] = ()
+    error: NotJsonError, body: bytes, element_index: int | None = None
 ) -> Rejection:
+    facts: tuple[tuple[str, int], ...] = ()
+    if element_index is not None:
+        facts = (("index", element_index),)
     detail = f"The body is not valid JSON: {error.reason}"
     if error.offset is not None:
         line, column = line_and_column(body, error.offset)

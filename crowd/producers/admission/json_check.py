@@ -10,12 +10,13 @@ from __future__ import annotations
 import json
 import math
 import re
+from functools import cache
 from typing import Any, Final
 
 import msgspec
 
 _BYTE_OFFSET = re.compile(r" ?\(byte (\d+)\)$")
-_TOO_LARGE: Final = "Number out of range"
+_check_syntax: Final = msgspec.json.Decoder(msgspec.Raw).decode
 
 # A number that overflows a double has at least 200 digits or a three-digit exponent: 199 digits
 # with e99 stay below 1e298, and a double holds 1e308.
@@ -33,27 +34,22 @@ class NotJsonError(Exception):
         self.offset = offset
 
 
-class _DuplicateKeyError(Exception): ...
-
-
-def parse_strict_json(body: bytes, *, depth: int, unique: bool) -> Any:
-    """Parse or raise NotJsonError. `depth` limits nesting; `unique` forbids duplicate keys."""
+def parse_strict_json(body: bytes, *, depth_max: int, unique_keys: bool) -> Any:
+    """Parse a JSON body; raise NotJsonError if it is invalid or parsers could disagree on it."""
     try:
-        value = _parse(body, unique=unique)
+        value = _decode_json(body, unique_keys=unique_keys)
     except RecursionError:
-        raise NotJsonError(too_deep_message(depth)) from None
+        raise NotJsonError(too_deep_message(depth_max)) from None
     except UnicodeDecodeError:
-        raise encoding_error(body) from None
+        raise invalid_unicode_error(body) from None
     except msgspec.MsgspecError as error:
         raise syntax_error(str(error), body) from None
-    except _DuplicateKeyError as error:
-        raise NotJsonError(f"duplicate key {_quote_for_error(str(error))}") from None
     except ValueError as error:
         # msgspec currently accepts nothing that the standard library rejects. If it ever does,
         # reject the body, because the consumer's parser may fail on it too.
         raise NotJsonError(str(error)) from None
-    if body.count(b"[") + body.count(b"{") > depth and _exceeds_depth(value, depth):
-        raise NotJsonError(too_deep_message(depth))
+    if body.count(b"[") + body.count(b"{") > depth_max and _exceeds_depth(value, depth_max):
+        raise NotJsonError(too_deep_message(depth_max))
     return value
 
 
@@ -69,7 +65,7 @@ def syntax_error(detail: str, body: bytes) -> NotJsonError:
         try:
             body.decode("utf-8")
         except UnicodeDecodeError:
-            return encoding_error(body)
+            return invalid_unicode_error(body)
         return NotJsonError("unexpected end of input or unpaired surrogate", len(body))
     found = _BYTE_OFFSET.search(detail)
     if found is None:
@@ -78,7 +74,7 @@ def syntax_error(detail: str, body: bytes) -> NotJsonError:
     return NotJsonError(detail, min(int(found[1]), len(body)))
 
 
-def encoding_error(body: bytes) -> NotJsonError:
+def invalid_unicode_error(body: bytes) -> NotJsonError:
     """Return the error for a body with invalid UTF-8 or a lone surrogate."""
     try:
         body.decode("utf-8")
@@ -87,15 +83,16 @@ def encoding_error(body: bytes) -> NotJsonError:
     return NotJsonError("unpaired surrogate")
 
 
-def _parse(body: bytes, *, unique: bool) -> Any:
+def _decode_json(body: bytes, *, unique_keys: bool) -> Any:
     large = _may_overflow_double(body)
-    if not unique and not large:
+    if not unique_keys and not large:
         return msgspec.json.decode(body)
     # msgspec checks the syntax and locates errors. The standard library's parser is too lenient for
     # that, but it builds the value because it has hooks for each object and number.
     _check_syntax(body)
-    decoder = _KEY_CHECKER if not large else _KEY_AND_NUMBER_CHECKER if unique else _NUMBER_CHECKER
-    return decoder.decode(body.decode("utf-8"))
+    return _checking_decoder(unique_keys=unique_keys, finite_numbers=large).decode(
+        body.decode("utf-8")
+    )
 
 
 def _may_overflow_double(body: bytes) -> bool:
@@ -112,13 +109,13 @@ def _parse_int(text: str) -> int:
 def _parse_float(text: str) -> float:
     value = float(text)
     if math.isinf(value):
-        raise ValueError(_TOO_LARGE)
+        raise ValueError("Number out of range")
     return value
 
 
-def _exceeds_depth(value: Any, depth: int) -> bool:
+def _exceeds_depth(value: Any, depth_max: int) -> bool:
     level = [value]
-    for _ in range(depth + 1):
+    for _ in range(depth_max + 1):
         inner: list[Any] = []
         for each in level:
             if type(each) is dict:
@@ -137,17 +134,18 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         seen: set[str] = set()
         for name, _ in pairs:
             if name in seen:
-                raise _DuplicateKeyError(name)
+                raise NotJsonError(f"duplicate key {_quote_for_error(name)}")
             seen.add(name)
     return value
 
 
-_check_syntax: Final = msgspec.json.Decoder(msgspec.Raw).decode
-_KEY_CHECKER: Final = json.JSONDecoder(object_pairs_hook=_reject_duplicate_keys)
-_NUMBER_CHECKER: Final = json.JSONDecoder(parse_int=_parse_int, parse_float=_parse_float)
-_KEY_AND_NUMBER_CHECKER: Final = json.JSONDecoder(
-    object_pairs_hook=_reject_duplicate_keys, parse_int=_parse_int, parse_float=_parse_float
-)
+@cache
+def _checking_decoder(*, unique_keys: bool, finite_numbers: bool) -> json.JSONDecoder:
+    return json.JSONDecoder(
+        object_pairs_hook=_reject_duplicate_keys if unique_keys else None,
+        parse_int=_parse_int if finite_numbers else None,
+        parse_float=_parse_float if finite_numbers else None,
+    )
 
 
 def too_deep_message(depth: int) -> str:

@@ -1,10 +1,11 @@
-"""Deduplication by a webhook provider's own event ids (``idempotency = "json:/id"``). No I/O.
+"""Deduplication by the event id that a webhook provider puts in its requests. No I/O.
 
-Like a CloudEvent's source and id, an identity makes a message a duplicate whatever else it contains,
-because providers change timestamps, counters and signatures between attempts.
+A route says where the id is with selectors, as in ``idempotency = "json:/id"``. A message with a
+known id is a duplicate whatever else it contains, because providers change timestamps, counters and
+signatures between attempts.
 
-A false duplicate is a lost message, so everything that can distinguish two senders' ids is part of
-the identity: the selectors, the method and the request's path. `crowd.producers.api` adds the route
+A false duplicate is a lost message, so everything that can distinguish two senders' ids is hashed
+with the id: the selectors, the method and the request's path. `crowd.producers.api` adds the route
 and the producer. The query and Host are left out, since they may differ between attempts.
 
 The digests are stored and compared across nodes and versions, so their input must never change.
@@ -23,10 +24,10 @@ from crowd.model.selector import MessageView, Selector, UnreadableBodyError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.producers.admission.verdict import AdmissionRequest, BulkElements
+    from crowd.producers.admission.verdict import AdmissionRequest, BulkElements, EventId
 
 NO_PROVIDER_ID: Final = b""
-"""The source in the identity of a message that lacks the id. No CloudEvent has an empty source."""
+"""The source in the `EventId` of a message that lacks the id. No CloudEvent has an empty source."""
 
 _PLACEHOLDERS: Final = frozenset({None, "", "null", "undefined", "{}", "[]"})
 """Values that programs send when they have no id. All such messages would be duplicates of one."""
@@ -47,10 +48,10 @@ class ProviderIdReader:
         self._route = route
         self._bytes_max = bytes_max
 
-    def identities(
+    def read_event_ids(
         self, request: AdmissionRequest, elements: BulkElements | None
-    ) -> list[tuple[bytes, bytes]]:
-        """Return each message's (id source, id digest). An empty digest disables deduplication."""
+    ) -> list[EventId]:
+        """Return the deduplication id of each message: the selectors and a hash of their values."""
         view = MessageView(
             request.target, request.headers, request.body, self._route, bytes_max=self._bytes_max
         )
@@ -81,13 +82,13 @@ def _read_selector_values(
 ) -> list[str | None] | None:
     """Return each selector's value; None if any is absent, unreadable or a placeholder id."""
     try:
-        values = [_select(view, each) for each in selectors]
+        values = [_read_selector_value(view, each) for each in selectors]
     except UnreadableBodyError:
         return None
     return values if _PLACEHOLDERS.isdisjoint(values) else None
 
 
-def _select(view: MessageView, selector: Selector) -> str | None:
+def _read_selector_value(view: MessageView, selector: Selector) -> str | None:
     """Return the request's value for `selector`; a repeated field's values as a JSON array."""
     if selector.source == "json":
         return view.select_text(selector)

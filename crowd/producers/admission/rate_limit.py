@@ -56,14 +56,14 @@ class ProducerRateLimiter:
 
 
 @lru_cache(maxsize=4_096)  # Holds the frequent clients; the set of addresses is unlimited.
-def client_key(client: bytes) -> bytes:
+def client_key(client_ip: bytes) -> bytes:
     """Return the key that identifies a client: its IPv4 address, or its IPv6 /64 prefix."""
-    if b":" not in client:
-        return client
+    if b":" not in client_ip:
+        return client_ip
     try:
-        address = ipaddress.IPv6Address(client.decode("ascii").partition("%")[0])
+        address = ipaddress.IPv6Address(client_ip.decode("ascii").partition("%")[0])
     except ValueError:
-        return client
+        return client_ip
     if address.ipv4_mapped is not None:
         return str(address.ipv4_mapped).encode("ascii")
     return address.packed[: _NETWORK_BITS // 8]

@@ -2,7 +2,7 @@
 
 Most schemes are an HMAC over the body, often combined with a timestamp and an id. One variant of
 Standard Webhooks uses Ed25519. `crowd.config.policy.SIGNATURE_SCHEMES` describes each provider's
-scheme, and the caller supplies the `VerifierSource`.
+scheme, and the caller supplies the secrets.
 
 Invariants:
 
@@ -20,8 +20,11 @@ import binascii
 import hmac
 import re
 from base64 import b64decode, b64encode
-from typing import TYPE_CHECKING, Final, Protocol
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
+import msgspec
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.config.policy import SignaturePolicy, SignatureScheme
+    from crowd.delivery.secrets import Keyring
     from crowd.producers.admission.verdict import AdmissionRequest
 
 PUBLIC: Final = b"whpk_"
@@ -46,40 +50,26 @@ SIGNATURES_MAX: Final = 16
 PUBLIC_SIGNATURES_MAX: Final = 4
 """Maximum signatures tried against a public key, because each attempt hashes the whole body."""
 
+_rejection: Final = partial(Rejection, RejectionReason.SIGNATURE)
+
 _SECONDS = re.compile(rb"[0-9]{1,12}\Z")
 _MILLISECONDS = re.compile(rb"[1-9][0-9]{0,14}\Z")  # a leading zero could be taken from the body
 _PAIR_SEPARATOR = re.compile(rb"[,;]")
 _ID = re.compile(rb"[^.]+\Z", re.DOTALL)
 
 
-class SignatureVerifier(Protocol):
-    """A shared secret or public key that verifies signatures."""
-
-    def verify_any(
-        self, form: SignatureScheme, content: bytes, signatures: Sequence[bytes]
-    ) -> bool:
-        """Return whether any of `signatures`, including its prefix, is valid for `content`."""
-
-
-class VerifierSource(Protocol):
-    def current(self) -> Sequence[SignatureVerifier]:
-        """Return the current verifiers. Raises SecretUnreadableError if a secret is unreadable."""
-
-
-class SharedSecret:
+class SharedSecret(msgspec.Struct, frozen=True):
     """HMAC verifier for a shared secret."""
 
-    __slots__ = ("_secret",)
+    secret: Secret
 
-    def __init__(self, secret: Secret) -> None:
-        self._secret = secret
-
-    def verify_any(
-        self, form: SignatureScheme, content: bytes, signatures: Sequence[bytes]
+    def has_valid_signature(
+        self, scheme: SignatureScheme, content: bytes, signatures: Sequence[bytes]
     ) -> bool:
-        digest = hmac.digest(self._secret.reveal(), content, form.hash)
-        expected = form.prefix.encode("ascii")
-        if form.encoding == "hex":
+        """Return whether any of `signatures`, including its prefix, is valid for `content`."""
+        digest = hmac.digest(self.secret.reveal(), content, scheme.hash)
+        expected = scheme.prefix.encode("ascii")
+        if scheme.encoding == "hex":
             expected = expected.lower() + digest.hex().encode("ascii")
             signatures = [each.lower() for each in signatures]
         else:
@@ -88,157 +78,151 @@ class SharedSecret:
         return any(equal)
 
 
-class PublicKey:
+class PublicKey(msgspec.Struct, frozen=True):
     """Ed25519 verifier for a provider's public key (``v1a`` of Standard Webhooks)."""
 
-    __slots__ = ("_key",)
+    key: Ed25519PublicKey
 
-    def __init__(self, key: Ed25519PublicKey) -> None:
-        self._key = key
-
-    def verify_any(
-        self, form: SignatureScheme, content: bytes, signatures: Sequence[bytes]
+    def has_valid_signature(
+        self, _scheme: SignatureScheme, content: bytes, signatures: Sequence[bytes]
     ) -> bool:
-        del form
-        encoded = [each[4:] for each in signatures if each.startswith(b"v1a,")][
-            :PUBLIC_SIGNATURES_MAX
-        ]
-        return any(self._verify_signature(content, each) for each in encoded)
-
-    def _verify_signature(self, content: bytes, encoded: bytes) -> bool:
-        try:
-            self._key.verify(b64decode(encoded, validate=True), content)
-        except (binascii.Error, InvalidSignature):
-            return False
-        return True
+        encoded = [each[4:] for each in signatures if each.startswith(b"v1a,")]
+        for signature in encoded[:PUBLIC_SIGNATURES_MAX]:
+            with suppress(binascii.Error, InvalidSignature):
+                self.key.verify(b64decode(signature, validate=True), content)
+                return True
+        return False
 
 
-def secret_parser_for_scheme(form: str) -> Callable[[Secret], SignatureVerifier]:
-    """Return the secret parser for scheme `form`. It raises ValueError for an invalid secret."""
-    return _parse_standard_webhooks_secret if form in {"standard", "svix"} else _parse_shared_secret
+SignatureVerifier = SharedSecret | PublicKey
+
+
+class _SignatureHeaders(msgspec.Struct, gc=False):
+    """The values in a request's signature headers. `timestamp` is empty if the scheme has none."""
+
+    signatures: list[bytes]
+    timestamp: bytes
+    webhook_id: bytes
+
+
+def secret_parser_for_scheme(scheme_name: str) -> Callable[[Secret], SignatureVerifier]:
+    """Return the parser of a signature scheme's secrets. It raises ValueError for a bad secret."""
+    if scheme_name in {"standard", "svix"}:
+        return _parse_standard_webhooks_secret
+    return lambda secret: SharedSecret(parse_text_secret(secret))
 
 
 class SignatureAuthenticator:
-    def __init__(self, policy: SignaturePolicy, secrets: VerifierSource) -> None:
+    def __init__(self, policy: SignaturePolicy, secrets: Keyring[SignatureVerifier]) -> None:
         self._name = policy.name
-        form = policy.custom or SIGNATURE_SCHEMES[policy.form]
-        self._form = form
+        scheme = policy.custom or SIGNATURE_SCHEMES[policy.form]
+        self._scheme = scheme
         self._secrets = secrets
         self._tolerance_s = policy.tolerance_s
-        self._header = form.header.lower().encode("ascii")
-        self._timestamp = form.timestamp.lower().encode("ascii")
-        self._id = form.id.lower().encode("ascii")
-        self._timestamp_key = (form.timestamp or "t=").encode("ascii")
-        self._content = SignedContentBuilder(form.content, policy.base_url or "")
-        in_ms = "{timestamp_ms}" in form.content
+        self._header = scheme.header.lower().encode("ascii")
+        self._timestamp = scheme.timestamp.lower().encode("ascii")
+        self._id = scheme.id.lower().encode("ascii")
+        self._timestamp_key = (scheme.timestamp or "t=").encode("ascii")
+        self._content = SignedContentBuilder(scheme.content, policy.base_url or "")
+        in_ms = "{timestamp_ms}" in scheme.content
         self._timestamp_pattern, self._ticks_per_s = (
             (_MILLISECONDS, 1_000) if in_ms else (_SECONDS, 1)
         )
         timestamp_source = (
-            form.timestamp
-            if form.has_timestamp_header
-            else f"{form.timestamp or 't='} of {form.header}"
+            scheme.timestamp
+            if scheme.has_timestamp_header
+            else f"{scheme.timestamp or 't='} of {scheme.header}"
         )
         signed = (
             f"the body and the URL under {policy.base_url}"
-            if "{url" in form.content
+            if "{url" in scheme.content
             else "the body"
         )
-        self._missing = self._rejection(f"The {form.header} header is missing", absent=True)
-        self._several = self._rejection(
-            f"Expected one {form.header} header with at most {SIGNATURES_MAX} signatures"
+        self._missing = _rejection(f"The {scheme.header} header is missing", absent=True)
+        self._several = _rejection(
+            f"Expected one {scheme.header} header with at most {SIGNATURES_MAX} signatures"
         )
-        self._no_timestamp = self._rejection(
+        self._no_timestamp = _rejection(
             "Missing or invalid timestamp; expected a Unix timestamp in "
             f"{'milliseconds' if in_ms else 'seconds'}, sent once, in {timestamp_source}"
         )
-        self._no_id = self._rejection(f"Expected one {form.id} header without a dot")
-        self._mismatch = self._rejection(f"The signature in {form.header} does not match {signed}")
-        self._expired = self._rejection(
+        self._no_id = _rejection(f"Expected one {scheme.id} header without a dot")
+        self._mismatch = _rejection(f"The signature in {scheme.header} does not match {signed}")
+        self._expired = _rejection(
             f"The signature's timestamp is more than {policy.tolerance_s:g} s from the current time"
         )
 
-    @staticmethod
-    def _rejection(detail: str, *, absent: bool = False) -> Rejection:
-        return Rejection(RejectionReason.SIGNATURE, detail, absent=absent)
-
     def authenticate(self, request: AdmissionRequest) -> AuthenticatedProducer | Rejection:
         """Verify the signature. Its headers are forwarded, so the consumer can verify it too."""
-        presented = self._extract_signature_parts(request)
+        presented = self._parse_signature_headers(request)
         if isinstance(presented, Rejection):
             return presented
-        signatures, stamp, name = presented
+        timestamp = presented.timestamp
         try:
             secrets = self._secrets.current()
         except SecretUnreadableError:
-            return Rejection(
-                RejectionReason.UNCHECKED,
-                "The signing secrets cannot be read; retry later",
-                retry_after_s=5,
-            )
+            detail = "The signing secrets cannot be read; retry later"
+            return Rejection(RejectionReason.UNCHECKED, detail, retry_after_s=5)
+        contents = self._content.possible_signed_contents(request, timestamp, presented.webhook_id)
         try:
             is_valid = any(
-                each.verify_any(self._form, content, signatures)
-                for content in self._content.candidates(request, stamp, name)
+                each.has_valid_signature(self._scheme, content, presented.signatures)
+                for content in contents
                 for each in secrets
             )
         except ValueError as error:
-            return self._rejection(str(error))
+            return _rejection(str(error))
         if not is_valid:
             return self._mismatch
-        if stamp and abs(request.wall_s - int(stamp) / self._ticks_per_s) > self._tolerance_s:
+        age_s = request.wall_s - int(timestamp) / self._ticks_per_s if timestamp else None
+        if age_s is not None and abs(age_s) > self._tolerance_s:
             return self._expired
         return AuthenticatedProducer(self._name, request.headers)
 
-    def _extract_signature_parts(
-        self, request: AdmissionRequest
-    ) -> tuple[list[bytes], bytes, bytes] | Rejection:
+    def _parse_signature_headers(self, request: AdmissionRequest) -> _SignatureHeaders | Rejection:
         values = request.header_values(self._header)
         if not values:
             return self._missing
-        signatures, stamps = self._parse_header(request, values[0])
+        timestamps = None
+        if self._scheme.list == "pairs":
+            prefix, key = self._scheme.prefix.encode("ascii"), self._timestamp_key
+            parts = [part.strip() for part in _PAIR_SEPARATOR.split(values[0])]
+            signatures = [part for part in parts if part.startswith(prefix)]
+            timestamps = [part.removeprefix(key) for part in parts if part.startswith(key)]
+        else:
+            signatures = values[0].split() if self._scheme.list == "spaces" else [values[0].strip()]
+            if self._timestamp:
+                timestamps = [each.strip() for each in request.header_values(self._timestamp)]
         if len(values) > 1 or len(signatures) > SIGNATURES_MAX:
             return self._several
-        if stamps is not None and (
-            len(stamps) != 1 or not self._timestamp_pattern.match(stamps[0])
+        if timestamps is not None and (
+            len(timestamps) != 1 or not self._timestamp_pattern.match(timestamps[0])
         ):
             return self._no_timestamp
         ids = request.header_values(self._id) if self._id else [b"-"]
         if len(ids) != 1 or not _ID.match(ids[0]):
             return self._no_id
-        return (signatures, stamps[0] if stamps else b"", ids[0]) if signatures else self._mismatch
-
-    def _parse_header(
-        self, request: AdmissionRequest, value: bytes
-    ) -> tuple[list[bytes], list[bytes] | None]:
-        """Return the signatures in `value`, and the timestamps (None if the scheme has none)."""
-        if self._form.list == "pairs":
-            prefix = self._form.prefix.encode("ascii")
-            parts = [part.strip() for part in _PAIR_SEPARATOR.split(value)]
-            key = self._timestamp_key
-            stamps = [part.removeprefix(key) for part in parts if part.startswith(key)]
-            return [part for part in parts if part.startswith(prefix)], stamps
-        signatures = value.split() if self._form.list == "spaces" else [value.strip()]
-        if not self._timestamp:
-            return signatures, None
-        return signatures, [each.strip() for each in request.header_values(self._timestamp)]
+        if not signatures:
+            return self._mismatch
+        return _SignatureHeaders(signatures, timestamps[0] if timestamps else b"", ids[0])
 
 
-def _parse_shared_secret(secret: Secret) -> SignatureVerifier:
+def parse_text_secret(secret: Secret) -> Secret:
+    """Strip the line breaks around a secret. Raises ValueError if it is empty."""
     text = secret.reveal().strip(b"\r\n")
     if not text.strip():
         raise ValueError("the secret is empty")
-    return SharedSecret(Secret(text))
+    return Secret(text)
 
 
 def _parse_standard_webhooks_secret(secret: Secret) -> SignatureVerifier:
-    found = _decode_standard_webhooks_secret(secret)
+    found = _standard_webhooks_verifier_or_error_text(secret)
     if not isinstance(found, str):
         return found
     raise ValueError(found)  # raised here, where no local variable holds part of the secret
 
 
-def _decode_standard_webhooks_secret(secret: Secret) -> SignatureVerifier | str:
+def _standard_webhooks_verifier_or_error_text(secret: Secret) -> SignatureVerifier | str:
     text = secret.reveal().strip()
     prefix = next((each for each in (SYMMETRIC, PUBLIC) if text.startswith(each)), None)
     if prefix is None:

@@ -33,19 +33,21 @@ class SignedContentBuilder:
     def __init__(self, template: str, base_url: str) -> None:
         self._parts = re.split(rb"(\{[a-z_]+\})", template.encode("ascii"))
         self._signs_form = "{form}" in template
-        self._base_urls = _base_url_spellings(base_url) if "{url" in template else ()
+        self._base_urls = _url_with_and_without_port(base_url) if "{url" in template else ()
 
-    def candidates(self, request: AdmissionRequest, stamp: bytes, name: bytes) -> Iterator[bytes]:
+    def possible_signed_contents(
+        self, request: AdmissionRequest, timestamp: bytes, webhook_id: bytes
+    ) -> Iterator[bytes]:
         """Yield each byte string that the provider may have signed, one per spelling of the URL.
 
         Raises ValueError, with a text for the client, if the body is not covered by any of them.
         """
         values = {
-            b"{body}": request.body, b"{method}": request.method, b"{id}": name,
-            b"{timestamp}": stamp, b"{timestamp_ms}": stamp,
+            b"{body}": request.body, b"{method}": request.method, b"{id}": webhook_id,
+            b"{timestamp}": timestamp, b"{timestamp_ms}": timestamp,
         }  # fmt: skip
         if self._signs_form:
-            values[b"{form}"] = _sorted_form_fields(request)
+            values[b"{form}"] = _twilio_signed_form(request)
         for base_url in self._base_urls or (b"",):
             if base_url:
                 url = values[b"{url}"] = base_url + request.target
@@ -55,7 +57,7 @@ class SignedContentBuilder:
             yield b"".join([values.get(part, part) for part in self._parts])
 
 
-def _base_url_spellings(base_url: str) -> tuple[bytes, bytes]:
+def _url_with_and_without_port(base_url: str) -> tuple[bytes, bytes]:
     """Return the URL as configured, and with its port added or removed. Twilio signs either."""
     url = urlsplit(base_url)
     default_port = 443 if url.scheme == "https" else 80
@@ -64,8 +66,11 @@ def _base_url_spellings(base_url: str) -> tuple[bytes, bytes]:
     return f"{url.scheme}://{url.netloc}{path}".encode(), f"{url.scheme}://{other}{path}".encode()
 
 
-def _sorted_form_fields(request: AdmissionRequest) -> bytes:
-    """Return the form as Twilio signs it: distinct fields, sorted; empty with ``bodySHA256``."""
+def _twilio_signed_form(request: AdmissionRequest) -> bytes:
+    """Return the bytes that Twilio signs for a form body: its distinct fields, sorted.
+
+    The result is empty if the signed URL carries the body's hash in ``bodySHA256`` instead.
+    """
     body = request.body
     if body_hash := _BODY_HASH.search(request.target):
         if body_hash[1].lower() != sha256(body).hexdigest().encode("ascii"):

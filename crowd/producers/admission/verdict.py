@@ -14,9 +14,8 @@ if TYPE_CHECKING:
 
 Header = tuple[bytes, bytes]
 
-
-def _no_certificate() -> None:
-    return None
+EventId = tuple[bytes, bytes]
+"""The source and id by which an event is deduplicated. An empty id disables deduplication."""
 
 
 class AdmissionRequest(msgspec.Struct, frozen=True, gc=False):
@@ -34,12 +33,12 @@ class AdmissionRequest(msgspec.Struct, frozen=True, gc=False):
     client: bytes
     wall_s: float
     now_s: float
-    certificate: Callable[[], Sequence[str] | None] = _no_certificate
+    certificate: Callable[[], Sequence[str] | None] = lambda: None
     over_tls: bool = False
     target: bytes = b""
 
-    def header_values(self, lowered: bytes) -> list[bytes]:
-        return [value for name, value in self.headers if name.lower() == lowered]
+    def header_values(self, lowercase_name: bytes) -> list[bytes]:
+        return [value for name, value in self.headers if name.lower() == lowercase_name]
 
     def media_type(self) -> bytes:
         """Return the lower-case media type, or empty bytes unless there is one Content-Type."""
@@ -67,7 +66,7 @@ class RejectionReason(enum.Enum):
 
 
 class Rejection(msgspec.Struct, frozen=True, gc=False):
-    """Verdict that rejects a request.
+    """Result for a request that failed an admission check: the content of its error response.
 
     `detail` helps the client fix a mistake, but never distinguishes one wrong guess at a credential
     from another. `facts` are extension members of the problem document, and `headers` are extra
@@ -89,7 +88,7 @@ class AuthenticatedProducer(msgspec.Struct, frozen=True, gc=False):
     headers: list[Header]
 
     def headers_with_name(self) -> list[Header]:
-        """Return `headers` plus ``Crowd-Producer``, unless the request is anonymous."""
+        """Return `headers` plus ``Crowd-Producer``, which names the producer, unless anonymous."""
         return [*self.headers, (PRODUCER_HEADER, self.name.encode())] if self.name else self.headers
 
 
@@ -101,21 +100,20 @@ class BulkElements(msgspec.Struct, frozen=True, gc=False):
 
 
 class Admitted(msgspec.Struct, frozen=True, gc=False):
-    """Verdict that admits a request.
+    """Result for a request that passed its route's admission checks, with what they extracted.
 
-    - `credential`: the producer's name, or empty if the route has no authentication.
+    - `producer_name`: the authenticated producer, or empty if the route has no authentication.
     - `headers`: the request headers to forward, including ``Crowd-Producer``.
-    - `response_headers`: extra headers for any response to the request.
+    - `cors_headers`: the CORS headers for any response to the request.
     - `elements`: the messages of a bulk request.
-    - `events`: the source and id of each message, if a CloudEvent's or provider's id is the
-      idempotency key. A message with an empty id has no key.
+    - `event_ids`: one per message, if the route deduplicates by CloudEvent or webhook event id.
     """
 
-    credential: str
+    producer_name: str
     headers: list[Header]
-    response_headers: tuple[Header, ...] = ()
+    cors_headers: tuple[Header, ...] = ()
     elements: BulkElements | None = None
-    events: Sequence[tuple[bytes, bytes]] = ()
+    event_ids: Sequence[EventId] = ()
 
 
 Verdict = Admitted | Rejection

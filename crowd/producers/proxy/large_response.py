@@ -31,7 +31,9 @@ class LargeResponseWriter:
         self._clock = clock
         self.unsent_bytes = 0
 
-    def try_send(self, request: Request, reply: Reply, extra: tuple[Header, ...]) -> bool:
+    def send_if_memory_allows(
+        self, request: Request, reply: Reply, extra_headers: tuple[Header, ...]
+    ) -> bool:
         """Start to write a response; return False if the memory limit does not allow it."""
         size = len(reply.body)
         if self.unsent_bytes + size > UNSENT_BYTES_MAX:
@@ -41,7 +43,9 @@ class LargeResponseWriter:
         def release() -> None:
             self.unsent_bytes -= size
 
-        lines = serialize_headers([*reply.headers, (b"Content-Length", b"%d" % size), *extra])
+        lines = serialize_headers(
+            [*reply.headers, (b"Content-Length", b"%d" % size), *extra_headers]
+        )
         head = ProxiedResponseHead(
             reply.status, reason_phrase(reply.status), lines, size, False, False
         )
@@ -63,20 +67,22 @@ class _BodyWriter:
         self.stream = ResponseStream(request, self)
 
     def start_body(self) -> None:
-        self._clock.callLater(0, self._write)  # within this call the stream buffers every write
+        self._clock.callLater(
+            0, self._write_chunks
+        )  # within this call the stream buffers every write
 
     def pauseProducing(self) -> None:  # noqa: N802  Twisted's name
         self._is_paused = True
 
     def resumeProducing(self) -> None:  # noqa: N802  Twisted's name
         self._is_paused = False
-        self._write()
+        self._write_chunks()
 
     def on_stream_closed(self, *, complete: bool) -> None:  # noqa: ARG002  the interface
         self._body = b""
         self._release()
 
-    def _write(self) -> None:
+    def _write_chunks(self) -> None:
         while not self._is_paused and self._offset < len(self._body):
             start, self._offset = self._offset, self._offset + CHUNK_BYTES
             self.stream.write(self._body[start : self._offset])

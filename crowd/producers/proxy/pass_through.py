@@ -33,17 +33,16 @@ from crowd.http.long_lived import (
 from crowd.http.server import problems
 from crowd.http.server.headers import preflight_method
 from crowd.http.server.problems import problem_reply
-from crowd.http.server.response import NO_CONTENT, make_reply
 from crowd.http.server.stream import ResponseStream, StreamPhase
 from crowd.model.errors import AttemptFailedError
 from crowd.producers.admission.verdict import Rejection
-from crowd.producers.forwarded_headers import ForwardedHeaderFilter
 from crowd.producers.proxy.pass_through_slots import ConnectionLimitKind
-from crowd.producers.proxy.reverse_proxy import ProxiedRead, ReadProxy, client_address_and_scheme
+from crowd.producers.proxy.reverse_proxy import READ_METHODS, ProxiedRequest, ReverseProxyRoute
+from crowd.producers.replies import allowed_methods_reply
 from crowd.producers.url_rules import USUAL_METHODS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Sequence
+    from collections.abc import Sequence
 
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
@@ -51,14 +50,11 @@ if TYPE_CHECKING:
     from crowd.http.client.proxy_headers import ProxiedResponseHead
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
-    from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message
-    from crowd.producers.admission.checks import RouteAdmission
-    from crowd.producers.admission.verdict import Verdict
-    from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter
-    from crowd.producers.proxy.upstream import Upstream
+    from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter, RouteConfig
+    from crowd.producers.proxy.upstream import UpstreamRegistry
     from crowd.producers.route_admission import AdmissionRegistry
 
 GRACEFUL_CLOSE_S: Final = 8.0
@@ -72,14 +68,13 @@ _NEVER_FORWARDED: Final = frozenset({b"CONNECT", b"TRACE"})
 
 _VALUE: Final = itemgetter(1)
 _NOT_ALLOWED: Final = problem_reply(problems.NOT_ALLOWED, allow=USUAL_METHODS)
-_OPTIONS: Final = make_reply(NO_CONTENT, ((b"Allow", ", ".join(USUAL_METHODS).encode()),), b"")
 
 
 def pass_through_methods(route: RouteDefinition) -> Sequence[str] | None:
     """Return the methods that a pass-through route matches, or None for all."""
     if ANY_METHOD in route.methods:
         return None
-    return (*route.methods, *(ReadProxy.methods if route.reads == "proxy" else ()))
+    return (*route.methods, *(READ_METHODS if route.reads == "proxy" else ()))
 
 
 def is_websocket_handshake(request: Request) -> bool:
@@ -104,35 +99,20 @@ def _accepts_only_event_stream(headers: list[Header]) -> bool:
     return header_tokens(headers, b"accept") == [EVENT_STREAM]
 
 
-class PassThroughRoute:
-    """Handler that admits and forwards the requests of one pass-through route.
-
-    `settings` identify its configuration.
-    """
+class PassThroughRoute(ReverseProxyRoute):
+    """Handler that checks and forwards the requests of one route with ``store = false``."""
 
     def __init__(
-        self, clock: Clock, read_proxy: ReadProxy, upstream: Upstream, slots: PassThroughConnectionLimiter,
-        settings: Hashable, admissions: AdmissionRegistry, admission: RouteAdmission | None,
-        proxies: TrustedProxies | None,
+        self, route_config: RouteConfig, upstreams: UpstreamRegistry, admissions: AdmissionRegistry,
+        limiter: PassThroughConnectionLimiter,
     ) -> None:  # fmt: skip
-        self.clock = clock
-        self.upstream = upstream
-        self.slots = slots
-        self.settings = settings
-        self._proxy = read_proxy
-        self._admissions = admissions
-        self._admission = admission
-        self._proxies = proxies
-        self._header_filter = ForwardedHeaderFilter(proxies)
+        super().__init__(route_config[0], upstreams, admissions)
+        self.route_config = route_config
+        self.clock: Clock = upstreams.reactor
+        self.limiter = limiter
+        self._options_reply = allowed_methods_reply(USUAL_METHODS)
 
-    def make_handler(self) -> Callable[..., None]:
-
-        def handle(request: Request) -> None:
-            self._handle(request)
-
-        return handle
-
-    def _handle(self, request: Request) -> None:
+    def handle_request(self, request: Request) -> None:
         admission, forwarded = self._admission, request.fields.forwarded
         if request.method.upper() in _NEVER_FORWARDED:
             request.reply(_NOT_ALLOWED)
@@ -141,31 +121,26 @@ class PassThroughRoute:
         if is_preflight and admission is not None and admission.has_cors:
             request.reply(self._admissions.preflight_reply(request.uri, forwarded))
             return
-        cors: tuple[Header, ...] = ()
+        cors_headers: tuple[Header, ...] = ()
         if admission is not None:
-            verdict = self._run_admission_checks(admission, request)
+            # The rate limit, the CORS policy and authentication do not need the body.
+            client_ip, scheme = self._client_address_and_scheme(request)
+            head = self._admissions.build_admission_request(request, client_ip, scheme)
+            verdict = admission.admit_without_body_check(head)
             if isinstance(verdict, Rejection):
                 reply = self._admissions.rejection_reply(verdict)
                 request.reply(reply, admission.cors_headers(forwarded))
                 return
-            forwarded, cors = verdict.headers, verdict.response_headers
-        headers = self._header_filter.filter_headers(request, forwarded, request.connection.client)
-        proxied = PassThroughRequest(self, request, cors)
+            forwarded, cors_headers = verdict.headers, verdict.cors_headers
+        headers = self._header_filter.filter_headers(request, forwarded)
+        proxied = PassThroughRequest(self, request, cors_headers)
         stream = ResponseStream(request, proxied)
         stream.call_when_first_in_pipeline(
-            partial(self._proxy.forward, request, headers, self._proxies, _OPTIONS, proxied, stream)
+            partial(self._forward, request, headers, proxied, stream)
         )
 
-    def _run_admission_checks(self, admission: RouteAdmission, request: Request) -> Verdict:
-        """Apply the route's rate limit, CORS policy and authentication; none needs the body."""
-        client, scheme = client_address_and_scheme(request, self._proxies)
-        candidate = self._admissions.build_admission_request(
-            request.method, request.fields, b"", client, scheme, request.connection.transport
-        )
-        return admission.admit_without_body_check(candidate)
 
-
-class PassThroughRequest(ProxiedRead):
+class PassThroughRequest(ProxiedRequest):
     """One pass-through request, from admission until both bodies have ended."""
 
     _log_subject = "pass-through request to"
@@ -178,9 +153,9 @@ class PassThroughRequest(ProxiedRead):
     def __init__(self, route: PassThroughRoute, request: Request, cors: tuple[Header, ...]) -> None:
         """Take over the request's streamed body. Call it from the request's handler."""
         super().__init__(route.upstream, cors)
-        self.settings = route.settings
+        self.route_config = route.route_config
         self._clock = route.clock
-        self._slots = route.slots
+        self._limiter = route.limiter
         self._upgrades = request.fields.upgrade and is_websocket_handshake(request)
         channel = request.connection
         self._upload = (
@@ -192,29 +167,31 @@ class PassThroughRequest(ProxiedRead):
 
     def acquire_slot_or_reject(self, stream: ResponseStream) -> bool:
         """Acquire a concurrency slot until the stream closes, or respond 503 and return False."""
-        if self._slots.acquire(self, self._slot_kind):
+        if self._limiter.acquire(self, self._slot_kind):
             return True
-        detail = self._slots.describe_limit(self._slot_kind)
+        detail = self._limiter.describe_limit(self._slot_kind)
         self._upstream.report_failure(
             AttemptFailedError(FailureKind.BUSY, detail), self._log_subject
         )
-        self.send_local_response(
+        self.respond_without_upstream(
             stream, problem_reply(problems.PASS_THROUGH_FULL, detail, retry_after_s=1)
         )
         return False
 
     def _send_upstream(
-        self, message: Message, via_nodes: Sequence[bytes], client_connection: object
+        self, message: Message, visited_node_ids: Sequence[bytes], client_connection: object
     ) -> Deferred[Any]:
         if self._upload is None:
             return self._upstream.send_request(
-                message, via_nodes, client_connection, b"", PassThroughExchange
+                message, visited_node_ids, client_connection, b"", PassThroughExchange
             )
         headers = tuple(each for each in message.headers if each[0].lower() != b"content-length")
         message = msgspec.structs.replace(message, headers=headers)
         hop = framing_or_upgrade_header_lines(self._upload, is_websocket=self._upgrades)
         exchange = partial(FullDuplexExchange, source=self._upload, is_websocket=self._upgrades)
-        return self._upstream.send_request(message, via_nodes, client_connection, hop, exchange)
+        return self._upstream.send_request(
+            message, visited_node_ids, client_connection, hop, exchange
+        )
 
     def _start_streaming(self, stream: ResponseStream, head: ProxiedResponseHead) -> None:
         if head.switches_protocol:
@@ -227,12 +204,12 @@ class PassThroughRequest(ProxiedRead):
         if self._is_long_lived:
             stream.may_idle = True
             # It is too late to reject it, so without a free stream slot it keeps its own.
-            self._slots.acquire(self, ConnectionLimitKind.STREAM)
+            self._limiter.acquire(self, ConnectionLimitKind.STREAM)
         super()._start_streaming(stream, head)
 
     def start_body(self) -> None:
         super().start_body()
-        if self._is_long_lived and self._slots.is_route_obsolete(self.settings):
+        if self._is_long_lived and self._limiter.is_route_obsolete(self.route_config):
             self.close_gracefully()
 
     def dataReceived(self, data: bytes) -> None:
@@ -245,7 +222,7 @@ class PassThroughRequest(ProxiedRead):
         if data:
             super().dataReceived(data)
         if is_closing:
-            self._end_stream_if_at_boundary()
+            self._close_if_between_frames_or_events()
 
     def connectionLost(self, reason: Failure) -> None:
         """Relay the end of the upstream's response. A timed-out WebSocket gets a Close frame."""
@@ -260,8 +237,8 @@ class PassThroughRequest(ProxiedRead):
             super().connectionLost(reason)
 
     def on_stream_closed(self, *, complete: bool) -> None:
-        """Free the slot, and close the upstream's connection if the response is still running."""
-        self._slots.release(self)
+        """Free the request's share of the concurrency limit, and stop any upstream response."""
+        self._limiter.release(self)
         if self._close_timer is not None and self._close_timer.active():
             self._close_timer.cancel()
         if self._upload is not None:
@@ -281,9 +258,9 @@ class PassThroughRequest(ProxiedRead):
         is_live = stream is not None and stream.phase is StreamPhase.STREAMING
         if stream is not None and is_live and self._is_long_lived and self._close_timer is None:
             self._close_timer = self._clock.callLater(GRACEFUL_CLOSE_S, stream.close_as_incomplete)
-            self._end_stream_if_at_boundary()
+            self._close_if_between_frames_or_events()
 
-    def _end_stream_if_at_boundary(self) -> None:
+    def _close_if_between_frames_or_events(self) -> None:
         stream = self._stream
         if stream is None:
             return

@@ -1,7 +1,7 @@
-"""Concurrency limits for pass-through routes, shared by all routes of one process.
+"""Concurrency limits for routes that are only proxied (``store = false``), per process.
 
 Ordinary requests and long-lived streams (WebSockets, event streams) have separate limits, so that
-idle streams do not block logins. Stored routes count against neither.
+idle streams do not block logins. Routes that store messages count against neither.
 
 Invariant: pass-through connections never use more than half of the process's file descriptors. Each
 takes two, so each of the two limits is capped at an eighth of them.
@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 from crowd.sockets import descriptors
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable
+    from collections.abc import Callable, Iterable
+
+    from crowd.config.policy import AdmissionPolicy
+    from crowd.model.definition import RouteDefinition
+
+    RouteConfig = tuple[RouteDefinition, AdmissionPolicy | None]
 
 DESCRIPTORS_PER_SLOT: Final = 8
 
@@ -28,12 +33,12 @@ class ConnectionLimitKind(enum.StrEnum):
 
 
 class InFlightPassThrough(Protocol):
-    """A pass-through request in flight. `settings` are those of its route when it began."""
+    """A pass-through request in flight. `route_config` is that of its route when it began."""
 
-    settings: Hashable
+    route_config: RouteConfig
 
     def close_gracefully(self) -> None:
-        """Close in an orderly way if this is a long-lived stream."""
+        """End the request at a message boundary if it is a WebSocket or an event stream."""
 
 
 class PassThroughConnectionLimiter:
@@ -48,9 +53,9 @@ class PassThroughConnectionLimiter:
             ConnectionLimitKind.STREAM: streams_max,
         }
         self._descriptors_max = descriptors_max  # a node raises it after this is built
-        self._holders: dict[InFlightPassThrough, ConnectionLimitKind] = {}
+        self._kind_by_request: dict[InFlightPassThrough, ConnectionLimitKind] = {}
         self._in_use = dict.fromkeys(ConnectionLimitKind, 0)
-        self._current: frozenset[Hashable] | None = None
+        self._route_configs: frozenset[RouteConfig] | None = None
 
     def in_use(self, kind: ConnectionLimitKind) -> int:
         return self._in_use[kind]
@@ -67,29 +72,34 @@ class PassThroughConnectionLimiter:
         setting = f"limits.{kind.value}" if limit == self._configured[kind] else "ulimit -n"
         return f"The limit of {limit:,} connections per process is reached; raise {setting}"
 
-    def acquire(self, holder: InFlightPassThrough, kind: ConnectionLimitKind) -> bool:
-        """Count `holder` against the `kind` limit instead of any other; False if it is reached."""
-        held = self._holders.get(holder)
+    def acquire(self, request: InFlightPassThrough, kind: ConnectionLimitKind) -> bool:
+        """Count `request` against the `kind` limit; return False if that limit is reached.
+
+        A request that turns into a stream thereby moves from one limit to the other.
+        """
+        held = self._kind_by_request.get(request)
         if held is not kind and self._in_use[kind] >= self.limit(kind):
             return False
         if held is not None:
             self._in_use[held] -= 1
-        self._holders[holder] = kind
+        self._kind_by_request[request] = kind
         self._in_use[kind] += 1
         return True
 
-    def release(self, holder: InFlightPassThrough) -> None:
-        held = self._holders.pop(holder, None)
+    def release(self, request: InFlightPassThrough) -> None:
+        held = self._kind_by_request.pop(request, None)
         if held is not None:
             self._in_use[held] -= 1
 
-    def is_route_obsolete(self, settings: Hashable) -> bool:
-        """Return whether a reload has replaced these route settings, or the process is stopping."""
-        return self._current is not None and settings not in self._current
+    def is_route_obsolete(self, route_config: RouteConfig) -> bool:
+        """Return whether a reload changed or removed a route, or the process is stopping."""
+        return self._route_configs is not None and route_config not in self._route_configs
 
-    def close_streams_of_obsolete_routes(self, current: Iterable[Hashable]) -> None:
-        """Close the long-lived streams of all routes whose settings are not among `current`."""
-        self._current = frozenset(current)
-        for holder in list(self._holders):
-            if self.is_route_obsolete(holder.settings):
-                holder.close_gracefully()
+    def close_streams_of_obsolete_routes(
+        self, current_route_configs: Iterable[RouteConfig]
+    ) -> None:
+        """Close the WebSockets and event streams of routes that are not configured as before."""
+        self._route_configs = frozenset(current_route_configs)
+        for request in list(self._kind_by_request):
+            if self.is_route_obsolete(request.route_config):
+                request.close_gracefully()

@@ -22,15 +22,15 @@ from crowd.http.client.proxy_headers import (
 from crowd.http.client.streaming_exchange import CompleteResponse
 from crowd.http.server import problems
 from crowd.http.server.problems import problem_reply
-from crowd.http.server.response import NO_CONTENT, make_reply
 from crowd.http.server.stream import ResponseStream
 from crowd.http.server.target import NO_PATH_DETAIL, is_origin_form
 from crowd.model.errors import AttemptFailedError
 from crowd.model.message import Message
-from crowd.producers.forwarded_headers import ForwardedHeaderFilter
+from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
+from crowd.producers.replies import allowed_methods_reply
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from twisted.internet.defer import Deferred
 
@@ -40,12 +40,14 @@ if TYPE_CHECKING:
     from crowd.http.server.problems import Problem
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
-    from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.definition import RouteDefinition
-    from crowd.producers.admission.checks import RouteAdmission
     from crowd.producers.proxy.upstream import Upstream, UpstreamRegistry
+    from crowd.producers.route_admission import AdmissionRegistry
 
+_NO_PATH: Final = problem_reply(problems.BAD_TARGET, NO_PATH_DETAIL)
 _ALLOW_ORIGIN: Final = b"\naccess-control-allow-origin:"
+
+READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 
 HOPS_MAX: Final = 32
 """Maximum number of nodes that a read may pass through. No real chain is this long."""
@@ -65,84 +67,72 @@ _PROBLEMS: Final[dict[str, Problem]] = {
 """The responses have no details, so as not to reveal the internal network."""
 
 
-def client_address_and_scheme(
-    request: Request, proxies: TrustedProxies | None
-) -> tuple[bytes, bytes]:
-    """Return the client's address and the scheme that it used, as trusted proxies report them."""
-    peer, scheme = request.connection.client, request.connection.scheme
-    if proxies is None:
-        return peer, scheme
-    headers = request.fields.forwarded
-    return proxies.client_address(peer, headers), proxies.client_scheme(peer, headers, scheme)
+class ReverseProxyRoute:
+    """Handler that forwards one route's GET, HEAD and OPTIONS requests to its upstream.
 
+    The route's CORS policy also applies to them, unless the upstream's response has its own
+    Access-Control-Allow-Origin. The constructor raises ValueError for an invalid upstream.
+    """
 
-class ReadProxy:
-    """Factory of the handlers that proxy reads. Reactor thread only."""
+    def __init__(
+        self, route: RouteDefinition, upstreams: UpstreamRegistry, admissions: AdmissionRegistry
+    ) -> None:
+        self.upstream = upstreams.get_or_create(route)
+        self._node_id = upstreams.node_id
+        self._admissions = admissions
+        self._admission = admissions.by_route.get(route.path)
+        self._header_filter = UntrustedProxyHeaderFilter(admissions.trusted_proxies)
+        # The response to an OPTIONS request whose Max-Forwards is exhausted.
+        self._options_reply = allowed_methods_reply(sorted({*route.methods, *READ_METHODS}))
 
-    methods: Final = ("GET", "HEAD", "OPTIONS")
+    def handle_request(self, request: Request) -> None:
+        forwarded = request.fields.forwarded
+        cors_headers = () if self._admission is None else self._admission.cors_headers(forwarded)
+        proxied = ProxiedRequest(self.upstream, cors_headers)
+        headers = self._header_filter.filter_headers(request, forwarded)
+        self._forward(request, headers, proxied, ResponseStream(request, proxied))
 
-    def __init__(self, upstreams: UpstreamRegistry, node: bytes) -> None:
-        """Use `node`, a name unique to this process, for loop detection."""
-        self._upstreams = upstreams
-        self._node = node
+    def _client_address_and_scheme(self, request: Request) -> tuple[bytes, bytes]:
+        """Return the client's address and the scheme that it used, as trusted proxies report them."""
+        peer, scheme = request.connection.client, request.connection.scheme
+        proxies = self._admissions.trusted_proxies
+        if proxies is None:
+            return peer, scheme
+        headers = request.fields.forwarded
+        return proxies.client_address(peer, headers), proxies.client_scheme(peer, headers, scheme)
 
-    def make_handler(
+    def _forward(
         self,
-        route: RouteDefinition,
-        proxies: TrustedProxies | None = None,
-        admission: RouteAdmission | None = None,
-    ) -> Callable[..., Any]:
-        """Return the Klein handler for a route's reads. Raises ValueError for a bad upstream.
-
-        The client addresses reported by `proxies` are trusted, as for writes. The CORS policy of
-        `admission` also applies to reads, unless the upstream's response has its own
-        Access-Control-Allow-Origin.
-        """
-        upstream = self._upstreams.get_or_create(route)
-        allowed = ", ".join(sorted({*route.methods, *self.methods})).encode("ascii")
-        options_reply = make_reply(NO_CONTENT, ((b"Allow", allowed),), b"")
-        header_filter = ForwardedHeaderFilter(proxies)
-
-        def read(request: Request) -> None:
-            forwarded = request.fields.forwarded
-            proxied = ProxiedRead(
-                upstream, () if admission is None else admission.cors_headers(forwarded)
-            )
-            headers = header_filter.filter_headers(request, forwarded, request.connection.client)
-            self.forward(
-                request, headers, proxies, options_reply, proxied, ResponseStream(request, proxied)
-            )
-
-        return read
-
-    def forward(
-        self, request: Request, headers: list[Header], proxies: TrustedProxies | None,
-        options_reply: Reply, proxied: ProxiedRead, stream: ResponseStream,
-    ) -> None:  # fmt: skip
-        """Send a request upstream with `headers`, or respond with an error.
-
-        `options_reply` is the response to an OPTIONS request whose Max-Forwards is exhausted.
-        """
-        client_connection = request.connection
-        client, scheme = client_address_and_scheme(request, proxies)
+        request: Request,
+        headers: list[Header],
+        proxied: ProxiedRequest,
+        stream: ResponseStream,
+    ) -> None:
+        """Send `request` upstream with `headers`, unless it is invalid, looping or over the limit."""
+        client, scheme = self._client_address_and_scheme(request)
         hops = parse_crowd_through_header(request.raw_headers) if request.fields.has_through else []
         forwarded = (
             decrement_max_forwards(headers) if request.method == b"OPTIONS" else tuple(headers)
         )
         if not is_origin_form(request.uri):
-            proxied.send_local_response(stream, problem_reply(problems.BAD_TARGET, NO_PATH_DETAIL))
+            proxied.respond_without_upstream(stream, _NO_PATH)
         elif forwarded is None:
-            proxied.send_local_response(stream, options_reply)
-        elif self._node in hops or len(hops) >= HOPS_MAX:
+            proxied.respond_without_upstream(stream, self._options_reply)
+        elif self._node_id in hops or len(hops) >= HOPS_MAX:
             reason = "the request has already passed through this node"
             proxied.fail(stream, AttemptFailedError(FailureKind.LOOP, reason))
         elif proxied.acquire_slot_or_reject(stream):
-            read = Message(request.method, request.uri, forwarded, request.body, 0, client, scheme)
-            proxied.start(stream, read, (*hops, self._node), client_connection)
+            message = Message(
+                request.method, request.uri, forwarded, request.body, 0, client, scheme
+            )
+            proxied.start(stream, message, (*hops, self._node_id), request.connection)
 
 
-class ProxiedRead:
-    """One proxied GET, HEAD or OPTIONS: relays the upstream's response to the client."""
+class ProxiedRequest:
+    """One request to an upstream, whose response is relayed to the client's response stream.
+
+    `cors_headers` are added to the response, unless the upstream sends its own.
+    """
 
     _log = Logger()
     _log_subject = "proxied request to"
@@ -153,7 +143,6 @@ class ProxiedRead:
     _failure_reported = False
 
     def __init__(self, upstream: Upstream, cors_headers: tuple[Header, ...] = ()) -> None:
-        """Add `cors_headers` to the response, unless the upstream sends its own."""
         self._upstream = upstream
         self._cors = cors_headers
 
@@ -162,28 +151,31 @@ class ProxiedRead:
         if self._upstream.is_at_concurrency_limit:
             self.fail(stream, AttemptFailedError(FailureKind.BUSY, "limits.reads is reached"))
             return False
-        self._started_s = self._upstream.acquire_slot()
+        self._started_s = self._upstream.record_request_start()
         return True
 
     def start(
         self,
         stream: ResponseStream,
         message: Message,
-        via_nodes: Sequence[bytes],
+        visited_node_ids: Sequence[bytes],
         client_connection: object,
     ) -> None:
-        """Send the request, and relay the response to `stream`."""
+        """Send `message` to the upstream, and relay the response to the client's `stream`.
+
+        The other arguments are passed to `Upstream.send_request`.
+        """
         self._stream = stream
-        pending = self._pending = self._send_upstream(message, via_nodes, client_connection)
+        pending = self._pending = self._send_upstream(message, visited_node_ids, client_connection)
         pending.addCallbacks(self._on_upstream_response, self._on_upstream_failure)
 
     def _send_upstream(
-        self, message: Message, via_nodes: Sequence[bytes], client_connection: object
+        self, message: Message, visited_node_ids: Sequence[bytes], client_connection: object
     ) -> Deferred[Any]:
-        return self._upstream.send_request(message, via_nodes, client_connection)
+        return self._upstream.send_request(message, visited_node_ids, client_connection)
 
-    def send_local_response(self, stream: ResponseStream, reply: Reply) -> None:
-        """Send crowd's own `reply` instead of an upstream response, and count it."""
+    def respond_without_upstream(self, stream: ResponseStream, reply: Reply) -> None:
+        """Send the client crowd's own `reply`, and count its status in the proxy's metrics."""
         self._upstream.counters.count_response(reply.status)
         stream.send_complete_response(reply, self._cors)
 
@@ -192,7 +184,7 @@ class ProxiedRead:
         self._failure_reported = True
         self._upstream.report_failure(error, self._log_subject)
         kind = _PROBLEMS[error.kind]
-        self.send_local_response(
+        self.respond_without_upstream(
             stream, problem_reply(kind, retry_after_s=1 if kind.status == 503 else None)
         )
 
@@ -233,12 +225,12 @@ class ProxiedRead:
             return
         self._log.failure("internal error while proxying a request", failure)
         if self._response is None and stream.is_awaiting_head:
-            self.send_local_response(stream, problem_reply(problems.INTERNAL))
+            self.respond_without_upstream(stream, problem_reply(problems.INTERNAL))
         else:
             stream.abort()
 
     def makeConnection(self, transport: Any) -> None:
-        """Ignore `transport`: the upstream response object is paused and resumed instead."""
+        """Do nothing. Twisted calls this before it delivers the upstream's response body."""
 
     def dataReceived(self, data: bytes) -> None:
         if self._stream is not None:
@@ -270,11 +262,11 @@ class ProxiedRead:
         self._response.resumeProducing()
 
     def on_stream_closed(self, *, complete: bool) -> None:
-        """Release the slot, and cancel the upstream request if the response is incomplete."""
+        """Stop counting the request as in flight, and cancel it if its response is incomplete."""
         pending, self._pending = self._pending, None
         self._stream = None
         if self._started_s is not None:
-            self._upstream.release_slot(self._started_s)
+            self._upstream.record_request_end(self._started_s)
         if complete:
             return
         if not self._failure_reported:

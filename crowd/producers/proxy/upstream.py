@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import fail
@@ -51,8 +52,8 @@ _STATUS_CLASSES: Final = ("2xx", "2xx", "2xx", "3xx", "4xx", *["5xx"] * 5)
 """By first digit. An accepted WebSocket (101) is a success, and a status above 599 a failure."""
 
 
-class ReadCounters:
-    """Counters of proxied reads since startup, shared by all upstreams of a node."""
+class ProxyMetrics:
+    """Metrics of proxied requests since startup, shared by all upstreams of a process."""
 
     def __init__(self) -> None:
         self.in_flight = 0
@@ -68,22 +69,33 @@ class ReadCounters:
     def count_failure(self, kind: str) -> None:
         self.failures[_FAILURE_LABELS[kind]] += 1
 
+    def metric_samples(self) -> dict[str, float]:
+        samples = {
+            "crowd_reads_in_flight": self.in_flight,
+            "crowd_read_seconds_total": self.seconds,
+            "crowd_read_body_bytes_total": self.body_bytes,
+        }
+        for status, count in self.responses.items():
+            samples[f'crowd_read_answers_total{{status="{status}"}}'] = count
+        for why, count in self.failures.items():
+            samples[f'crowd_read_failures_total{{why="{why}"}}'] = count
+        return samples
+
 
 class Upstream:
-    """Client for one upstream, limited to `reads_max` concurrent reads."""
+    """HTTP client for one upstream server, with a limit on concurrent GET, HEAD and OPTIONS."""
 
     _log = Logger()
 
-    def __init__(
-        self, clock: Clock, route: RouteDefinition, endpoint: ClientEndpoint, reads_max: int,
-        counters: ReadCounters,
-    ) -> None:  # fmt: skip
+    def __init__(self, registry: UpstreamRegistry, route: RouteDefinition) -> None:
         """Create the client without connecting. Raises ValueError for an invalid upstream URL."""
         assert route.upstream is not None, "a proxied route must have an upstream URL"
         self.url = route.upstream
-        self.counters = counters
-        self._clock = clock
-        self._reads_max = reads_max
+        self.counters = registry.counters
+        clock = registry.reactor
+        self._clock: Clock = clock
+        self._reads_max = registry.reads_max
+        endpoint = registry.endpoint_for(clock, parse_destination(route.upstream, None), route)
         self._in_flight = 0
         self._destination = parse_destination(
             route.upstream, None, preserves_host_header=options.UPSTREAM_KEEP_HOST.value_in(route)
@@ -99,26 +111,26 @@ class Upstream:
     def is_at_concurrency_limit(self) -> bool:
         return self._in_flight >= self._reads_max
 
-    def acquire_slot(self) -> float:
-        """Count a request as in flight; return the start time to pass to `release_slot`."""
+    def record_request_start(self) -> float:
+        """Count a request as in flight; return the start time to pass to `record_request_end`."""
         self._in_flight += 1
         self.counters.in_flight += 1
         return self._clock.seconds()
 
-    def release_slot(self, started_s: float) -> None:
+    def record_request_end(self, started_s: float) -> None:
         self._in_flight -= 1
         self.counters.in_flight -= 1
         self.counters.seconds += self._clock.seconds() - started_s
 
     def send_request(
-        self, message: Message, via_nodes: Iterable[bytes], client_connection: object = None,
-        hop_by_hop: bytes = b"",
-        exchange: Callable[[bytes, bytes, object], StreamedResponseExchange] = StreamedResponseExchange,
+        self, message: Message, visited_node_ids: Iterable[bytes], client_connection: object = None,
+        hop_by_hop_lines: bytes = b"",
+        make_exchange: Callable[[bytes, bytes, object], StreamedResponseExchange] = StreamedResponseExchange,
     ) -> Deferred[Any]:  # fmt: skip
         """Send a request. Fires with a treq response once the head arrives; cancelling aborts it.
 
-        `via_nodes` lists the nodes that it has passed, `client_connection` is for NTLM, and
-        `hop_by_hop` has additional header lines. Fails with AttemptFailedError.
+        `visited_node_ids` are the crowd nodes that it has passed, for loop detection.
+        `client_connection` ties NTLM authentication to one client. Fails with AttemptFailedError.
         """
         try:
             auth_headers = self._credentials.auth_headers()
@@ -127,12 +139,12 @@ class Upstream:
         if auth_headers:
             message = replace_headers(message, auth_headers)
         head, uses_connection_auth = build_upstream_request_head(
-            message, self._destination, via_nodes, hop_by_hop
+            message, self._destination, visited_node_ids, hop_by_hop_lines
         )
         auth_client = client_connection if uses_connection_auth else None
-        return self._client.send_request(exchange(head, message.body, auth_client))
+        return self._client.send_request(make_exchange(head, message.body, auth_client))
 
-    def report_failure(self, error: AttemptFailedError, what: str) -> None:
+    def report_failure(self, error: AttemptFailedError, log_prefix: str) -> None:
         """Count a failed request, and log it at most once per `LOG_EVERY_S`."""
         self.counters.count_failure(error.kind)
         self._unlogged += 1
@@ -141,7 +153,7 @@ class Upstream:
             self._next_log_s = now_s + LOG_EVERY_S
             self._log.warn(
                 "{what} {upstream} failed: {why}: {words} ({count} since the last report)",
-                what=what, upstream=url_origin(self.url), why=_FAILURE_LABELS[error.kind],
+                what=log_prefix, upstream=url_origin(self.url), why=_FAILURE_LABELS[error.kind],
                 words=error.detail, count=self._unlogged,
             )  # fmt: skip
             self._unlogged = 0
@@ -153,34 +165,32 @@ class Upstream:
         self._pool.abort()
 
 
+@dataclass(eq=False)
 class UpstreamRegistry:
-    """Registry of a node's upstreams. Routes with the same URL and settings share one."""
+    """Registry of a process's upstreams. Routes with the same URL and settings share one.
 
-    def __init__(
-        self, reactor: Any, reads_max: int,
-        endpoint_for: Callable[[Any, HTTPAddress, RouteDefinition], ClientEndpoint] = make_endpoint,
-    ) -> None:  # fmt: skip
-        self.counters = ReadCounters()
-        self._reactor = reactor
-        self._endpoint_for = endpoint_for
-        self._reads_max = reads_max
+    `reads_max` limits each upstream's concurrent GET, HEAD and OPTIONS requests. `node_id`
+    identifies this node in the Crowd-Through header of proxied requests, for loop detection.
+    """
+
+    reactor: Any
+    reads_max: int
+    node_id: bytes
+    endpoint_for: Callable[[Any, HTTPAddress, RouteDefinition], ClientEndpoint] = make_endpoint
+
+    def __post_init__(self) -> None:
+        self.counters = ProxyMetrics()
         self._by_key: dict[tuple[Any, ...], Upstream] = {}
 
     def get_or_create(self, route: RouteDefinition) -> Upstream:
         """Return a route's upstream, creating it if needed. Raises ValueError if it is invalid."""
-        key = _upstream_key(route)
+        key = _connection_settings(route)
         if key not in self._by_key:
-            assert route.upstream is not None, "a proxied route must have an upstream URL"
-            endpoint = self._endpoint_for(
-                self._reactor, parse_destination(route.upstream, None), route
-            )
-            self._by_key[key] = Upstream(
-                self._reactor, route, endpoint, self._reads_max, self.counters
-            )
+            self._by_key[key] = Upstream(self, route)
         return self._by_key[key]
 
     def close_unused_upstreams(self, routes: Iterable[RouteDefinition]) -> None:
-        kept = {_upstream_key(route) for route in routes if route.upstream is not None}
+        kept = {_connection_settings(route) for route in routes if route.upstream is not None}
         for key in [key for key in self._by_key if key not in kept]:
             self._by_key.pop(key).close()
 
@@ -189,5 +199,5 @@ class UpstreamRegistry:
             upstream.abort()
 
 
-def _upstream_key(route: RouteDefinition) -> tuple[Any, ...]:
+def _connection_settings(route: RouteDefinition) -> tuple[Any, ...]:
     return (route.upstream, route.timeout_us, route.reach, route.proof, route.options)

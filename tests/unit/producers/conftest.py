@@ -21,13 +21,12 @@ from crowd.model.message import ConsumerId, Message, MessageIds, Position, Route
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.api import ProducerAPI
 from crowd.producers.handshakes import handshakes_by_route
-from crowd.producers.proxy.reverse_proxy import ReadProxy
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.replies import replies_by_route
 from crowd.producers.route_admission import AdmissionRegistry, RejectionCounters
 from crowd.producers.router import Router
 from crowd.producers.status_api import MessageStatusAPI, NotFoundReason
-from crowd.producers.wait_for_response import SynchronousWrites
+from crowd.producers.wait_for_response import ConsumerResponseRelay
 from tests.unit.http.client.rig import Endpoint
 
 if TYPE_CHECKING:
@@ -130,7 +129,7 @@ class FakeStatuses:
     ids = FakeMessageLog.ids
     route = "/leads"
 
-    def find(self, position: Position) -> Deferred[MessageStatus | NotFoundReason]:
+    def find_status(self, position: Position) -> Deferred[MessageStatus | NotFoundReason]:
         if not 0 < position <= 9:
             return succeed(NotFoundReason.UNKNOWN)
         if position <= 2:
@@ -247,8 +246,9 @@ class InMemoryServer:
         self.status_source = FakeStatuses()
         self.message_log = FakeMessageLog()
         self.endpoint = Endpoint()
-        self.upstreams = UpstreamRegistry(self.clock, READS_MAX, lambda *_: self.endpoint)
-        through = ReadProxy(self.upstreams, b"thisnode")
+        self.upstreams = UpstreamRegistry(
+            self.clock, READS_MAX, b"thisnode", lambda *_: self.endpoint
+        )
         self.counters = RejectionCounters()
         admission_checks = {
             policy.path: RouteAdmission(policy)
@@ -265,8 +265,8 @@ class InMemoryServer:
         pages = MessageStatusAPI(self.status_source, paths, self.admissions, waits.keys() - own)
         replies = replies_by_route(taken, policies)
         self.producer_api = ProducerAPI(
-            self.message_log, taken, self.wall_us, through, self.admissions, proxies,
-            SynchronousWrites(self.waits, waits, self.clock, own), pages, replies,
+            self.message_log, taken, self.wall_us, self.upstreams, self.admissions,
+            ConsumerResponseRelay(self.waits, waits, self.clock, own), pages, replies,
             handshakes_by_route(policies, self.clock.seconds),
         )  # fmt: skip
         self.router = Router(self.producer_api.app, (), self.admissions, replies)

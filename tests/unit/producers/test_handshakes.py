@@ -17,6 +17,7 @@ from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory
 from crowd.model.errors import ConfigurationError
 from crowd.producers.ingress import IngressBackend, RouterBuilder
+from crowd.producers.proxy.upstream import UpstreamRegistry
 from tests.unit.producers.conftest import FakeMessageLog, FakeStatuses, FakeWaits, Producer
 
 ROUTE = '[[route]]\npath = "/leads"\n'
@@ -43,7 +44,9 @@ class Hook:
         self.log.routes = {}
         configuration = from_text(ROUTE + keys.replace("SECRET", f"file:{self.secret}"), "test")
         backend = IngressBackend(self.log, FakeStatuses(), FakeWaits())
-        router = RouterBuilder(self.clock, backend, 1, b"node").build_router(configuration)
+        router = RouterBuilder(backend, UpstreamRegistry(self.clock, 1, b"node")).build_router(
+            configuration
+        )
         self._factory = HTTPChannelFactory(self.clock, router, HTTPServerLimits(), time.time)
         self._factory.start()
 

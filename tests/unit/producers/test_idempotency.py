@@ -94,7 +94,10 @@ def test_key_owner_is_credential_or_client_address():
     assert key_owner_hash("/a", "shop", b"192.0.2.1") == key_owner_hash("/a", "shop", b"192.0.2.2")
     assert key_owner_hash("/a", "", b"2001:db8::1") == key_owner_hash("/b", "", b"2001:db8::2")
     request = ("/a", "", b"k", b"POST", b"/a", b"x")
-    plain, owned = key_and_request_digests(*request), key_and_request_digests(*request, owner=b"me")
+    plain, owned = (
+        key_and_request_digests(*request),
+        key_and_request_digests(*request, owner_hash=b"me"),
+    )
     assert owned == plain[:KEY_ID_BYTES] + b"me" + plain[DIGEST_BYTES:]
 
 

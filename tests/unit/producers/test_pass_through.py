@@ -99,8 +99,8 @@ class Proxy:
         self.clock, self.log, self.endpoint = Clock(), FakeMessageLog(), Endpoint()
         self.slots = PassThroughConnectionLimiter(requests, streams)
         behind = IngressBackend(self.log, FakeStatuses(), FakeWaits())
-        routes = RouterBuilder(self.clock, behind, 1, b"node", slots=self.slots)
-        routes.upstreams = UpstreamRegistry(self.clock, 1, lambda *_: self.endpoint)
+        upstreams = UpstreamRegistry(self.clock, 1, b"node", lambda *_: self.endpoint)
+        routes = RouterBuilder(behind, upstreams, self.slots)
         configuration = from_text(CONFIGURATION.format(passed=passed, stored=stored), "test")
         self.server = HTTPChannelFactory(
             self.clock, routes.build_router(configuration), HTTPServerLimits(**limits), lambda: 0.0

@@ -529,7 +529,7 @@ def test_upstream_auth_replaces_client_credentials(tmp_path):
     known = (("upstream_auth.bearer", f'"file:{secret}"'),)
     route = RouteDefinition("/a", (), "proxy", "http://upstream.test", options=known)
     clock, endpoint = Clock(), Endpoint()
-    upstream = UpstreamRegistry(clock, 1, lambda *_: endpoint).get_or_create(route)
+    upstream = UpstreamRegistry(clock, 1, b"node", lambda *_: endpoint).get_or_create(route)
     read = Message(b"GET", b"/a", ((b"Authorization", b"his"),), b"", 0, b"192.0.2.1", b"http")
     failed = []
     upstream.send_request(read, [b"node"]).addErrback(lambda failure: failed.append(failure.value))

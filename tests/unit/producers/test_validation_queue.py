@@ -126,7 +126,7 @@ def test_child_process_result_matches_inline_check(checks, process, one):
     process.go_on()
     found, here = checked.result, CHECK.validate(one)
     if isinstance(here, CheckedBody):
-        assert [tuple(each) for each in found.events] == list(here.events)
+        assert [tuple(each) for each in found.event_ids] == list(here.event_ids)
         assert (found.elements is None) == (here.elements is None)
         if here.elements is not None:
             assert [*map(bytes, found.elements.bodies)] == [*map(bytes, here.elements.bodies)]
@@ -227,7 +227,7 @@ class Later:
 def test_request_resumes_after_body_is_validated(make_server, post):
     """Other requests are served meanwhile, and the body is stored unchanged."""
     server = make_server(policies=(AdmissionPolicy("/leads", content=JSON),))
-    server.admissions._checks = later = Later()
+    server.admissions.validation_queue = later = Later()
     large, small, bad = (server.connect() for _ in range(3))
     body = b"[%s]" % b",".join([b"1"] * SMALL_BYTES)
     large.send(post(b"/leads", body))

@@ -46,7 +46,7 @@ def results_of(deferred):
 
 
 def test_replies_are_matched_to_their_queries(client):
-    first, second = results_of(client.find(5)), results_of(client.find(6))
+    first, second = results_of(client.find_status(5)), results_of(client.find_status(6))
     waits = results_of(client.wait(5, 7, 2.5))
     assert client._link.asked == [
         FindMessage(1, 5),
@@ -68,12 +68,12 @@ def test_replies_are_matched_to_their_queries(client):
 @pytest.mark.parametrize("position", [0, 2**63, 2**64 - 1])
 def test_out_of_range_position_is_unknown_without_query(client, position):
     """Producers can request any ID, and the engine would close the link on such a frame."""
-    assert results_of(client.find(position)) == [NotFoundReason.UNKNOWN]
+    assert results_of(client.find_status(position)) == [NotFoundReason.UNKNOWN]
     assert client._link.asked == []
 
 
 def test_largest_valid_position_is_queried(client):
-    client.find(2**63 - 1)
+    client.find_status(2**63 - 1)
     (query,) = client._link.asked
     assert decode_from_worker(encode_value(query)) == query
 
@@ -104,27 +104,27 @@ def test_route_consumer_comes_from_engine_state(client):
 
 
 def test_engine_loss_fails_lookups_and_ends_waits(client):
-    found, waits = results_of(client.find(5)), results_of(client.wait(5, 7, 1.0))
+    found, waits = results_of(client.find_status(5)), results_of(client.wait(5, 7, 1.0))
     client.on_engine_exit("the node's engine is gone")
     assert isinstance(found[0], DrainingError)
     assert waits == [None]
-    assert isinstance(results_of(client.find(5))[0], DrainingError)
+    assert isinstance(results_of(client.find_status(5))[0], DrainingError)
     assert results_of(client.wait(5, 7, 1.0)) == [None]
     assert len(client._link.asked) == 2
 
 
 def test_i7_pending_queries_are_limited(client):
     for _ in range(QUERIES_MAX):
-        client.find(5)
-    assert isinstance(results_of(client.find(5))[0], RefusedError)
+        client.find_status(5)
+    assert isinstance(results_of(client.find_status(5))[0], RefusedError)
     assert results_of(client.wait(5, 7, 1.0)) == [None]
     client.on_status_response(MessageStatusResponse(1, None, "unknown", ()))
-    assert results_of(client.find(5)) == []
+    assert results_of(client.find_status(5)) == []
 
 
 def test_unexpected_reply_is_ignored_and_unknown_reason_is_malformed(client):
     client.on_status_response(MessageStatusResponse(9, None, "nonsense", ()))
     client.on_wait_result(ConsumerWaitEnded(9, "dead", 0, (), b""))
-    client.find(5)
+    client.find_status(5)
     with pytest.raises(MalformedFrameError):
         client.on_status_response(MessageStatusResponse(1, None, "nonsense", ()))

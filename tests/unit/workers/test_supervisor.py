@@ -422,7 +422,7 @@ def test_worker_rejects_unknown_host_with_421(authenticated_node):
 
 def test_workers_share_proxied_read_limit(node):
     (first, _) = node.processes
-    assert first.service._ingress._routes.upstreams._reads_max == 128
+    assert first.service._ingress._upstreams.reads_max == 128
 
 
 def test_accepting_metric_is_1_while_any_worker_accepts(node):

@@ -199,7 +199,7 @@ def test_dns_change_is_followed_under_steady_traffic(reactor, names, consumer, r
     url, now_s = f"http://api.internal:{consumer.port}", [0.0]
     reactor.seconds = lambda: now_s[0]
     if reads:
-        upstream = UpstreamRegistry(reactor, 9).get_or_create(
+        upstream = UpstreamRegistry(reactor, 9, b"node").get_or_create(
             RouteDefinition("/a", (), "proxy", url)
         )
     else:

@@ -34,12 +34,11 @@ from crowd.model.message import ConsumerId, MessageIds, Position, RouteId, decod
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.api import ProducerAPI
-from crowd.producers.proxy.reverse_proxy import ReadProxy
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.route_admission import AdmissionRegistry
 from crowd.producers.router import Router
 from crowd.producers.status_api import MessageStatusAPI, NotFoundReason
-from crowd.producers.wait_for_response import SynchronousWrites
+from crowd.producers.wait_for_response import ConsumerResponseRelay
 from crowd.sockets.tls import make_certificate_options, read_certificates, read_private_key
 
 if TYPE_CHECKING:
@@ -119,7 +118,7 @@ class Statuses:
 
     ids = MessageIds("0123abcd")
 
-    def find(self, position: Position) -> defer.Deferred[MessageStatus | NotFoundReason]:
+    def find_status(self, position: Position) -> defer.Deferred[MessageStatus | NotFoundReason]:
         if not 0 < position <= 8:
             return defer.succeed(NotFoundReason.UNKNOWN)
         route = {7: "/leads", 8: "/keyed"}.get(position)
@@ -352,15 +351,14 @@ async def record_transcript(later: Callable[..., object]) -> str:
     later(behind.stopListening)
     url = f"http://127.0.0.1:{behind.getHost().port}"
     reads = RouteDefinition("/api/<path:rest>", ("POST",), "proxy", url)
-    upstreams = UpstreamRegistry(reactor, 16)
+    upstreams = UpstreamRegistry(reactor, 16, b"thisnode")
     later(upstreams.abort)
-    through = ReadProxy(upstreams, b"thisnode")
     admission_checks = {policy.path: RouteAdmission(policy) for policy in (POLICY, MANY)}
     admissions = AdmissionRegistry(admission_checks, lambda: 0, time.monotonic)
     pages = MessageStatusAPI(Statuses(), {"/leads", "/keyed"}, admissions)
     producer_api = ProducerAPI(
-        message_log, (*routes, reads), lambda: time.time_ns() // 1000, through, admissions, None,
-        SynchronousWrites(Waits(), {"/any/<path:rest>": 9.0}, reactor), pages,
+        message_log, (*routes, reads), lambda: time.time_ns() // 1000, upstreams, admissions,
+        ConsumerResponseRelay(Waits(), {"/any/<path:rest>": 9.0}, reactor), pages,
     )  # fmt: skip
     endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
     router = Router(producer_api.app, (), admissions)
@@ -422,11 +420,9 @@ class TestReadsOverTLS(TestCase):
                 "/api/<path:rest>", (), "proxy", f"https://127.0.0.1:{behind.getHost().port}",
                 proof=TlsFiles(authority=str(authority)),
             )  # fmt: skip
-            upstreams = UpstreamRegistry(reactor, 16)
+            upstreams = UpstreamRegistry(reactor, 16, b"thisnode")
             self.addCleanup(upstreams.abort)
-            producer_api = ProducerAPI(
-                ContractMessageLog(), (route,), lambda: 0, ReadProxy(upstreams, b"thisnode")
-            )
+            producer_api = ProducerAPI(ContractMessageLog(), (route,), lambda: 0, upstreams)
             producers = HTTPChannelFactory(
                 reactor, Router(producer_api.app), HTTPServerLimits(), time.time
             )

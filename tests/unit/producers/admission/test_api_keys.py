@@ -159,7 +159,7 @@ def test_unauthenticated_large_body_is_rejected_before_reading():
         )
         assert admission.check_before_body(producer, size, expects_continue=waits) is None
     assert admission.admit(stranger).reason is RejectionReason.NO_CREDENTIAL
-    assert admission.admit(producer).credential == "shop-a"
+    assert admission.admit(producer).producer_name == "shop-a"
 
 
 def test_shortcut_for_routes_with_only_keys_agrees_with_the_full_checks():

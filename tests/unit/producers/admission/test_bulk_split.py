@@ -284,14 +284,14 @@ BATCH = b"application/cloudevents-batch+json"
 
 def names(body, media, *fields):
     found = admit(body, media, *fields, idempotency="event")
-    return found.events if isinstance(found, Admitted) else found.reason
+    return found.event_ids if isinstance(found, Admitted) else found.reason
 
 
 def test_event_source_and_id_are_the_same_in_every_mode():
     name = ("/é %".encode(), b"A-1")
     event = '{"specversion":"1.0","id":"A-1","source":"/é %","type":"t"}'.encode()
     assert names(event, STRUCTURED) == (name,)
-    assert names(b"[%b, %b]" % (event, event), BATCH) == [name, name]
+    assert names(b"[%b, %b]" % (event, event), BATCH) == (name, name)
     binary = [(b"ce-specversion", b"1.0"), (b"CE-ID", b'"A-1"'), (b"ce-source", b"/%C3%A9%20%25")]
     assert names(b"x", b"text/plain", *binary) == (name,)
 

@@ -196,7 +196,7 @@ def test_duplicate_names_are_accepted_if_unique_is_off():
 @given(st.binary(max_size=60) | st.text('{}[]":,\\u0123 \ttrue', max_size=40).map(str.encode))
 def test_arbitrary_body_parses_like_stdlib_or_raises_not_json_error(body):
     try:
-        value = parse_strict_json(body, depth=8, unique=True)
+        value = parse_strict_json(body, depth_max=8, unique_keys=True)
     except NotJsonError as error:
         if error.offset is not None:
             assert 0 <= error.offset <= len(body)
@@ -208,9 +208,11 @@ def test_arbitrary_body_parses_like_stdlib_or_raises_not_json_error(body):
 @given(st.recursive(st.none() | st.floats(allow_nan=False, allow_infinity=False) | st.text() | st.integers(-(10**20), 10**20),
                     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=8))  # fmt: skip
 def test_any_valid_json_is_accepted(value):
-    parse_strict_json(json.dumps(value).encode(), depth=512, unique=True)
+    parse_strict_json(json.dumps(value).encode(), depth_max=512, unique_keys=True)
     parse_strict_json(
-        json.dumps(value, ensure_ascii=False).encode("utf-8", "replace"), depth=512, unique=True
+        json.dumps(value, ensure_ascii=False).encode("utf-8", "replace"),
+        depth_max=512,
+        unique_keys=True,
     )
 
 

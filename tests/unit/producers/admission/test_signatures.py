@@ -411,8 +411,8 @@ def test_all_credentials_are_required_unless_require_is_any():
     assert every.admit(request_for(body, both, wall_s)) == Admitted("shop-a", [*headers, named])
     assert every.admit(request_for(body, signed, wall_s)).reason is RejectionReason.NO_CREDENTIAL
     assert every.admit(request_for(body, keyed, wall_s)).reason is RejectionReason.SIGNATURE
-    assert some.admit(request_for(body, both, wall_s)).credential == "shop-a"
-    assert some.admit(request_for(body, signed, wall_s)).credential == "github"
+    assert some.admit(request_for(body, both, wall_s)).producer_name == "shop-a"
+    assert some.admit(request_for(body, signed, wall_s)).producer_name == "github"
     assert some.admit(request_for(body, keyed, wall_s)) == Admitted("shop-a", [named])
     assert some.admit(request_for(body, [], wall_s)).reason is RejectionReason.NO_CREDENTIAL
     assert (

@@ -44,14 +44,14 @@ from crowd.model.errors import (
     SecretUnreadableError,
 )
 from crowd.node import gc_tuning, reactor_patch
-from crowd.node.config_sync import ConfigSync, describe_overridden_consumers
+from crowd.node.config_sync import ConfigFileProposer, describe_overridden_consumers
 from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.history import ThroughputHistory
 from crowd.node.notifier import WebhookNotifier
 from crowd.node.peer_certificates import PeerCertificates
 from crowd.node.readiness import ReadinessReporter
 from crowd.node.reload import ConfigReloader
-from crowd.node.response_waits import ConsumerResponseWaits
+from crowd.node.response_waits import WaitingClientRegistry
 from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.systemd import SystemdNotifier
 from crowd.peers.dialer import client_endpoint
@@ -219,8 +219,8 @@ class Node(Service):
         self._filesystem = DiskFileSystem()
         self.engine = self._make_engine()
         self.dispatcher = self._make_dispatcher()
-        self._config = ConfigSync(reactor, self.engine, self.dispatcher, configuration)
-        self._waits = ConsumerResponseWaits(reactor, self.engine, self.dispatcher.awaited)
+        self._config = ConfigFileProposer(reactor, self.engine, self.dispatcher, configuration)
+        self._waits = WaitingClientRegistry(reactor, self.engine, self.dispatcher.awaited)
         self._admin_port: Any = None
         self._notifier = self._make_notifier()
         self._history = ThroughputHistory(
@@ -264,7 +264,7 @@ class Node(Service):
         self._history.start()
         sys.setswitchinterval(reactor_patch.SWITCH_INTERVAL_S)
         gc_tuning.tune_gc_after_startup()
-        reactor_patch.patch_reactor_dispatch(self._reactor)
+        reactor_patch.try_dispatch_without_log_context(self._reactor)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Shut down gracefully, starting with the ingress."""
@@ -486,7 +486,7 @@ class Node(Service):
             configuration,
             endpoints,
             spawn=WorkerSpawner(self._reactor, configuration.node.name),
-            engine=EngineServices(engine.proposer.accept_many, log, self._waits),
+            engine=EngineServices(engine.proposer.accept_requests, log, self._waits),
             state=partial(build_engine_state, engine, self._waits),
             name=name,
             tls=self._tls,

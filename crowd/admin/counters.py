@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.model.histogram import LatencyHistogram
-    from crowd.node.response_waits import ConsumerResponseWaits
+    from crowd.node.response_waits import WaitingClientRegistry
     from crowd.replica.engine import Engine
 
 
@@ -95,7 +95,7 @@ def node_metrics(
     return values
 
 
-def waiting_producer_metrics(waits: ConsumerResponseWaits) -> dict[str, float]:
+def waiting_producer_metrics(waits: WaitingClientRegistry) -> dict[str, float]:
     """Return the metrics of producers that wait for a consumer's response."""
     ends = msgspec.structs.asdict(waits.counters).items()
     values = {f'crowd_waits_total{{end="{end}"}}': count for end, count in ends}

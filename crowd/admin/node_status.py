@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.histogram import LatencyHistogram
     from crowd.node.readiness import ReadinessCheck
-    from crowd.node.response_waits import ConsumerResponseWaits
+    from crowd.node.response_waits import WaitingClientRegistry
     from crowd.producers.ingress import Ingress
     from crowd.replica.engine import Engine
 
@@ -58,7 +58,7 @@ class NodeStatusView:
     dispatcher: Dispatcher
     ingress: Ingress
     quorum_timeout_s: float
-    waits: ConsumerResponseWaits
+    waits: WaitingClientRegistry
     sources: NodeStatusCallbacks
     wall_clock: Callable[[], datetime] = lambda: datetime.now(UTC)
 

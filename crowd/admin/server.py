@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.dispatcher import Dispatcher
-    from crowd.node.config_sync import ConfigSync
+    from crowd.node.config_sync import ConfigFileProposer
     from crowd.node.history import ThroughputHistory
-    from crowd.node.response_waits import ConsumerResponseWaits
+    from crowd.node.response_waits import WaitingClientRegistry
     from crowd.producers.ingress import Ingress
     from crowd.replica.engine import Engine
 
@@ -54,9 +54,9 @@ class NodeComponents(NamedTuple):
     engine: Engine
     dispatcher: Dispatcher
     ingress: Ingress
-    waits: ConsumerResponseWaits
+    waits: WaitingClientRegistry
     history: ThroughputHistory
-    config: ConfigSync
+    config: ConfigFileProposer
     has_failed_reload: Callable[[], bool]
     http_certificate_expiry: Callable[[], datetime] | None
     peer_certificate_expiry: Callable[[], datetime] | None
@@ -81,8 +81,10 @@ class AdminServer:
         sources = NodeStatusCallbacks(
             delivery_progress=progress,
             config_warnings=config.warnings,
-            own_routes=config.own_routes,
-            config_drift=lambda: config.describe_drift(has_failed_reload=node.has_failed_reload()),
+            own_routes=config.route_paths_in_file,
+            config_drift=lambda: config.describe_config_file_drift(
+                has_failed_reload=node.has_failed_reload()
+            ),
             last_backup_s=last_backup.timestamp_s,
             http_certificate_expiry=node.http_certificate_expiry,
             peer_certificate_expiry=node.peer_certificate_expiry,
@@ -117,7 +119,9 @@ class AdminServer:
             NodeApi(self.status, auth, refresh, run_in_thread),
             ClusterApi(overview, auth),
             MemberApi(MemberAdmin(engine), auth),
-            ConsumerApi(ConsumerAdmin(commands, name, progress, config.own_routes), auth, refresh),
+            ConsumerApi(
+                ConsumerAdmin(commands, name, progress, config.route_paths_in_file), auth, refresh
+            ),
             DeadLetterApi(dead_letters, self._jobs, auth),
             ReplayApi(ReplayAdmin(engine, commands, progress, rng, self._searches), auth, refresh),
             MessageSearchApi(self._searches, auth),

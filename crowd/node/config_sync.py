@@ -30,7 +30,7 @@ _RELOAD_FAILED: Final = (
 )
 
 
-class ConfigSync:
+class ConfigFileProposer:
     """Proposes the routes and consumers in this node's file until they are in the Raft log.
 
     A leader starts delivery only after that.
@@ -71,7 +71,7 @@ class ConfigSync:
         self.configuration = configuration
         self._propose_routes_and_consumers()
 
-    def own_routes(self) -> list[str]:
+    def route_paths_in_file(self) -> list[str]:
         """Return the paths of the routes in this node's configuration file."""
         return [route.path for route in self.configuration.routes]
 
@@ -87,7 +87,7 @@ class ConfigSync:
         """Return route and consumer warnings, and first one if the nodes' configurations differ."""
         return config_mismatch_warnings(self.configuration, self._engine.ledger) + self.warnings()
 
-    def describe_drift(self, *, has_failed_reload: bool) -> str:
+    def describe_config_file_drift(self, *, has_failed_reload: bool) -> str:
         """Describe how this node's file differs from the other nodes' and from the replicated state."""
         detail = describe_config_drift(self.configuration, self._engine.ledger)
         return f"WARNING: {_RELOAD_FAILED}; {detail}" if has_failed_reload else detail

@@ -20,7 +20,7 @@ class LocalMessageLog:
     def __init__(self, engine: Engine) -> None:
         self._ledger = engine.ledger
         self.accept: Any = engine.proposer.accept
-        self.accept_group: Any = engine.proposer.accept_group
+        self.accept_bulk_request: Any = engine.proposer.accept_bulk_request
         self.route_id = engine.ledger.route_id
 
     @property

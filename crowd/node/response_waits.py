@@ -79,7 +79,7 @@ class ResponseWaitCounters(msgspec.Struct):
     gone: int = 0
 
 
-class ConsumerResponseWaits:
+class WaitingClientRegistry:
     """Registry of this node's HTTP clients that wait for a consumer's response to their message."""
 
     def __init__(self, clock: Clock, engine: Engine, waiters: ResponseWaiters) -> None:

@@ -144,7 +144,7 @@ class MessageLog(Protocol):
         - OutcomeUnknownError if it may have been stored.
         """
 
-    def accept_group(
+    def accept_bulk_request(
         self, route: RouteId, encoded_messages: Sequence[bytes], idempotency_keys: bytes
     ) -> Deferred[BulkRequestResult]:
         """Atomically store the messages of one bulk request, with their packed idempotency keys.
@@ -439,7 +439,7 @@ class _RouteWriter:
             )  # fmt: skip
             keys = pack_idempotency_key_record(0, digests, len(messages))
         responder.replies = RouteReplies(stored=responder.replies.stored)  # no form redirects
-        stored = self.message_log.accept_group(route, messages, keys)
+        stored = self.message_log.accept_bulk_request(route, messages, keys)
         stored.addCallbacks(responder.acknowledge_bulk_request, responder.send_error)
 
     def _idempotency_digests(

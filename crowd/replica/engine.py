@@ -130,7 +130,7 @@ class Engine(Service):
         self.proposer = Proposer(
             member.node,
             self.scheduler,
-            self.append_or_forward,
+            self.try_append_or_forward,
             lambda: rng.randbytes(16),
             acknowledge_within_s=limits.acknowledge_within_s,
         )
@@ -366,7 +366,7 @@ class Engine(Service):
 
     # --- Proposals ---
 
-    def append_or_forward(self, command: Command, encoded: bytes) -> bool:
+    def try_append_or_forward(self, command: Command, encoded: bytes) -> bool:
         """Append a command if this node is leader, or forward it to the leader.
 
         Returns True if it was appended or sent, which does not guarantee that it will commit.

@@ -183,4 +183,4 @@ class PeriodicMaintenance:
             elif replica.ledger.tag is not None:
                 commands.append(make())
         for command in replica.formats.select_proposable_commands(commands):
-            replica.append_or_forward(command, encode_command(command))
+            replica.try_append_or_forward(command, encode_command(command))

@@ -15,7 +15,7 @@ acknowledged, because the original is committed. A key that is unknown locally i
 another node's proposal with it may be in flight.
 
 Reactor thread only. `accept` is on the hot path and allocates only one Deferred and one tuple per
-message or group. `accept_many` takes a worker's batch and avoids the Deferred.
+message or group. `accept_requests` takes a worker's batch and avoids the Deferred.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class Proposer:
         """
         waiter: Deferred[Any] = Deferred()
         if self.refusal is not None or route in self.refusals:
-            self.accept_many([(route, message, idempotency_digests, waiter)])
+            self.accept_requests([(route, message, idempotency_digests, waiter)])
             return waiter
         deadline_s = self._clock.seconds() + self._within_s
         size = len(message) + len(idempotency_digests) + MESSAGE_OVERHEAD_BYTES
@@ -188,7 +188,7 @@ class Proposer:
         self._on_requests_queued()
         return waiter
 
-    def accept_group(
+    def accept_bulk_request(
         self, route: RouteId, messages: Sequence[bytes], idempotency_keys: bytes = NO_KEY
     ) -> Deferred[BulkRequestResult]:
         """Submit the encoded messages of one bulk request, to be stored atomically in one entry.
@@ -202,13 +202,15 @@ class Proposer:
         the queue would exceed `GROUPS_BYTES_MAX`.
         """
         waiter: Deferred[Any] = Deferred()
-        self.accept_many([(route, messages, idempotency_keys, waiter)])
+        self.accept_requests([(route, messages, idempotency_keys, waiter)])
         return waiter
 
-    def accept_many(self, submissions: Iterable[Submission], already_waited_s: float = 0.0) -> None:
+    def accept_requests(
+        self, submissions: Iterable[Submission], already_waited_s: float = 0.0
+    ) -> None:
         """Submit several requests for storage in the log; each has its own result callback.
 
-        They are handled as by `accept` and `accept_group`. `already_waited_s` is deducted from
+        They are handled as by `accept` and `accept_bulk_request`. `already_waited_s` is deducted from
         their timeout. Deadlines in the queue never decrease, so theirs may be extended to that of
         the preceding message.
         """

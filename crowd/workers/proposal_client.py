@@ -152,7 +152,7 @@ class ProposalClient:
             route, stored, digests, len(stored) + len(digests) + MESSAGE_OVERHEAD_BYTES, 0
         )
 
-    def accept_group(
+    def accept_bulk_request(
         self, route: RouteId, stored: Sequence[bytes], keys: bytes = NO_KEY
     ) -> Deferred[BulkRequestResult]:
         """Propose all messages of one bulk request. Fails like `accept`."""

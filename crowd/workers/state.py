@@ -8,12 +8,12 @@ from crowd.workers.wire import EngineState, error_to_wire
 
 if TYPE_CHECKING:
     from crowd.config.loader import Configuration
-    from crowd.node.response_waits import ConsumerResponseWaits
+    from crowd.node.response_waits import WaitingClientRegistry
     from crowd.replica.engine import Engine
 
 
 def build_engine_state(
-    engine: Engine, waits: ConsumerResponseWaits, configuration: Configuration
+    engine: Engine, waits: WaitingClientRegistry, configuration: Configuration
 ) -> EngineState:
     ledger, proposer = engine.ledger, engine.proposer
     routes = []

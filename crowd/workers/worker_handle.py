@@ -60,10 +60,10 @@ never reaches it.
 class EngineServices(NamedTuple):
     """The functions of the engine process that serve a worker's requests.
 
-    ``accept_many`` is `Proposer.accept_many`.
+    ``accept_requests`` is `Proposer.accept_requests`.
     """
 
-    accept_many: Callable[[Iterable[Submission], float], None]
+    accept_requests: Callable[[Iterable[Submission], float], None]
     statuses: MessageStatusSource
     waits: DeliveryResultSource
 
@@ -212,7 +212,7 @@ class WorkerHandle:
         self.in_flight_bytes += size_bytes
         if self.in_flight_bytes > IN_FLIGHT_BYTES_MAX and self.link is not None:
             self.link.set_reading(False)
-        self._engine.accept_many(submissions, proposal.waited_us / 1e6)
+        self._engine.accept_requests(submissions, proposal.waited_us / 1e6)
 
     def record_result(
         self,

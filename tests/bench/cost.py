@@ -30,7 +30,7 @@ from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import make_sender
 from crowd.http.server.listener import HTTPChannelFactory
 from crowd.node.engine_adapters import LocalMessageLog
-from crowd.node.response_waits import ConsumerResponseWaits
+from crowd.node.response_waits import WaitingClientRegistry
 from crowd.producers.ingress import IngressBackend, RouterBuilder, per_process_limits
 from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter
 from crowd.producers.proxy.upstream import UpstreamRegistry
@@ -162,7 +162,7 @@ class Workload:
         engine.applied_hooks.append(dispatcher.on_entries_applied)
         if engine is self.leader and self._scenario.reaches_api:
             dispatcher.start_delivering()
-        waits = ConsumerResponseWaits(clock, engine, dispatcher.awaited)
+        waits = WaitingClientRegistry(clock, engine, dispatcher.awaited)
         behind = IngressBackend(LocalMessageLog(engine), LocalMessageLog(engine), waits)
         slots = PassThroughConnectionLimiter(1024, 1024)
         router = RouterBuilder(behind, UpstreamRegistry(clock, 1024, b"node"), slots).build_router(

@@ -8,7 +8,7 @@ that retries with an idempotency key.
 from __future__ import annotations
 
 from crowd.model.message import Position
-from crowd.node.response_waits import ConsumerResponseWaits
+from crowd.node.response_waits import WaitingClientRegistry
 from tests.simulation import front
 
 WITHIN_S = 3.0
@@ -26,7 +26,7 @@ class Waits:
     def __init__(self, process, engine, dispatcher):
         self._process = process
         self._ledger = engine.ledger
-        self._waits = ConsumerResponseWaits(process.clock, engine, dispatcher.awaited)
+        self._waits = WaitingClientRegistry(process.clock, engine, dispatcher.awaited)
 
     def marking(self):
         """Return the marker for messages whose clients get the API's response."""

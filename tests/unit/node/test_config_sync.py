@@ -9,7 +9,11 @@ import pytest
 from crowd.config.loader import from_text
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, RemoveConsumer, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError
-from crowd.node.config_sync import ConfigSync, describe_config_drift, describe_overridden_consumers
+from crowd.node.config_sync import (
+    ConfigFileProposer,
+    describe_config_drift,
+    describe_overridden_consumers,
+)
 from tests.unit.ledger.history import History
 
 FILE = """
@@ -97,7 +101,7 @@ def test_unchanged_file_can_be_reloaded_while_it_waits_for_a_log_format():
         housekeeper=SimpleNamespace(propose_until=lambda *_: None),
         formats=SimpleNamespace(rejection_reason=lambda _: "c runs an older version"),
     )
-    sync = ConfigSync(None, engine, None, from_text(FILE, "f"))
+    sync = ConfigFileProposer(None, engine, None, from_text(FILE, "f"))
     sync.require_log_format_supports_config(from_text(FILE, "f"))
     with pytest.raises(ConfigurationError, match="older version"):
         sync.require_log_format_supports_config(from_text(FILE + "concurrency = 1", "f"))

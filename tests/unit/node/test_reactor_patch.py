@@ -10,7 +10,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import MemoryReactorClock
 from twisted.python import context
 
-from crowd.node.reactor_patch import patch_reactor_dispatch
+from crowd.node.reactor_patch import try_dispatch_without_log_context
 
 
 class Reader:
@@ -43,7 +43,7 @@ class Reader:
 @pytest.fixture
 def reactor():
     made = EPollReactor()
-    assert patch_reactor_dispatch(made)
+    assert try_dispatch_without_log_context(made)
     yield made
     for reader in made.removeAll():
         reader.close()
@@ -105,7 +105,7 @@ def test_reader_removed_by_another_reader_is_not_called(reactor):
 
 
 def test_other_reactor_types_are_not_patched():
-    assert not patch_reactor_dispatch(MemoryReactorClock())
+    assert not try_dispatch_without_log_context(MemoryReactorClock())
 
 
 @pytest.mark.parametrize("name", ["_poller", "_selectables", "_doReadOrWrite"])
@@ -118,6 +118,6 @@ def test_reactor_missing_a_required_attribute_is_not_patched(name, monkeypatch):
         monkeypatch.delattr("twisted.internet.posixbase._PollLikeMixin._doReadOrWrite")
     else:
         delattr(made, name)
-    assert not patch_reactor_dispatch(made)
+    assert not try_dispatch_without_log_context(made)
     assert "doIteration" not in vars(made)
     poller.close()

@@ -11,7 +11,7 @@ from crowd.delivery.response_waiters import ResponseWaiters, WaitResult
 from crowd.model.command import ApplyConfig, RecordRejectedWrites, SettleMessages, UpgradeLogFormat
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import ConsumerResponseReassembler
-from crowd.node.response_waits import WAITS_MAX, ConsumerResponseWaits
+from crowd.node.response_waits import WAITS_MAX, WaitingClientRegistry
 from crowd.peers.wire import (
     INLINE_BODY_BYTES_MAX,
     LEGACY_BODY_BYTES_MAX,
@@ -30,7 +30,7 @@ def cluster():
     made = Cluster().start().run(4)
     made.awaited = {name: ResponseWaiters() for name in made.names}
     made.waits = {
-        name: ConsumerResponseWaits(made.clock, made.engines[name], made.awaited[name])
+        name: WaitingClientRegistry(made.clock, made.engines[name], made.awaited[name])
         for name in made.names
     }
     return made

@@ -70,7 +70,7 @@ class FakeMessageLog:
         self.offered.append((route, stored, accepted))
         return accepted
 
-    def accept_group(
+    def accept_bulk_request(
         self, _: RouteId, stored: Sequence[bytes], keys: bytes
     ) -> Deferred[BulkRequestResult]:  # fmt: skip
         accepted: Deferred[BulkRequestResult] = Deferred()

@@ -110,9 +110,9 @@ class Node:
         )
         return outcomes
 
-    def accept_group(self, *bodies, keys=b"", route=1):
+    def accept_bulk_request(self, *bodies, keys=b"", route=1):
         outcomes = []
-        self.proposer.accept_group(route, bodies, keys).addBoth(
+        self.proposer.accept_bulk_request(route, bodies, keys).addBoth(
             lambda result: outcomes.append(getattr(result, "value", result))
         )
         return outcomes
@@ -232,9 +232,9 @@ def test_after_large_batch_byte_threshold_starts_second_proposal():
     group = [bytes(PIPELINE_BYTES_MIN // 20)] * 10
     node.accept()
     node.pump(0.01)
-    node.accept_group(*group)
+    node.accept_bulk_request(*group)
     assert [len(accept.messages) for accept in node.offered] == [1]
-    node.accept_group(*group)
+    node.accept_bulk_request(*group)
     assert [len(accept.messages) for accept in node.offered] == [1, 20]
 
 
@@ -499,7 +499,7 @@ def test_keyed_message_is_rejected_before_ledger_is_available():
 
 def test_group_is_contiguous_in_one_entry_and_gets_one_outcome():
     node = Node()
-    outcomes = [node.accept(b"a"), node.accept_group(b"b", b"c", b"d"), node.accept(b"e")]
+    outcomes = [node.accept(b"a"), node.accept_bulk_request(b"b", b"c", b"d"), node.accept(b"e")]
     assert node.proposer.waiting_producer_count == 3
     node.pump()
     (accept,) = node.offered
@@ -512,9 +512,16 @@ def test_group_is_contiguous_in_one_entry_and_gets_one_outcome():
 
 def test_a_group_is_never_split():
     node = Node()
-    outcomes = [node.accept_group(*[b"x"] * 3_000), node.accept_group(*[b"x"] * 3_000)]
+    outcomes = [
+        node.accept_bulk_request(*[b"x"] * 3_000),
+        node.accept_bulk_request(*[b"x"] * 3_000),
+    ]
     half = b"x" * (BATCH_BYTES_MAX // 2 - 20)
-    outcomes += [node.accept_group(half, b"1"), node.accept(half), node.accept_group(half, half)]
+    outcomes += [
+        node.accept_bulk_request(half, b"1"),
+        node.accept(half),
+        node.accept_bulk_request(half, half),
+    ]
     node.pump()
     assert [len(command.messages) for command in node.offered] == [3_000, 3_002, 1, 2]
     while node.offered:
@@ -530,8 +537,8 @@ def test_group_keys_are_offset_by_position_in_batch():
     node = Node()
     whole = pack_idempotency_key_record(0, b"w" * 32, 3)
     each = pack_idempotency_key_record(0, b"x" * 32) + pack_idempotency_key_record(1, b"y" * 32)
-    outcomes = [node.accept(b"1"), node.accept_group(b"2", b"3", b"4", keys=whole)]
-    outcomes.append(node.accept_group(b"5", b"6", keys=each))
+    outcomes = [node.accept(b"1"), node.accept_bulk_request(b"2", b"3", b"4", keys=whole)]
+    outcomes.append(node.accept_bulk_request(b"5", b"6", keys=each))
     node.pump()
     (accept,) = node.offered
     assert [(place, count) for place, count, *_ in unpack_key_records(accept.keys)] == [
@@ -541,9 +548,9 @@ def test_group_keys_are_offset_by_position_in_batch():
     assert outcomes == [[1], [BulkRequestResult(2, 3)], [BulkRequestResult(5, 2)]]
     outcomes = [
         node.accept(b"7"),
-        node.accept_group(b"2", b"3", b"4", keys=whole),
-        node.accept_group(b"8", b"6", b"9", keys=pack_idempotency_key_record(1, b"y" * 32)),
-        node.accept_group(
+        node.accept_bulk_request(b"2", b"3", b"4", keys=whole),
+        node.accept_bulk_request(b"8", b"6", b"9", keys=pack_idempotency_key_record(1, b"y" * 32)),
+        node.accept_bulk_request(
             b"1", b"2", b"3", keys=pack_idempotency_key_record(0, b"w" * 16 + b"z" * 16, 3)
         ),
         node.accept(b"10"),
@@ -560,13 +567,13 @@ def test_group_times_out_with_no_quorum_or_unknown_if_forwarded():
     node.reachable = False
     early = [
         node.accept(b"0"),
-        node.accept_group(b"1", b"2", keys=pack_idempotency_key_record(0, b"k" * 32, 2)),
+        node.accept_bulk_request(b"1", b"2", keys=pack_idempotency_key_record(0, b"k" * 32, 2)),
     ]
     node.pump(5.1)
     assert kinds_of(early) == [NoQuorumError, NoQuorumError]
     late = [
         node.accept(b"3"),
-        node.accept_group(b"4", b"5", keys=pack_idempotency_key_record(0, b"k" * 32, 2)),
+        node.accept_bulk_request(b"4", b"5", keys=pack_idempotency_key_record(0, b"k" * 32, 2)),
     ]
     node.reachable = True
     node.pump(1.0)
@@ -581,9 +588,9 @@ def test_group_times_out_with_no_quorum_or_unknown_if_forwarded():
 def test_group_is_rejected_like_single_message():
     node = Node()
     node.proposer.refusals = {2: DrainingError("full")}
-    assert kinds_of([node.accept_group(b"1", route=2)]) == [DrainingError]
+    assert kinds_of([node.accept_bulk_request(b"1", route=2)]) == [DrainingError]
     node.proposer.refusal = DrainingError("stopping")
-    assert kinds_of([node.accept_group(b"1")]) == [DrainingError]
+    assert kinds_of([node.accept_bulk_request(b"1")]) == [DrainingError]
 
 
 def test_i2_already_stored_group_is_not_rejected():
@@ -593,25 +600,28 @@ def test_i2_already_stored_group_is_not_rejected():
         pack_idempotency_key_record(0, b"w" * 32, 2),
         pack_idempotency_key_record(0, b"x" * 32) + pack_idempotency_key_record(1, b"y" * 32),
     )
-    node.accept_group(b"1", b"2", keys=whole)
-    node.accept_group(b"3", b"4", keys=each)
+    node.accept_bulk_request(b"1", b"2", keys=whole)
+    node.accept_bulk_request(b"3", b"4", keys=each)
     node.pump().commit()
     node.proposer.refusals = {1: BacklogFullError("full")}
-    known = [node.accept_group(b"1", b"2", keys=whole), node.accept_group(b"4", b"3", keys=each)]
+    known = [
+        node.accept_bulk_request(b"1", b"2", keys=whole),
+        node.accept_bulk_request(b"4", b"3", keys=each),
+    ]
     assert [one.positions() for (one,) in known] == [[1, 2], [3, 4]]
     assert [sum(count for _, count, _ in one.replayed) for (one,) in known] == [2, 2]
     outcomes = [
-        node.accept_group(
+        node.accept_bulk_request(
             b"1", b"0", keys=pack_idempotency_key_record(0, b"w" * 16 + b"z" * 16, 2)
         ),
-        node.accept_group(b"3", b"4", b"5", keys=each),
-        node.accept_group(
+        node.accept_bulk_request(b"3", b"4", b"5", keys=each),
+        node.accept_bulk_request(
             b"3",
             b"5",
             keys=pack_idempotency_key_record(0, b"x" * 32)
             + pack_idempotency_key_record(1, b"z" * 32),
         ),
-        node.accept_group(b"1", b"2"),
+        node.accept_bulk_request(b"1", b"2"),
     ]
     assert kinds_of(outcomes) == [KeyReusedError, *[BacklogFullError] * 3]
     assert node.proposer.refused == 3
@@ -620,7 +630,9 @@ def test_i2_already_stored_group_is_not_rejected():
 def test_i7_bytes_of_pending_groups_are_limited():
     node = Node(session=False)
     million = b"x" * (BATCH_BYTES_MAX - 100)
-    outcomes = [node.accept_group(million) for _ in range(GROUPS_BYTES_MAX // len(million) + 2)]
+    outcomes = [
+        node.accept_bulk_request(million) for _ in range(GROUPS_BYTES_MAX // len(million) + 2)
+    ]
     assert [kinds_of([one]) for one in outcomes if one] == [[RefusedError]] * 2
     node.proposer.stop()
     assert all(outcomes)
@@ -628,7 +640,7 @@ def test_i7_bytes_of_pending_groups_are_limited():
 
 
 class Waiter:
-    """Records the outcome of one message passed to `accept_many`."""
+    """Records the outcome of one message passed to `accept_requests`."""
 
     def __init__(self):
         self.results = []
@@ -642,7 +654,7 @@ def many(node, count, waited_s=0.0, route=1):
 def wanted(node, places, waited_s=0.0, route=1):
     """Submit messages and groups with their keys; return a list of outcomes for each."""
     waiters = [Waiter() for _ in places]
-    node.proposer.accept_many(
+    node.proposer.accept_requests(
         [
             (route, stored, keys, waiter)
             for (stored, keys), waiter in zip(places, waiters, strict=True)
@@ -652,7 +664,7 @@ def wanted(node, places, waited_s=0.0, route=1):
     return [waiter.results for waiter in waiters]
 
 
-def test_accept_many_behaves_like_repeated_accept():
+def test_accept_requests_behaves_like_repeated_accept():
     node = Node()
     outcomes = [node.accept(), *many(node, 3), node.accept()]
     assert node.proposer.waiting_producer_count == 5
@@ -664,7 +676,7 @@ def test_accept_many_behaves_like_repeated_accept():
     assert not node.proposer.has_waiting_producers
 
 
-def test_accept_many_rejects_like_accept():
+def test_accept_requests_rejects_like_accept():
     node = Node()
     node.proposer.refusals = {2: BacklogFullError("full")}
     assert isinstance(many(node, 2, route=2)[1][0], BacklogFullError)
@@ -674,7 +686,7 @@ def test_accept_many_rejects_like_accept():
     assert node.proposer.waiting_producer_count == 1
 
 
-def test_i2_accept_many_does_not_reject_already_stored_messages():
+def test_i2_accept_requests_does_not_reject_already_stored_messages():
     node = Node()
     group = ((b"b", b"c"), pack_idempotency_key_record(0, b"k" * 32, 2))
     places = [(b"a", b"j" * 32), group, (b"d", b"n" * 32)]
@@ -711,7 +723,7 @@ def test_deadlines_are_non_decreasing():
     assert isinstance(late[0], NoQuorumError)
 
 
-def test_accept_many_supports_keys_and_groups():
+def test_accept_requests_supports_keys_and_groups():
     node = Node()
     group = ((b"b", b"c"), pack_idempotency_key_record(0, b"k" * 32, 2))
     outcomes = wanted(node, [(b"a", b"j" * 32), group, (b"d", b"")])
@@ -735,7 +747,7 @@ def test_accept_many_supports_keys_and_groups():
     assert node.proposer.waiting_producer_count == 0
 
 
-def test_i7_accept_many_enforces_group_byte_limit():
+def test_i7_accept_requests_enforces_group_byte_limit():
     node = Node(session=False)
     million = b"x" * (BATCH_BYTES_MAX - 100)
     places = [((million,), b"")] * (GROUPS_BYTES_MAX // len(million) + 2)
@@ -748,7 +760,7 @@ def test_i7_accept_many_enforces_group_byte_limit():
 def test_oversized_group_is_accepted_when_no_other_is_pending():
     """Otherwise its producer would be asked to retry forever."""
     huge = b"x" * (GROUPS_BYTES_MAX + 1)
-    assert not Node(session=False).accept_group(huge)
+    assert not Node(session=False).accept_bulk_request(huge)
     node = Node(session=False)
     outcomes = wanted(node, [((huge,), b""), ((b"small",), b"")])
     assert [kinds_of([one]) for one in outcomes if one] == [[RefusedError]]

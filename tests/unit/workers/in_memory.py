@@ -62,7 +62,7 @@ class Node:
         self.supervisor = WorkerSupervisor(
             self.clock, custom_configuration or configuration(workers), [self.port],
             spawn=self.spawn, state=self.state, name=b"thisnode",
-            engine=EngineServices(self.proposer.accept_many, FakeStatuses(), self.waits),
+            engine=EngineServices(self.proposer.accept_requests, FakeStatuses(), self.waits),
         )  # fmt: skip
         self.supervisor.startService()
         settle(self.clock)

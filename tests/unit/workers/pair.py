@@ -119,7 +119,7 @@ class Proposer:
     def __init__(self):
         self.proposals, self.waited_s, self.refusal, self.position = [], [], None, 0
 
-    def accept_many(self, submissions, waited_s=0.0):
+    def accept_requests(self, submissions, waited_s=0.0):
         for route, stored, keys, waiter in submissions:
             if self.refusal is not None:
                 waiter.errback(self.refusal)

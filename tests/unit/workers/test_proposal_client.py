@@ -66,7 +66,7 @@ class Worker:
 
     def post_group(self, *stored, keys=b"", route=1):
         results = []
-        self.message_log.accept_group(route, stored, keys).addBoth(
+        self.message_log.accept_bulk_request(route, stored, keys).addBoth(
             lambda result: results.append(getattr(result, "value", result))
         )
         return results

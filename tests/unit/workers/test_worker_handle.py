@@ -59,7 +59,7 @@ class Harness:
     def __init__(self):
         self.clock, self.proposer, self.peer = Clock(), Proposer(), FakeWorker()
         self.waits = Waits()
-        engine = EngineServices(self.proposer.accept_many, FakeStatuses(), self.waits)
+        engine = EngineServices(self.proposer.accept_requests, FakeStatuses(), self.waits)
         self.worker = WorkerHandle(self.clock, engine)
         self.worker.link = WorkerLink(self.worker)
         self.link = WorkerLink(self.peer)

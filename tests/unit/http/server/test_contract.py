@@ -78,7 +78,7 @@ class ContractMessageLog:
         reactor.callLater(0, step, outcome)
         return accepted
 
-    def accept_group(
+    def accept_bulk_request(
         self, _: RouteId, stored: Sequence[bytes], keys: bytes
     ) -> defer.Deferred[BulkRequestResult]:
         self.stored.extend(stored)

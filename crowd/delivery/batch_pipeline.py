@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.interfaces import MessageSender
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.delivery.scheduling.retry_state import Attempt
+    from crowd.delivery.scheduling.retry_state import ScheduledAttempt
     from crowd.model.message import Message, Position
 
 READ_MESSAGES_MAX: Final = 64
@@ -61,7 +61,7 @@ class BatchPipeline(DeliveryPipeline):
         if not scheduler.is_full:
             if self._fill_batch(now_s):
                 return True
-            if self._has_more and self._load_from_s <= now_s and scheduler.positions_to_load():
+            if self._has_more and self._load_from_s <= now_s and scheduler.message_count_to_load():
                 return False  # the next ledger poll adds messages or shows that there are no more
         return self._send_batch_if_due(sender, now_s)
 
@@ -75,12 +75,12 @@ class BatchPipeline(DeliveryPipeline):
             found_any = True
             position = retry.position
             if self._was_settled_while_queued(position, is_retry=retry.attempts > 0):
-                scheduler.mark_in_flight_as_single_request(retry, now_s)
+                scheduler.mark_in_flight_alone(retry, now_s)
                 scheduler.cancel_attempt(position)
                 continue
             stored = self._reader.read_encoded_message(position)
             if stored is None:
-                scheduler.mark_in_flight_as_single_request(retry, now_s)
+                scheduler.mark_in_flight_alone(retry, now_s)
                 scheduler.postpone(position, now_s + REPAIR_WAIT_S)
                 continue
             try:
@@ -91,7 +91,7 @@ class BatchPipeline(DeliveryPipeline):
                     message = convert_body(message, self._conversion)
             except (MalformedMessageError, BlockedByFilterError) as error:
                 self.stats.counts.attempts += 1
-                scheduler.mark_in_flight_as_single_request(retry, now_s)
+                scheduler.mark_in_flight_alone(retry, now_s)
                 self._on_attempt_result(
                     AttemptFailure(FailureKind.UNDELIVERABLE, str(error)), position
                 )
@@ -116,7 +116,7 @@ class BatchPipeline(DeliveryPipeline):
             self._send_batch(batch, sender)
         return True
 
-    def _send_batch(self, batch: Sequence[Attempt], sender: MessageSender) -> None:
+    def _send_batch(self, batch: Sequence[ScheduledAttempt], sender: MessageSender) -> None:
         self.stats.counts.attempts += len(batch)
         ids, messages = self._deps.ledger.ids, self._messages
         awaited = [
@@ -134,9 +134,9 @@ class BatchPipeline(DeliveryPipeline):
             items.append((messages.pop(position), metadata))
         memory, size = self._deps.memory, sum(len(message.body) for message, _ in items)
         memory.reserve(self, size)
-        deferred = sender.attempt_batch(items).addCallback(memory.release, self, size)
+        deferred = sender.attempt_batch(items)
         started = self._deps.clock.seconds(), [message.received_us for message, _ in items]
-        deferred.addCallback(self._on_batch_results, positions, started, awaited)
+        deferred.addCallback(self._on_batch_results, positions, size, started, awaited)
         deferred.addErrback(self._on_handler_error)
 
     def _send_message(
@@ -145,7 +145,7 @@ class BatchPipeline(DeliveryPipeline):
         return sender.attempt_batch([(message, metadata)]).addCallback(lambda results: results[0])
 
     def _on_batch_results(
-        self, results: Sequence[AttemptResult], positions: Sequence[Position],
+        self, results: Sequence[AttemptResult], positions: Sequence[Position], size_bytes: int,
         started: tuple[float, Sequence[int]], awaited: Sequence[tuple[int, Position]],
     ) -> None:  # fmt: skip
         """Process the results of one batch request.
@@ -153,6 +153,7 @@ class BatchPipeline(DeliveryPipeline):
         `started` has the request's start time and each message's `received_us`. `awaited` has the
         batch offset and position of each message whose client is waiting.
         """
+        self._deps.memory.release(self, size_bytes)
         if self._closed:
             late = dict(zip(positions, results, strict=True))
             self._settle_late_deliveries(late, {position for _, position in awaited})

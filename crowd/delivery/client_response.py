@@ -56,14 +56,16 @@ def consumer_gets_unmodified_request(definition: ConsumerDefinition) -> bool:
 
 def has_response_for_client(result: AttemptResult) -> bool:
     """Return whether an attempt has a consumer's response to relay, or a reason why it was dropped."""
-    return isinstance(result, ConsumerResponse) and bool(result.whole or result.dropped)
+    return isinstance(result, ConsumerResponse) and bool(
+        result.headers_and_body or result.unavailable_reason
+    )
 
 
 def build_waiting_client_result(state: State, result: AttemptResult) -> WaitResult:
-    if isinstance(result, ConsumerResponse) and result.whole is not None:
-        return wait_result_from_response(state, result.status, *result.whole)
-    if isinstance(result, ConsumerResponse) and result.dropped:
-        return build_502_response_unavailable(state, result.dropped)
+    if isinstance(result, ConsumerResponse) and result.headers_and_body is not None:
+        return wait_result_from_response(state, result.status, *result.headers_and_body)
+    if isinstance(result, ConsumerResponse) and result.unavailable_reason:
+        return build_502_response_unavailable(state, result.unavailable_reason)
     if not isinstance(result, ConsumerResponse) and outcome_of(result) is Outcome.UNKNOWN:
         return build_504_response_timed_out(state, result)
     return WaitResult(state)

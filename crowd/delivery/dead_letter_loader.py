@@ -85,7 +85,9 @@ class DeadLetterLoader:
         if stored is None:
             return False
         position = self._ledger.dead_letters[number].position
-        self._scheduler.queue.block_key(position, self._reader.ordering_key(position, stored))
+        self._scheduler.queue.block_ordering_key(
+            position, self._reader.ordering_key(position, stored)
+        )
         self._keys_read.add(number)
         return True
 
@@ -113,7 +115,7 @@ class DeadLetterLoader:
         may_block = scheduler.settings.dead_letters_block
         for position in sorted(queue.blocking) if queue.blocking else ():
             if not may_block or not ledger.dead_letters.has_message(self._consumer, position):
-                queue.unblock_key(position)
+                queue.unblock_ordering_key(position)
         if numbers or queue.blocking:
             self._scan_s = now_s + SCAN_EVERY_S
         self.scan_due_s = None if is_complete else self._scan_s
@@ -126,7 +128,7 @@ class DeadLetterLoader:
         queue, self.keys_due_s = self._scheduler.queue, None
         read_bytes = 0
         for _ in range(READ_MAX):
-            number = queue.next_dead_letter_with_unread_key
+            number = queue.next_dead_letter_needing_key
             if not number:
                 return
             key: bytes | None = ALL
@@ -142,7 +144,7 @@ class DeadLetterLoader:
                 if letter is not None and stored is not None:
                     key = self._reader.ordering_key(letter.position, stored)
                     read_bytes += self._reader.decoding_cost_bytes(letter.position, stored)
-            queue.assign_dead_letter_key(key)
+            queue.set_next_dead_letter_key(key)
             if read_bytes > READ_BYTES_MAX:
                 break
         self.keys_due_s = now_s

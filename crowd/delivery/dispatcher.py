@@ -19,13 +19,12 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from crowd.delivery.batch_pipeline import BatchPipeline
-from crowd.delivery.memory_budget import MemoryBudget
+from crowd.delivery.budgets import MemoryBudget, ReactorTimeBudget
 from crowd.delivery.message_reader import LogEntryMessageCache
 from crowd.delivery.pipeline import DeliveryPipeline, PipelineDependencies
 from crowd.delivery.response_waiters import ResponseWaiters
 from crowd.delivery.scheduling.attempt_history import AttemptHistory
 from crowd.delivery.scheduling.outcome import describe_result
-from crowd.delivery.scheduling.rate_limit import DeliveryTimeBudget
 from crowd.delivery.stats import DeliveryCounters
 from crowd.delivery.view_cache import MessageViewCache
 from crowd.model.command import PurgeDeadLetters
@@ -163,7 +162,7 @@ class Dispatcher(Service):
         self._rotation = 0
         self._ran_out_of_time = False
         self._expire_s = float("-inf")
-        self.budget = DeliveryTimeBudget()
+        self.budget = ReactorTimeBudget()
 
     # --- Events ---
 
@@ -259,7 +258,7 @@ class Dispatcher(Service):
         for removed in self._pipelines.keys() - self._ledger.consumers.keys():
             self._pipelines.pop(removed).close()
             self.awaited.remove_consumer(removed)
-        self.memory.consumers = len(self._ledger.consumers)
+        self.memory.consumer_count = len(self._ledger.consumers)
         for consumer, state in self._ledger.consumers.items():
             pipeline = self._pipelines.get(consumer)
             if pipeline is None:
@@ -327,10 +326,10 @@ class Dispatcher(Service):
         slice_s = TIME_SLICE_S
         # Producers that wait for a consumer's response gain nothing from throttling delivery.
         if self._producers_wait() and not self.awaited.waiter_count:
-            slice_s = self.budget.allowance_s(started_s, self._non_delivery_cpu_time_s())
+            slice_s = self.budget.available_s(started_s, self._non_delivery_cpu_time_s())
             if slice_s <= 0:
                 self._reset_cpu_time_accounting()
-                self._schedule_run(self.budget.recheck_delay_s(started_s))
+                self._schedule_run(self.budget.refill_delay_s(started_s))
                 return
         self._is_running = True
         try:
@@ -493,7 +492,7 @@ def _progress_with_pipeline_stats(
     idle: DeliveryProgress, pipeline: DeliveryPipeline, now_s: float
 ) -> DeliveryProgress:
     scheduler, stats, activity = pipeline.scheduler, pipeline.stats, pipeline.stats.activity
-    reason, until_s = scheduler.suspension(now_s)
+    reason, until_s = scheduler.suspension_reason_and_end_s(now_s)
     next_s = scheduler.next_due_s()
     recent = tuple((describe_result(each.result), now_s - each.at_s) for each in activity.attempts)
     cause, advice = (

@@ -120,7 +120,7 @@ class ConsumerHealth:
     def describe_condition(self, condition: str, now_s: float) -> str:
         scheduler, burst, name = self._scheduler, self._stats.burst, self._name
         if condition == "held":
-            reason, probe_s = scheduler.suspension(now_s)
+            reason, probe_s = scheduler.suspension_reason_and_end_s(now_s)
             return (
                 f"circuit breaker open for {now_s - scheduler.breaker.since_s:,.0f} s ({reason}); next "
                 f"attempt in {max(0.0, (probe_s or now_s) - now_s):,.0f} s. {self.open_breaker_cause_and_advice()[1]}"
@@ -136,16 +136,16 @@ class ConsumerHealth:
                 f"{scheduler.overflow.reason}. Replay or purge dead letters, or raise `dead.bytes` if the consumer has reached that limit"
             )
         return (
-            f"delivery of new messages has stopped because {scheduler.queue.limit_reached}. Fix the cause of the oldest "
+            f"delivery of new messages has stopped because {scheduler.queue.exceeded_limit_text}. Fix the cause of the oldest "
             f"message's failure, or skip it with `crowd consumer skip {name}`"
         )
 
     def open_breaker_cause_and_advice(self) -> tuple[str, str]:
         """Return why the circuit breaker is open, such as "unreachable", and what to do."""
-        last = self._stats.activity.last_attempt
-        if last is None:  # it opened under an earlier leader
+        attempts = self._stats.activity.attempts
+        if not attempts:  # it opened under an earlier leader
             return "held", f"Check that {self._name} is running, and its `url` and credentials"
-        return failure_cause_and_advice(last.result, self._name)
+        return failure_cause_and_advice(attempts[-1].result, self._name)
 
     def log_changes(self, now_s: float) -> None:
         active, logged_s = self._active_conditions(), self._logged_s

@@ -163,10 +163,10 @@ class HTTPSender:
             return result
         if original.is_complete:
             return msgspec.structs.replace(
-                result, whole=(tuple(original.raw_headers), original.body)
+                result, headers_and_body=(tuple(original.raw_headers), original.body)
             )
         dropped = TOO_LARGE if len(original.body) >= BODY_BYTES_MAX else INCOMPLETE
-        return msgspec.structs.replace(result, dropped=dropped)
+        return msgspec.structs.replace(result, unavailable_reason=dropped)
 
     def _classify_redirect(
         self, result: ConsumerResponse, locations: list[bytes], message: Message | None
@@ -178,7 +178,9 @@ class HTTPSender:
         )
         if self._destination.prefix or self._destination.path is not None:
             leads_to = url_origin(leads_to)  # the path may repeat a token from the configured path
-        result = msgspec.structs.replace(result, redirect_target=leads_to, is_done=not reason)
+        result = msgspec.structs.replace(
+            result, redirect_target=leads_to, is_successful_redirect=not reason
+        )
         done = outcome_of(result, self._overrides) is Outcome.DELIVERED
         if done not in self._redirects_logged:
             self._redirects_logged.add(done)

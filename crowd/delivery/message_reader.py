@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.delivery.interfaces import Leadership
-    from crowd.delivery.scheduling.order import Order
+    from crowd.delivery.scheduling.order import OrderingRule
     from crowd.delivery.view_cache import MessageViewCache
     from crowd.ledger.position_index import MessageRun
     from crowd.ledger.queries import LedgerQueries
@@ -87,7 +87,7 @@ class MessageReader:
         ledger: LedgerQueries,
         leadership: Leadership,
         cache: LogEntryMessageCache,
-        order: Order,
+        order: OrderingRule,
     ) -> None:
         self._ledger = ledger
         self._leadership = leadership

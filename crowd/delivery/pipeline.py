@@ -34,8 +34,13 @@ from crowd.delivery.rejection_gate import GATE_POLL_S, UpstreamAcceptanceGate
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, ReplayOrderingBarrier
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, make_replay_filter
 from crowd.delivery.response_passthrough import WaitingClientTracker
-from crowd.delivery.scheduling.order import Order
-from crowd.delivery.scheduling.outcome import AttemptFailure, Outcome, is_rejection, outcome_of
+from crowd.delivery.scheduling.order import OrderingRule
+from crowd.delivery.scheduling.outcome import (
+    AttemptFailure,
+    Outcome,
+    is_write_rejected_by_consumer,
+    outcome_of,
+)
 from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 from crowd.delivery.scheduling.scheduler import DeliveryScheduler
@@ -52,14 +57,18 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Container, Mapping, Sequence
 
+    from crowd.delivery.budgets import MemoryBudget
     from crowd.delivery.interfaces import Leadership, MessageSender, SenderFactory
-    from crowd.delivery.memory_budget import MemoryBudget
     from crowd.delivery.message_reader import LogEntryMessageCache
     from crowd.delivery.replay_filter import ReplayTextFilter
     from crowd.delivery.response_waiters import ResponseWaiters, State
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.delivery.scheduling.retry_state import Attempt, RetryState, SavedSchedulerState
+    from crowd.delivery.scheduling.retry_state import (
+        RetryState,
+        SavedSchedulerState,
+        ScheduledAttempt,
+    )
     from crowd.delivery.view_cache import MessageViewCache
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock
@@ -214,7 +223,7 @@ class DeliveryPipeline:
             self._sender.close()
         name, rate = self.definition.name, self.definition.rate or ""
         try:
-            Order.from_text(self.definition.order)
+            OrderingRule.from_text(self.definition.order)
             if rate != self._rate_text:  # else keep the limiter, so that its usage is not reset
                 now_s = self._deps.clock.seconds()
                 self.scheduler.rate = AttemptRateLimiter.from_text(rate, now_s) if rate else None
@@ -264,7 +273,7 @@ class DeliveryPipeline:
         )
         if state.skipped_positions is not self._skipped:
             self._skipped = state.skipped_positions
-            scheduler.drop_skipped(self._skipped)
+            scheduler.drop_skipped_messages(self._skipped)
         self._deps.waiters.notify_committed(self.consumer, ledger, now_s)
         self._passthrough.recheck_waiting_clients(now_s)
         if self._barrier is not None:
@@ -282,7 +291,7 @@ class DeliveryPipeline:
             queue.drop_previous_leader_retries(self._filter.poll(now_s))
         if now_s < self._load_from_s or self.dead_letters.has_unread_keys:
             return
-        count = scheduler.positions_to_load()
+        count = scheduler.message_count_to_load()
         if count > 0 and self._replay_filter is not None:
             self._load_messages_matching_filter(self._replay_filter, now_s)
         elif count > 0:
@@ -357,7 +366,7 @@ class DeliveryPipeline:
         dues = [
             self._reporter.due_s(),
             scheduler.next_due_s() if has_memory else None,
-            scheduler.uncommitted.dead_letter_timeout_at_s(),
+            scheduler.uncommitted.next_redelivery_timeout_s(),
             self.dead_letters.scan_due_s,
             self.dead_letters.keys_due_s,
             deps.waiters.due_s(self.consumer),
@@ -366,8 +375,8 @@ class DeliveryPipeline:
         ]
         if self._filter is not None:
             dues.append(self._filter.due_s())
-        may_load = self._has_more and not scheduler.paused and scheduler.has_capacity
-        if (may_load and scheduler.positions_to_load()) or self.dead_letters.has_unread_keys:
+        may_load = self._has_more and not scheduler.paused and scheduler.can_accept_more_work
+        if (may_load and scheduler.message_count_to_load()) or self.dead_letters.has_unread_keys:
             dues.append(self._load_from_s)
         if self._barrier and (self._barrier.is_reading or scheduler.queue.replay_blocked):
             delay_s = 0.0 if self._barrier.is_reading else BARRIER_POLL_S
@@ -394,7 +403,7 @@ class DeliveryPipeline:
             self._start_attempt(attempt, sender, now_s)
         return True
 
-    def _start_dead_letter_attempt(self, attempt: Attempt, sender: MessageSender) -> None:
+    def _start_dead_letter_attempt(self, attempt: ScheduledAttempt, sender: MessageSender) -> None:
         if found := self.dead_letters.read_dead_letter_for_attempt(attempt.position):
             letter, stored = found
             replay = letter.state == "replay"
@@ -407,7 +416,9 @@ class DeliveryPipeline:
         may_be = has_waited or position <= scheduler.queue.watermark or ledger.is_rejected(position)
         return may_be and ledger.is_settled(self.consumer, position)
 
-    def _start_attempt(self, attempt: Attempt, sender: MessageSender, now_s: float) -> None:
+    def _start_attempt(
+        self, attempt: ScheduledAttempt, sender: MessageSender, now_s: float
+    ) -> None:
         scheduler, position = self.scheduler, attempt.position
         if self._was_settled_while_queued(position, is_retry=attempt.number > 1):
             scheduler.cancel_attempt(position)
@@ -422,7 +433,7 @@ class DeliveryPipeline:
         self._send_attempt(attempt, sender, stored, position)
 
     def _send_attempt(
-        self, attempt: Attempt, sender: MessageSender, stored: bytes, position: Position,
+        self, attempt: ScheduledAttempt, sender: MessageSender, stored: bytes, position: Position,
         *, replay: bool = False,
     ) -> None:  # fmt: skip
         deps = self._deps
@@ -476,7 +487,7 @@ class DeliveryPipeline:
     ) -> None:  # fmt: skip
         """Release an attempt's memory and handle its result; cheaper than a chain of callbacks."""
         try:
-            self._deps.memory.release(result, self, size_bytes)
+            self._deps.memory.release(self, size_bytes)
             if proxied_position is not None:
                 late = self._passthrough.delay_rejection_until_client_waits(
                     result, proxied_position
@@ -518,17 +529,17 @@ class DeliveryPipeline:
         key = scheduler.queue.key_of(position) if position > 0 else None
         is_returned = proxied and passthrough.client_has_time_for_response(position)
         is_returned = is_returned and has_response_for_client(result)
-        is_rejected = marked and is_rejection(result, scheduler.settings.overrides)
+        is_rejected = marked and is_write_rejected_by_consumer(result, scheduler.settings.overrides)
         if is_rejected:
             is_rejected = (
                 is_returned if proxied else passthrough.client_may_receive_response(position)
             )
         is_logged = is_rejected and self._reporter.rejections.ensure_log_supports_rejections()
         # A rejection that the log format cannot record becomes a dead letter instead.
-        passed_through = is_returned and (is_logged or not is_rejected)
+        is_response_relayed = is_returned and (is_logged or not is_rejected)
         outcome = scheduler.complete_attempt(
-            position, result, now_s, deps.rng.random(), passed_through=passed_through,
-            client_notified=is_returned or (awaited and not proxied), repeatable=repeatable,
+            position, result, now_s, deps.rng.random(), is_response_relayed=is_response_relayed,
+            client_learns_outcome=is_returned or (awaited and not proxied), safe_to_resend=repeatable,
         )  # fmt: skip
         is_delivered = outcome is Outcome.DELIVERED
         is_dead = len(scheduler.uncommitted.dead) > dead_before
@@ -542,7 +553,7 @@ class DeliveryPipeline:
                 self._reporter.rejections.add(position, as_dead_letter=is_dead)
         if scheduler.breaker.delivered != self._seen_successes:
             self._seen_successes = scheduler.breaker.delivered
-            passthrough.bypass.record_success(was_open=was_open)
+            passthrough.bypass.record_success(was_breaker_open=was_open)
         elif (
             not is_delivered and position > 0 and consumer_gets_unmodified_request(self.definition)
         ):
@@ -577,7 +588,7 @@ class DeliveryPipeline:
     def defers_response(self, position: Position) -> bool:
         """Return whether a waiting client gets crowd's 200 now instead of the consumer's response."""
         is_deferred = self._passthrough.defers_response(position)
-        if self.scheduler.urgent:
+        if self.scheduler.bypass_queue:
             self._request_poll()
         return is_deferred
 

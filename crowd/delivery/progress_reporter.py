@@ -148,7 +148,7 @@ class ProgressReporter:
             self._recheck_dead_letter_proposals(now_s)
         if scheduler.overflow.unrepeatable and now_s >= self._overflow_retry_s:
             self._overflow_retry_s = now_s + OVERFLOW_RETRY_S
-            scheduler.overflow.resubmit()
+            scheduler.overflow.retry_dead_lettering()
         if self._uncommitted.dead:
             self.schedule_flush(now_s)
         if self._due_s is not None:
@@ -328,13 +328,17 @@ class ProgressReporter:
                     _to_log_time_us(retry.first_s, now_s, log_us),
                     _to_log_time_us(retry.due_s, now_s, log_us),
                     retry.uncounted,
-                    round(retry.aged_s * 1e6),
+                    round(retry.age_clock_start_s * 1e6),
                 )
             )
         retries.sort(key=lambda retry: (retry.position, retry.letter))
         # The next leader determines for itself how long the breaker stays open.
         command = StoreRetryStates(
-            self._consumer, int(state.breaker_open), 0, round(state.aged_s * 1e6), tuple(retries)
+            self._consumer,
+            int(state.breaker_open),
+            0,
+            round(state.age_clock_s * 1e6),
+            tuple(retries),
         )
         if self._leadership.propose(command):
             self._saved_revision = self._scheduler.revision

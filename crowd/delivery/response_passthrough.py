@@ -28,11 +28,11 @@ from crowd.delivery.client_response import (
     build_504_response_timed_out,
     build_waiting_client_result,
 )
-from crowd.delivery.scheduling.breaker_bypass import BreakerBypass
+from crowd.delivery.scheduling.breaker_bypass import BreakerBypassPolicy
 from crowd.delivery.scheduling.outcome import (
     Outcome,
     is_failure_returned_to_client,
-    is_rejection,
+    is_write_rejected_by_consumer,
     outcome_of,
 )
 from crowd.model.client_identity import client_identity
@@ -87,7 +87,7 @@ class WaitingClientTracker:
         self._older_positions = deque([Position(0)] * LAG_FACTOR, LAG_FACTOR)
         self._is_behind = False
         self._is_stopped = False  # paused, or the breaker is open
-        self.bypass = BreakerBypass()
+        self.bypass = BreakerBypassPolicy()
         self._failing_keys: set[bytes] = set()
         """Ordering keys whose first message failed at its last attempt."""
         self._needs_recheck = False
@@ -109,7 +109,7 @@ class WaitingClientTracker:
         has_stopped, self._is_stopped = is_stopped and not self._is_stopped, is_stopped
         if has_stopped or self._needs_recheck:
             self._needs_recheck = False
-            self._scheduler.urgent.clear()
+            self._scheduler.bypass_queue.clear()
             self._to_recheck = list(self._waiters.awaited_positions(self._consumer))
         batch, self._to_recheck = self._to_recheck[:RECHECK_MAX], self._to_recheck[RECHECK_MAX:]
         waiters, consumer = self._waiters, self._consumer
@@ -135,8 +135,10 @@ class WaitingClientTracker:
 
     def record_backlog_drained(self) -> None:
         self._is_behind = False
-        if not (self._scheduler.breaker.is_open or self._scheduler.queue.has_outage_retries_first):
-            self.bypass.record_backlog_cleared()
+        if not (
+            self._scheduler.breaker.is_open or self._scheduler.queue.is_catching_up_after_outage
+        ):
+            self.bypass.end_outage_backlog()
 
     def record_ordering_key_result(self, key: bytes, *, failed: bool) -> None:
         """Record whether the message at the head of an ordering key's queue failed."""
@@ -151,7 +153,9 @@ class WaitingClientTracker:
         message = self._read_message(position)
         if message is not None:
             self.bypass.record_failure(_client_id(message), result, outcome, self._clock.seconds())
-            self._needs_recheck |= self._scheduler.breaker.is_open and bool(self._scheduler.urgent)
+            self._needs_recheck |= self._scheduler.breaker.is_open and bool(
+                self._scheduler.bypass_queue
+            )
 
     def record_non_idempotent_send(self, position: Position) -> None:
         """Record an unrepeatable request in flight, so that its client gets 504 if the wait ends."""
@@ -174,7 +178,7 @@ class WaitingClientTracker:
         """
         scheduler = self._scheduler
         is_delayed = self._is_stopped or self._is_behind
-        if not (is_delayed or self._failing_keys or self.bypass.is_draining):
+        if not (is_delayed or self._failing_keys or self.bypass.has_outage_backlog):
             return False
         if position > self._ledger.last_position:
             self._needs_recheck = True
@@ -187,9 +191,9 @@ class WaitingClientTracker:
             and scheduler.settings.order.key_of(message) in self._failing_keys
         )
         if not (is_key_failing or scheduler.paused) and self.bypass.may_bypass_breaker(
-            _client_id(message), self._clock.seconds(), is_open=scheduler.breaker.is_open
+            _client_id(message), self._clock.seconds(), is_breaker_open=scheduler.breaker.is_open
         ):
-            scheduler.urgent.append(position)
+            scheduler.bypass_queue.append(position)
             return False
         return (is_delayed or is_key_failing) and self.sends_response_to_client(message.headers)
 
@@ -217,9 +221,9 @@ class WaitingClientTracker:
     ) -> AttemptResult | Deferred[AttemptResult]:
         """Delay an API's rejection until the client's wait reaches the leader, or no longer can."""
         overrides = self._scheduler.settings.overrides
-        is_final = is_rejection(result, overrides) or is_failure_returned_to_client(
+        is_final = is_write_rejected_by_consumer(
             result, overrides
-        )
+        ) or is_failure_returned_to_client(result, overrides)
         if not is_final or outcome_of(result, overrides) is Outcome.DELIVERED:
             return result
         deferred: Deferred[AttemptResult] = Deferred()

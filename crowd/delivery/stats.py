@@ -105,7 +105,7 @@ class DeliveryStats:
             if letter is None:
                 return
             consumer, position = letter.consumer, letter.position
-        record = make_attempt_record(result, now_s, is_done=outcome is Outcome.DELIVERED)
+        record = make_attempt_record(result, now_s, is_delivered=outcome is Outcome.DELIVERED)
         self.activity.attempts.append(record)
         self._history.record(consumer, position, record)
 

@@ -114,7 +114,7 @@ def _suspension_reason_and_time_left(
     pipeline: DeliveryPipeline, now_s: float
 ) -> tuple[str, float | None]:
     """Return why no attempt can start (or ""), and the remaining seconds if known."""
-    reason, until_s = pipeline.scheduler.suspension(now_s)
+    reason, until_s = pipeline.scheduler.suspension_reason_and_end_s(now_s)
     return reason, None if until_s is None else max(0.0, until_s - now_s)
 
 

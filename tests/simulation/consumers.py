@@ -65,7 +65,7 @@ class Request:
         flight = plan._in_flight[self.place]
         self.letter = dead_letter_number(self.place)
         self.started_s = flight.started_s
-        self.probe, self.urgent = flight.probe, flight.urgent
+        self.probe, self.urgent = flight.is_probe, flight.is_bypass
         self.held = plan.breaker.is_open
         self.aged_s = plan.age_clock.elapsed_s(self.started_s)
 
@@ -195,7 +195,7 @@ OK = ConsumerResponse(200)
 def _with_body(answer, metadata):
     """Add headers and a body to the response if a client waits for it."""
     if metadata.awaited and isinstance(answer, ConsumerResponse):
-        return msgspec.structs.replace(answer, whole=((), b""))
+        return msgspec.structs.replace(answer, headers_and_body=((), b""))
     return answer
 
 

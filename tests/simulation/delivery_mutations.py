@@ -148,7 +148,7 @@ DELIVERY = (
         "send letters while their key is busy",
         "one message or letter per ordering key is in flight",
         "crowd/delivery/scheduling/scheduler.py",
-        "            if not self._defer_if_ordering_key_in_use(retry):\n                return self._mark_in_flight(",
+        "            if not self._defer_if_ordering_key_busy(retry):\n                return self._mark_in_flight(",
         "            if True:\n                return self._mark_in_flight(",
         profile="letters",
     ),
@@ -217,7 +217,7 @@ DELIVERY = (
     Mutation(
         "count attempts during an outage", "an outage does not use up a message's attempts",
         "crowd/delivery/scheduling/dead_letter_policy.py",
-        "counts=is_response_from_application(result) and not is_inherited", "counts=True",
+        "counts=is_response_from_consumer_itself(result) and not is_inherited", "counts=True",
         profile="trials",
     ),
     Mutation(
@@ -229,15 +229,14 @@ DELIVERY = (
     ),
     Mutation(
         "no backoff", "a retry waits for its backoff", "crowd/delivery/scheduling/scheduler.py",
-        "wait_s = 0.0 if is_split else settings.backoff.delay_s(retry.attempts, draw)",
-        "wait_s = 0.0",
+        "now_s if is_split else now_s + delay_s", "now_s",
         profile="trials",
     ),
     Mutation(
         "constant backoff", "the backoff grows with each failure",
         "crowd/delivery/scheduling/backoff.py",
-        "return self.ceiling_s(failures) * (1.0 - self.jitter * (1.0 - draw))",
-        "return self.ceiling_s(1) * (1.0 - self.jitter * (1.0 - draw))",
+        "return self.delay_before_jitter_s(failures) * (1.0 - self.jitter * (1.0 - random_fraction))",
+        "return self.delay_before_jitter_s(1) * (1.0 - self.jitter * (1.0 - random_fraction))",
         profile="trials",
     ),
     Mutation(
@@ -294,9 +293,9 @@ DELIVERY = (
             "::test_fast_path_agrees_with_general_path",
         )
         for name, module, old, new in (
-            ("the breaker", "scheduler", "breaker.is_open or self.urgent or", "self.urgent or"),
-            ("waiting clients", "scheduler", " or self.urgent or self.rate", " or self.rate"),
-            ("the rate", "scheduler", " or self.rate is not None or", " or"),
+            ("the breaker", "scheduler", "breaker.is_open or self.bypass_queue or", "self.bypass_queue or"),
+            ("waiting clients", "scheduler", " or self.bypass_queue or self.rate", " or self.rate"),
+            ("the rate", "scheduler", " or self.rate is not None\n", "\n"),
             ("ordering", "scheduler", " or queue.key_queues is not None\n", "\n"),
             ("a suspension", "scheduler", "  or now_s < self._suspended_until_s or", "  or"),
             ("a pause", "scheduler", " or self._is_stopped\n            or (", "\n            or ("),
@@ -316,7 +315,7 @@ DELIVERY = (
     Mutation(
         "breaker never opens", "consecutive failures of distinct messages open the circuit breaker",
         "crowd/delivery/scheduling/circuit_breaker.py",
-        "if not (at_once or self._streak >= threshold or self._is_failure_ratio_reached):", "if not at_once:",
+        "if not (opens_at_once or self._streak >= threshold or self._is_failure_ratio_reached):", "if not opens_at_once:",
         profile="trials",
     ),
     Mutation(
@@ -335,7 +334,7 @@ DELIVERY = (
         "dead-letter on uniform failures",
         "a failure is attributed to a message only if another one was delivered",
         "crowd/delivery/scheduling/dead_letter_policy.py",
-        "is_specific = retry.position < 0 or delivered > max(0, before)", "is_specific = True",
+        "is_specific = retry.position < 0 or delivered_total > max(0, before)", "is_specific = True",
         profile="trials",
     ),
     Mutation(
@@ -349,7 +348,7 @@ DELIVERY = (
     Mutation(
         "probe without a pause", "probes wait between rounds",
         "crowd/delivery/scheduling/circuit_breaker.py",
-        "now_s + max(self._first_s, min_s) if is_quick else self.probe_s", "now_s",
+        "now_s + max(self._first_s, min_s) if suspects_bad_message else self.next_probe_s", "now_s",
         profile="trials",
     ),
     Mutation(
@@ -369,7 +368,7 @@ DELIVERY = (
         "failover forgets an open breaker",
         "a new leader reopens an open breaker after one failure",
         "crowd/delivery/scheduling/scheduler.py",
-        "self.breaker.was_open = saved is not None and saved.breaker_open", "pass",
+        "self.breaker.was_open = was_breaker_open", "pass",
         test="tests/unit/delivery/test_scenarios.py::test_scenario[a-leader-dies-in-an-outage]",
     ),
     Mutation(
@@ -381,14 +380,14 @@ DELIVERY = (
     Mutation(
         "rejected messages go first", "rejected messages alternate with new ones",
         "crowd/delivery/scheduling/feedback.py",
-        "alternate=self.breaker.reopened_at_once", "alternate=False",
+        "interleave=self.breaker.reopened_at_once", "interleave=False",
         test="tests/unit/delivery/test_refusals.py::test_burst_of_rejections_delays_other_messages_only_briefly[many at once-422]",
     ),
     Mutation(
         "breaker threshold never adapts",
         "a consumer that rejects many messages still gets the rest",
         "crowd/delivery/scheduling/circuit_breaker.py",
-        "if closed_recently and from_application:", "if False:",
+        "if closed_recently and is_application_error:", "if False:",
         test="tests/unit/delivery/test_refusals.py::test_consumer_rejecting_nine_in_ten_gets_the_rest_promptly",
     ),
     Mutation(
@@ -468,8 +467,8 @@ DELIVERY = (
             ),
             (
                 "crowd/delivery/scheduling/pending_queue.py",
-                "self._load_size, self.watermark + WINDOW - self.cursor\n",
-                "self._load_size\n",
+                "self._load_size, self.watermark + WINDOW - self.cursor)",
+                "self._load_size)",
             ),
         ),
     ),
@@ -562,7 +561,7 @@ DELIVERY = (
     Mutation(
         "queued letters age", "a letter's age starts at its first attempt",
         "crowd/delivery/scheduling/pending_queue.py",
-        "        return retry if retry.attempts else replace(retry, first_s=now_s, aged_s=aged_s)\n",
+        "        return retry if retry.attempts else replace(retry, first_s=now_s, age_clock_start_s=clock_s)\n",
         "        return retry\n",
         also=((
             "crowd/delivery/scheduling/scheduler.py",
@@ -582,8 +581,8 @@ DELIVERY = (
         "drop retry state of overflow messages",
         "a new leader knows the attempts of messages that wait for dead-letter capacity",
         "crowd/delivery/scheduling/scheduler.py",
-        "self.queue.retry_states_to_save([*running, *self._unqueued_retries(), *dead])",
-        "self.queue.retry_states_to_save([*running, *self._unqueued_retries()])",
+        "[*running, *self._retry_states_outside_queue(), *dead]",
+        "[*running, *self._retry_states_outside_queue()]",
         test=OF_PLAN + "test_new_leader_retries_an_overflow_message",
     ),
     Mutation(

@@ -21,7 +21,7 @@ FRONT = (
     ),
     Mutation(
         "a rejection is a delivery", "a rejection that the client receives is logged", PIPELINE,
-        "is_rejected = marked and is_rejection(result, scheduler.settings.overrides)", "is_rejected = False",
+        "is_rejected = marked and is_write_rejected_by_consumer(result, scheduler.settings.overrides)", "is_rejected = False",
         profile="front",
     ),
     Mutation(
@@ -60,13 +60,13 @@ FRONT = (
     ),
     Mutation(
         "repeat a batch", "idempotent = false holds for batches too",
-        "crowd/delivery/scheduling/batch_scheduler.py", "repeatable=self.settings.idempotent,",
-        "repeatable=True,",
+        "crowd/delivery/scheduling/batch_scheduler.py", "safe_to_resend=self.settings.idempotent,",
+        "safe_to_resend=True,",
         test="tests/unit/delivery/test_not_idempotent.py::test_batch_that_may_have_been_processed_is_not_split_and_resent",
     ),
     Mutation(
         "repeat without room", "a full dead-letter queue causes no repeat", PLAN,
-        "        if not dead.repeatable:\n", "        if False:\n",
+        "        if not dead.safe_to_resend:\n", "        if False:\n",
         test="tests/unit/delivery/test_not_idempotent.py::test_request_is_not_repeated_while_the_dead_letter_queue_is_full",
     ),
     Mutation(
@@ -80,17 +80,17 @@ FRONT = (
     ),
     Mutation(
         "no bypass", "one client's failures do not affect another", BYPASS,
-        "if streak is None or streak.is_outage_for(client):", "if True:",
+        "if streak is None or streak.indicates_outage_for(client_id):", "if True:",
         test="tests/unit/delivery/test_breaker_bypass.py::test_anonymous_clients_behind_one_address_get_the_apis_response",
     ),
     Mutation(
         "bypass in an outage", "an API that fails for everybody is shielded", BYPASS,
-        "if streak is None or streak.is_outage_for(client):", "if streak is None:",
+        "if streak is None or streak.indicates_outage_for(client_id):", "if streak is None:",
         test="tests/unit/delivery/test_breaker_bypass.py::test_api_that_fails_for_everybody_is_shielded",
     ),
     Mutation(
         "bypass without a limit", "concurrency applies to waiting clients", PLAN,
-        "        if sum(flight.urgent for flight in self._in_flight.values()) >= self.limiter.limit:\n",
+        "        if sum(flight.is_bypass for flight in self._in_flight.values()) >= self.limiter.limit:\n",
         "        if False:\n", profile="front",
         also=((PLAN, "is_full = len(self._in_flight) >= self.settings.concurrency", "is_full = False"),),
     ),
@@ -99,7 +99,7 @@ FRONT = (
         "            scheduler.queue.blocking_replay = self._barrier.blocking_replay\n", "", profile="replays",
     ),
     Mutation(
-        "no memory budget", "messages in flight share a limit", "crowd/delivery/memory_budget.py",
+        "no memory budget", "messages in flight share a limit", "crowd/delivery/budgets.py",
         "if 2 * self.used_bytes < self.limit_bytes:", "if True:",
         test="tests/unit/delivery/test_memory_budget.py::test_slow_consumers_stay_within_the_limit_and_get_every_message",
     ),
@@ -109,7 +109,7 @@ FRONT = (
     ),
     Mutation(
         "a failover skips ahead", "after an outage the next leader starts with the oldest message", PLAN,
-        "if saved.breaker_open and retry.position > 0", "if False and retry.position > 0", test=FAILOVER,
+        "= was_breaker_open and retry.position > 0", "= False and retry.position > 0", test=FAILOVER,
     ),
     Mutation(
         "the end of a burst waits", "messages are read as soon as there is capacity",

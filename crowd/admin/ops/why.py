@@ -20,7 +20,7 @@ from crowd.delivery.scheduling.outcome import (
     ConsumerResponse,
     dead_letter_error_text,
     describe_result,
-    printable,
+    to_printable_line,
 )
 from crowd.delivery.scheduling.retry_state import dead_letter_position
 from crowd.delivery.wait_reasons import QueriedMessage, WaitReason, explain_pending
@@ -198,7 +198,7 @@ class DeliveryStateExplainer:
         log_us = self.engine.log_time_us()
         number = ledger.dead_letters.find_dead_letter_number(consumer, position)
         letter = None if number is None else ledger.dead_letters[number]
-        is_done = bool(attempts) and attempts[-1].is_done and status.state != "rejected"
+        is_done = bool(attempts) and attempts[-1].is_delivered and status.state != "rejected"
         state = "delivered" if is_done else status.state
         reason = _explain_final_outcome(status.name, state, letter, attempts)
         if state in {"filtered", "settled"}:
@@ -281,9 +281,9 @@ class DeliveryStateExplainer:
         return {
             "at_us": message.received_us,
             "by": node,
-            "method": printable(message.method.decode("latin-1")),
+            "method": to_printable_line(message.method.decode("latin-1")),
             "target": _format_request_target(message.target),
-            "client": printable(message.client.decode("latin-1")),
+            "client": to_printable_line(message.client.decode("latin-1")),
             "body_bytes": len(message.body),
         }
 

@@ -9,7 +9,7 @@ from crowd.cli.admin_client import AdminEndpoint, JsonObject, endpoints_from_opt
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import format_time
 from crowd.cli.output import fetch_and_print
-from crowd.delivery.scheduling.outcome import printable
+from crowd.delivery.scheduling.outcome import to_printable_line
 
 if TYPE_CHECKING:
     import argparse
@@ -66,8 +66,8 @@ def format_explanation(explanation: JsonObject) -> list[str]:
 
 def _format_cause_and_remedy(explanation: JsonObject) -> list[str]:
     return [
-        f"  cause:  {printable(explanation['why'])}",
-        f"  action: {printable(explanation['do'])}",
+        f"  cause:  {to_printable_line(explanation['why'])}",
+        f"  action: {to_printable_line(explanation['do'])}",
     ]
 
 
@@ -80,11 +80,11 @@ def _format_accepted_time_and_route(explanation: JsonObject) -> str:
     text = f"accepted {format_time(accepted['at_us'])} by {by}, on {route}"
     if "target" not in accepted:
         return text
-    request = printable(f"{accepted['method']} {accepted['target']}")
-    client = printable(accepted["client"]) or "a UNIX socket"
+    request = to_printable_line(f"{accepted['method']} {accepted['target']}")
+    client = to_printable_line(accepted["client"]) or "a UNIX socket"
     return f"{text}: {request} from {client}, {accepted['body_bytes']} bytes"
 
 
 def _format_attempt(attempt: JsonObject) -> str:
-    excerpt = f": {printable(attempt['said'])}" if attempt["said"] else ""
-    return f"{format_time(attempt['at_us'])} {printable(attempt['answer'])}{excerpt}"
+    excerpt = f": {to_printable_line(attempt['said'])}" if attempt["said"] else ""
+    return f"{format_time(attempt['at_us'])} {to_printable_line(attempt['answer'])}{excerpt}"

@@ -43,7 +43,7 @@ class AttemptRecord(msgspec.Struct, frozen=True, gc=False):
 
     at_s: float
     result: AttemptResult
-    is_done: bool
+    is_delivered: bool
 
 
 class AttemptHistory:
@@ -58,7 +58,7 @@ class AttemptHistory:
         )
 
     def record(self, consumer: ConsumerId, position: Position, record: AttemptRecord) -> None:
-        if record.is_done:
+        if record.is_delivered:
             self._delivered.append((consumer, position, record))
             return
         key = consumer, position
@@ -88,13 +88,17 @@ class AttemptHistory:
         self._delivered.clear()
 
 
-def make_attempt_record(result: AttemptResult, now_s: float, *, is_done: bool) -> AttemptRecord:
+def make_attempt_record(
+    result: AttemptResult, now_s: float, *, is_delivered: bool
+) -> AttemptRecord:
     """Return the record of an attempt that just ended, with the response body truncated."""
     if isinstance(result, ConsumerResponse) and (
-        result.whole is not None or len(result.body_excerpt) > EXCERPT_BYTES_MAX
+        result.headers_and_body is not None or len(result.body_excerpt) > EXCERPT_BYTES_MAX
     ):
-        result = replace(result, whole=None, body_excerpt=result.body_excerpt[:EXCERPT_BYTES_MAX])
-    return AttemptRecord(now_s, result, is_done)
+        result = replace(
+            result, headers_and_body=None, body_excerpt=result.body_excerpt[:EXCERPT_BYTES_MAX]
+        )
+    return AttemptRecord(now_s, result, is_delivered)
 
 
 class RecentDeliveryActivity:
@@ -105,16 +109,12 @@ class RecentDeliveryActivity:
         self.attempts: deque[AttemptRecord] = deque(maxlen=RECENT_ATTEMPTS_MAX)
         self._older = self._newer = (now_s, 0)
 
-    @property
-    def last_attempt(self) -> AttemptRecord | None:
-        return self.attempts[-1] if self.attempts else None
-
-    def sample_throughput(self, now_s: float, delivered: int) -> None:
+    def sample_throughput(self, now_s: float, delivered_total: int) -> None:
         since_s = now_s - self._newer[0]
         if since_s >= SPAN_S:
-            now = (now_s, delivered)
+            now = (now_s, delivered_total)
             self._older, self._newer = now if since_s >= 2 * SPAN_S else self._newer, now
 
-    def throughput_per_s(self, now_s: float, delivered: int) -> float:
+    def throughput_per_s(self, now_s: float, delivered_total: int) -> float:
         at_s, before = self._older
-        return round((delivered - before) / max(1.0, now_s - at_s), 1)
+        return round((delivered_total - before) / max(1.0, now_s - at_s), 1)

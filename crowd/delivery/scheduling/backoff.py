@@ -4,7 +4,7 @@ Delays grow exponentially or follow a fixed schedule. A fraction of each delay (
 it) is uniformly random, so that messages that failed together are not retried together (M. Brooker,
 "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
 
-A message ages only while the circuit breaker is closed; `MessageAgeClock` measures that time.
+A message ages only while the circuit breaker is closed; `RetryAgeClock` measures that time.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ RetryLimit: TypeAlias = Literal["attempts", "age"]
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):
-    """A retry policy: the delay ceiling grows from `first_s` by `factor` up to `max_s`.
+    """A retry policy: the delay before jitter grows from `first_s` by `factor` up to `max_s`.
 
     `first_s` is 0 or at least a microsecond, the unit of definitions. `jitter` is the random
-    fraction of a delay. `schedule_s`, if set, lists the ceilings instead. `attempts_max` is 0 for
-    unlimited. `retry_after_max_s` caps Retry-After. `is_bounded` means that the operator configured an
-    attempt or age limit.
+    fraction of a delay. `schedule_s`, if set, lists the delays instead. `attempts_max` is 0 for
+    unlimited. `retry_after_max_s` caps Retry-After. `is_bounded` means that the operator configured
+    an attempt or age limit.
     """
 
     first_s: float
@@ -69,15 +69,14 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
         """The longest delay between retries, but at least one second."""
         return max(1.0, self.schedule_s[-1] if self.schedule_s else self.max_s)
 
-    def ceiling_s(self, failures: int) -> float:
-        """Return the delay before jitter after `failures` (>= 1) failures."""
+    def delay_before_jitter_s(self, failures: int) -> float:
         if self.schedule_s:
             return self.schedule_s[min(failures, len(self.schedule_s)) - 1]
         return exponential_delay_s(failures, self.first_s, self.max_s, self.factor)
 
-    def delay_s(self, failures: int, draw: float) -> float:
-        """Return the jittered delay after `failures` (>= 1) failures; `draw` is random in [0, 1)."""
-        return self.ceiling_s(failures) * (1.0 - self.jitter * (1.0 - draw))
+    def jittered_delay_s(self, failures: int, random_fraction: float) -> float:
+        """Return the retry delay after `failures` (>= 1); `random_fraction` is in [0, 1)."""
+        return self.delay_before_jitter_s(failures) * (1.0 - self.jitter * (1.0 - random_fraction))
 
     def retry_after_s(self, result: AttemptResult) -> float | None:
         """Return a response's Retry-After delay, capped at `retry_after_max_s`, or None."""
@@ -91,22 +90,22 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
         return "age" if age_s >= self.max_age_s else None
 
 
-class MessageAgeClock:
-    """Clock for message age, which stops while delivery is paused, suspended or its breaker is open.
+class RetryAgeClock:
+    """Stopwatch that measures how long messages have been retried, for the `retry.for` limit.
+
+    It stops while the consumer is paused or suspended, or its circuit breaker is open.
 
     Invariant: it is monotonic and never runs faster than the time passed in.
     """
 
-    def __init__(self, aged_s: float = 0.0) -> None:
-        """Create a stopped clock that reads `aged_s`."""
-        self._aged_s = aged_s
+    def __init__(self, elapsed_s: float = 0.0) -> None:
+        self._elapsed_s = elapsed_s
         self._runs_from_s = math.inf
 
     def elapsed_s(self, now_s: float) -> float:
         runs_from_s = self._runs_from_s
-        return self._aged_s + (now_s - runs_from_s if now_s > runs_from_s else 0.0)
+        return self._elapsed_s + (now_s - runs_from_s if now_s > runs_from_s else 0.0)
 
-    def pause_until(self, from_s: float, now_s: float) -> None:
-        """Stop at `now_s` and resume at `from_s`, which may be ``math.inf``."""
-        self._aged_s = self.elapsed_s(now_s)
-        self._runs_from_s = max(from_s, now_s)
+    def pause_until(self, resume_at_s: float, now_s: float) -> None:
+        self._elapsed_s = self.elapsed_s(now_s)
+        self._runs_from_s = max(resume_at_s, now_s)

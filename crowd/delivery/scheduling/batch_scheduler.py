@@ -1,21 +1,22 @@
-"""Delivery scheduler for a consumer that accepts batches.
+"""Delivery scheduler for a consumer that accepts several messages in one request.
 
 Adds a *batched* state between selection and sending. Messages stay there until the batch reaches
 its count or byte limit, or its linger time expires.
 
-    fresh, retrying -> batched -> in flight     many become one request
-    batched -> fresh, retrying                  the breaker opened, or the definition changed
+    queued -> batched -> in flight     many become one request
+    batched -> queued                  the circuit breaker opened, or the settings changed
 
 One batch accumulates at a time, even while no request may start. Concurrency counts requests, and
-the rate limit counts messages. Dead letters and probes are sent alone.
+the rate limit counts messages. Redelivered dead letters and the circuit breaker's probe requests
+are sent alone.
 
 A request may fail because of one message, so a failed batch is bisected instead of dead-lettered:
 its messages are retried in batches of at most half the size until the culprit is alone. This costs
 about log n failed requests. If all are rejected, the breaker soon opens. A batch that got "try
 later" or never arrived is not split. Bisection state does not survive a change of leader.
 
-Invariant: a batch has at most one message per key, because only the head of a key queue is
-selected.
+Invariant: a batch has at most one message per ordering key, because only the oldest message of a
+key is selected.
 """
 
 from __future__ import annotations
@@ -25,15 +26,18 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from crowd.delivery.scheduling.batcher import Batcher
 from crowd.delivery.scheduling.outcome import (
-    ConsumerResponse,
+    AttemptFailure,
     Outcome,
     has_one_response_for_whole_batch,
     is_failure_returned_to_client,
     outcome_of,
 )
-from crowd.delivery.scheduling.retry_state import Attempt, InFlightAttempt, SavedSchedulerState
+from crowd.delivery.scheduling.retry_state import (
+    InFlightAttempt,
+    SavedSchedulerState,
+    ScheduledAttempt,
+)
 from crowd.delivery.scheduling.scheduler import DeliveryScheduler
 from crowd.http.client.failure import FailureKind
 
@@ -44,7 +48,38 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
     from crowd.delivery.scheduling.retry_state import RetryState
     from crowd.delivery.scheduling.settings import SchedulerSettings
+    from crowd.model.definition import BatchLimits
     from crowd.model.message import Position, SkippedPositions
+
+
+class Batcher:
+    """Tracker of the count, size and linger limits of the batch that is being filled.
+
+    Invariant: at most `count` messages, and at most `bytes_max` bytes unless there is only one.
+    """
+
+    def __init__(self, limits: BatchLimits) -> None:
+        self._limits = limits
+        self.count = self._bytes = 0
+        self.linger_ends_s: float | None = None
+        """When a partly filled batch must be sent; None while it is empty."""
+
+    def try_add(self, size_bytes: int, now_s: float) -> bool:
+        """Add a message if it fits; return whether it did."""
+        if not self.count:
+            self.linger_ends_s = now_s + self._limits.linger_us / 1e6
+        elif self.is_full or self._bytes + size_bytes > self._limits.bytes_max:
+            return False
+        self.count += 1
+        self._bytes += size_bytes
+        return True
+
+    @property
+    def is_full(self) -> bool:
+        return self.count >= self._limits.count or self._bytes >= self._limits.bytes_max
+
+    def is_ready(self, now_s: float) -> bool:
+        return self.is_full or (self.linger_ends_s is not None and now_s >= self.linger_ends_s)
 
 
 class BatchScheduler(DeliveryScheduler):
@@ -72,44 +107,39 @@ class BatchScheduler(DeliveryScheduler):
         return len(self._batched) + (self._carried is not None)
 
     @property
-    def has_capacity(self) -> bool:
-        return not self.is_full or super().has_capacity
+    def can_accept_more_work(self) -> bool:
+        return not self.is_full or super().can_accept_more_work
 
     def reconfigure(self, settings: SchedulerSettings) -> None:
         self._requeue_batch()
         super().reconfigure(settings)
         self._reset_batch()
 
-    def drop_skipped(self, skipped: SkippedPositions) -> None:
+    def drop_skipped_messages(self, skipped: SkippedPositions) -> None:
         self._requeue_batch()
-        super().drop_skipped(skipped)
+        super().drop_skipped_messages(skipped)
 
     # --- Batching ---
 
     def pop_batch_candidates(self, now_s: float) -> Iterator[RetryState]:
-        """Yield messages for the current batch until it is full or none is due.
+        """Dequeue and yield due messages until the current batch is full.
 
-        Before requesting the next, the caller must pass each to `add_to_batch`, or to
-        `mark_in_flight_as_single_request` and then end that attempt.
+        The caller passes each message to `add_to_batch` before it takes the next. If a message
+        cannot be sent, the caller uses `mark_in_flight_alone` instead and ends that attempt.
         """
-        if (
-            self.breaker.is_open
-            or now_s < self._suspended_until_s
-            or self._is_stopped
-            or self.is_full
-        ):
+        is_suspended = now_s < self._suspended_until_s or self._is_stopped
+        if self.breaker.is_open or self.is_full or is_suspended:
             return
-        aged_s = self.age_clock.elapsed_s(now_s)
-        for retry in self.queue.pop_due_messages(now_s, aged_s, new_batch=not self._batched):
+        for retry in self.queue.pop_due_messages(now_s, starts_batch=not self._batched):
             yield retry
             if self.is_full or self.uncommitted.is_full:
                 return
 
-    def add_to_batch(self, retry: RetryState, size: int, now_s: float) -> None:
-        """Add a message of `size` bytes to this batch, or to the next if it does not fit."""
+    def add_to_batch(self, retry: RetryState, size_bytes: int, now_s: float) -> None:
+        """Add a message to the current batch, or to the next one if it does not fit."""
         exceeds_limit = self._batched and 0 < retry.batch_limit <= len(self._batched)
-        if exceeds_limit or not self._batcher.try_add(size, now_s):
-            self._carried = retry, size
+        if exceeds_limit or not self._batcher.try_add(size_bytes, now_s):
+            self._carried = retry, size_bytes
             self.is_full = True
         else:
             self._add_message_to_batch(retry)
@@ -120,10 +150,8 @@ class BatchScheduler(DeliveryScheduler):
             self._batch_limit = min(self._batch_limit, retry.batch_limit)
         self.is_full = len(self._batched) >= self._batch_limit or self._batcher.is_full
 
-    def mark_in_flight_as_single_request(self, retry: RetryState, now_s: float) -> None:
-        self._in_flight[retry.position] = InFlightAttempt(
-            retry, now_s, False, (), self.breaker.delivered
-        )
+    def mark_in_flight_alone(self, retry: RetryState, now_s: float) -> None:
+        self._in_flight[retry.position] = InFlightAttempt(retry, now_s, self.breaker.delivered)
 
     def _requeue_batch(self) -> None:
         if self._batched:
@@ -133,20 +161,21 @@ class BatchScheduler(DeliveryScheduler):
             self._reset_batch()
             self.queue.requeue_unsent_messages(retries)
 
-    def _unqueued_retries(self) -> Iterable[RetryState]:
+    def _retry_states_outside_queue(self) -> Iterable[RetryState]:
         carried = [self._carried[0]] if self._carried is not None else []
-        return [*super()._unqueued_retries(), *self._batched.values(), *carried]
+        return [*super()._retry_states_outside_queue(), *self._batched.values(), *carried]
 
     # --- Attempts ---
 
     def next_batch(
         self,
         now_s: float,
-        select_settled_positions: Callable[[Collection[Position]], Sequence[Position]],
-    ) -> list[Attempt] | None:
+        select_finished: Callable[[Collection[Position]], Sequence[Position]],
+    ) -> list[ScheduledAttempt] | None:
         """Return a batch to send now and mark it as one request in flight, or return None.
 
-        Messages that `select_settled_positions` reports as settled are omitted, so the batch may be empty.
+        `select_finished` returns the messages that no longer need delivery, for example because an
+        operator skipped them. They are omitted, so the batch may be empty.
         """
         if not (self.is_full or self._batcher.is_ready(now_s) or self._batch_blocks_ordering_key):
             return None
@@ -158,42 +187,43 @@ class BatchScheduler(DeliveryScheduler):
             retry, size = carried
             self._batcher.try_add(size, now_s)  # the first message always fits
             self._add_message_to_batch(retry)
-        settled = select_settled_positions(batch)
-        for position in settled:
+        finished = select_finished(batch)
+        for position in finished:
             del batch[position]
-        self.queue.release_ordering_keys(settled)
+        self.queue.release_ordering_keys(finished)
         batch = {
-            p: retry for p, retry in batch.items() if not self._defer_if_ordering_key_in_use(retry)
+            p: retry for p, retry in batch.items() if not self._defer_if_ordering_key_busy(retry)
         }
         if batch:
             if self.rate is not None:
                 self.rate.consume(now_s, len(batch))
             # Age counts from the first attempt, not from joining a batch.
-            aged_s = self.age_clock.elapsed_s(now_s)
-            first, *batch_members = (
-                retry if retry.attempts else replace(retry, first_s=now_s, aged_s=aged_s)
+            clock_s = self.age_clock.elapsed_s(now_s)
+            first, *others = (
+                retry
+                if retry.attempts
+                else replace(retry, first_s=now_s, age_clock_start_s=clock_s)
                 for retry in batch.values()
             )
             self._in_flight[first.position] = InFlightAttempt(
-                first, now_s, False, tuple(batch_members), self.breaker.delivered
+                first, now_s, self.breaker.delivered, other_messages=tuple(others)
             )
-        return [Attempt(retry.position, retry.attempts + 1) for retry in batch.values()]
+        return [ScheduledAttempt(retry.position, retry.attempts + 1) for retry in batch.values()]
 
     @property
     def _batch_blocks_ordering_key(self) -> bool:
-        """Whether waiting to fill the batch only delays messages behind its ordering keys."""
+        """Whether lingering is futile: later messages wait for the ordering keys in this batch."""
         key_queues = self.queue.key_queues
         if key_queues is None or not key_queues.queued_count or self._in_flight:
             return False
         return any(map(key_queues.has_message_queued_behind, self._batched))
 
-    def next_dead_letter_attempt(self, now_s: float) -> Attempt | None:
+    def next_dead_letter_attempt(self, now_s: float) -> ScheduledAttempt | None:
         """Return a dead letter to send alone now, or None. Call only with the breaker closed."""
         if not self.queue.dead_letters or not self._may_start_attempt(now_s):
             return None
-        aged_s = self.age_clock.elapsed_s(now_s)
-        while (retry := self.queue.pop_due_dead_letter(now_s, aged_s)) is not None:
-            if not self._defer_if_ordering_key_in_use(retry):
+        while (retry := self.queue.pop_due_dead_letter(now_s)) is not None:
+            if not self._defer_if_ordering_key_busy(retry):
                 return self._mark_in_flight(retry, now_s)
         return None
 
@@ -202,57 +232,69 @@ class BatchScheduler(DeliveryScheduler):
             return None
         if self.breaker.is_open:
             return super().next_due_s()
-        due_s = math.inf if self.is_full else self.queue.message_due_s()
+        due_s = math.inf if self.is_full else self.queue.next_message_due_s()
         if len(self._in_flight) < self.limiter.limit:
             start_s = self._batch_due_s()
             if self.queue.dead_letters:
                 start_s = min(start_s, self.queue.dead_letters[0].due_s)
             if self.rate is not None:
-                start_s = max(start_s, self.rate.due_s())
+                start_s = max(start_s, self.rate.next_allowed_s())
             due_s = min(due_s, start_s)
         return None if due_s == math.inf else max(due_s, self._suspended_until_s)
 
     def _batch_due_s(self) -> float:
         if self.is_full or self._batch_blocks_ordering_key:
             return -math.inf
-        due_s = self._batcher.due_s
+        due_s = self._batcher.linger_ends_s
         return math.inf if due_s is None else due_s
 
     # --- Results ---
 
     def complete_attempt(
-        self, position: Position, result: AttemptResult, now_s: float, draw: float,
-        *, client_notified: bool = False, passed_through: bool = False, repeatable: bool = True,
+        self, position: Position, result: AttemptResult, now_s: float, random_fraction: float,
+        *, client_learns_outcome: bool = False, is_response_relayed: bool = False, safe_to_resend: bool = True,
     ) -> Outcome:  # fmt: skip
         outcome = super().complete_attempt(
-            position, result, now_s, draw, client_notified=client_notified,
-            passed_through=passed_through, repeatable=repeatable,
+            position, result, now_s, random_fraction, client_learns_outcome=client_learns_outcome,
+            is_response_relayed=is_response_relayed, safe_to_resend=safe_to_resend,
         )  # fmt: skip
         if self.breaker.is_open:
             self._requeue_batch()
         return outcome
 
     def complete_batch(
-        self, first: Position, results: Sequence[AttemptResult], now_s: float, draw: float
+        self,
+        first_position: Position,
+        results: Sequence[AttemptResult],
+        now_s: float,
+        random_fraction: float,
     ) -> list[Outcome]:
-        """Complete the request that starts at `first`; return each message's outcome.
+        """Process the results of a batch request, in message order; return their outcomes.
 
-        `results` has one result per message, in order. All share the random number `draw`, so
-        messages with equal backoff are retried together.
+        All messages use the same `random_fraction` for jitter, so that those with equal backoff are
+        retried together.
         """
         if len(results) == 1:
-            repeatable = self.settings.idempotent
-            return [self.complete_attempt(first, results[0], now_s, draw, repeatable=repeatable)]
-        flight = self._end_attempt(first)
-        retries = flight.retries
-        shared, count = has_one_response_for_whole_batch(results), len(retries)
-        if not isinstance(results[0], ConsumerResponse) and results[0].kind is FailureKind.FENCED:
+            safe_to_resend = self.settings.idempotent
+            return [
+                self.complete_attempt(
+                    first_position,
+                    results[0],
+                    now_s,
+                    random_fraction,
+                    safe_to_resend=safe_to_resend,
+                )
+            ]
+        flight = self._end_attempt(first_position)
+        retries = flight.all_messages
+        is_one_response, count = has_one_response_for_whole_batch(results), len(retries)
+        if isinstance(results[0], AttemptFailure) and results[0].kind is FailureKind.FENCED:
             self.queue.requeue_unsent_messages(retries)  # nothing was sent
             return [Outcome.RETRY] * count
-        outcomes = self._classify_results(results, shared=shared)
-        was_open = self.breaker.is_open
+        outcomes = self._classify_results(results, is_one_response=is_one_response)
+        was_breaker_open = self.breaker.is_open
         self._feedback.record_batch(results, outcomes, flight, now_s, len(self._in_flight))
-        batch_limit = (count + 1) // 2 if shared else 0
+        batch_limit = (count + 1) // 2 if is_one_response else 0
         for retry, result, outcome in zip(retries, results, outcomes, strict=True):
             if outcome is Outcome.DELIVERED:
                 self._mark_delivered(retry)
@@ -263,19 +305,24 @@ class BatchScheduler(DeliveryScheduler):
                     result,
                     outcome,
                     now_s,
-                    draw,
-                    was_open=was_open,
+                    random_fraction,
+                    was_breaker_open=was_breaker_open,
                     batch_limit=batch_limit,
-                    repeatable=self.settings.idempotent,
+                    safe_to_resend=self.settings.idempotent,
                 )
         if self.breaker.is_open:
             self._requeue_batch()
         return outcomes
 
-    def _classify_results(self, results: Sequence[AttemptResult], *, shared: bool) -> list[Outcome]:
-        """Return each message's outcome. If others were accepted, a 3xx or 4xx rejection is final."""
+    def _classify_results(
+        self, results: Sequence[AttemptResult], *, is_one_response: bool
+    ) -> list[Outcome]:
+        """Return each message's outcome. If others were accepted, a 3xx or 4xx is not retried.
+
+        `is_one_response`: the consumer responded to the batch as a whole, not to each message.
+        """
         overrides = self.settings.overrides
-        if shared:
+        if is_one_response:
             return [outcome_of(results[0], overrides)] * len(results)
         outcomes = [outcome_of(result, overrides) for result in results]
         if Outcome.DELIVERED not in outcomes:

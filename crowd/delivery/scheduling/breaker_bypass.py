@@ -1,4 +1,4 @@
-"""Circuit breaker bypass for waiting clients.
+"""Lets the request of a client that waits for the response pass an open circuit breaker.
 
 One client can open the breaker: twelve wrong passwords get 429, or one bad order gets 500 again and
 again. Other clients must still reach the API. An API that fails for everybody must still be
@@ -12,7 +12,7 @@ shielded. The failures since the last success separate the two cases:
   so the buckets refill instead of blocking the client.
 
 After the breaker closes, the same clients go ahead of the backlog until it has drained. All others
-queue behind their buffered writes.
+queue behind their own undelivered writes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from crowd.delivery.scheduling.outcome import (
     Outcome,
     equivalent_status,
     is_consumer_wide_failure,
-    is_local_failure,
+    is_failure_within_crowd,
 )
 
 if TYPE_CHECKING:
@@ -55,68 +55,68 @@ class _TokenBucket:
         self._tokens, self._at_s = max(0.0, self.tokens(now_s) - 1), now_s
 
 
-class _FailureStreak:
-    """A consumer's delivery failures since its last success, used to detect an outage."""
-
+class _FailuresSinceLastDelivery:
     def __init__(self, now_s: float) -> None:
         self.is_unreachable = False
         self.unavailable_for: set[bytes] = set()
         self.shared = _TokenBucket(SHARED_BURST, SHARED_PER_S, now_s)
         self.buckets: dict[bytes, _TokenBucket] = {}
 
-    def is_outage_for(self, client: bytes) -> bool:
+    def indicates_outage_for(self, client_id: bytes) -> bool:
         is_general = self.is_unreachable or len(self.unavailable_for) >= CLIENTS_FOR_OUTAGE
-        return is_general or client in self.unavailable_for
+        return is_general or client_id in self.unavailable_for
 
 
-class BreakerBypass:
-    """Decides which waiting clients' requests are still sent while the circuit breaker is open."""
+class BreakerBypassPolicy:
+    """Decides whose requests are still sent while a consumer's circuit breaker is open."""
 
     def __init__(self) -> None:
-        self._streak: _FailureStreak | None = None
-        self._draining: _FailureStreak | None = None  # the streak that ended as the breaker closed
+        self._streak: _FailuresSinceLastDelivery | None = None
+        self._draining: _FailuresSinceLastDelivery | None = (
+            None  # the streak that ended as the breaker closed
+        )
 
     @property
-    def is_draining(self) -> bool:
-        """Whether the backlog from an open breaker is still being delivered."""
+    def has_outage_backlog(self) -> bool:
+        """Whether the circuit breaker has closed, but messages that it delayed still wait."""
         return self._draining is not None
 
     def record_failure(
-        self, client: bytes, result: AttemptResult, outcome: Outcome, now_s: float
+        self, client_id: bytes, result: AttemptResult, outcome: Outcome, now_s: float
     ) -> None:
-        if is_local_failure(result):
+        if is_failure_within_crowd(result):
             return
-        streak = self._streak = self._streak or _FailureStreak(now_s)
+        streak = self._streak = self._streak or _FailuresSinceLastDelivery(now_s)
         streak.is_unreachable = is_consumer_wide_failure(result) or outcome is Outcome.HOLD
         if streak.is_unreachable:
             return
         status = equivalent_status(result)
         if not status or status in _UNAVAILABLE:
             if len(streak.unavailable_for) < CLIENTS_FOR_OUTAGE:
-                streak.unavailable_for.add(client)
+                streak.unavailable_for.add(client_id)
             return
-        if client not in streak.buckets:
+        if client_id not in streak.buckets:
             if len(streak.buckets) >= CLIENTS_MAX:
                 del streak.buckets[next(iter(streak.buckets))]
-            streak.buckets[client] = _TokenBucket(CLIENT_BURST, CLIENT_PER_S, now_s)
-        streak.buckets[client].take(now_s)
+            streak.buckets[client_id] = _TokenBucket(CLIENT_BURST, CLIENT_PER_S, now_s)
+        streak.buckets[client_id].take(now_s)
         streak.shared.take(now_s)
 
-    def record_success(self, *, was_open: bool) -> None:
-        """End the failure streak after a delivery. `was_open`: the breaker was open before it."""
-        if was_open:
+    def record_success(self, *, was_breaker_open: bool) -> None:
+        """Forget the failures so far, because a message was delivered."""
+        if was_breaker_open:
             self._draining = self._streak
         self._streak = None
 
-    def record_backlog_cleared(self) -> None:
-        """Record that the breaker is closed and no message waits for its first attempt."""
+    def end_outage_backlog(self) -> None:
+        """Stop sending clients ahead of the backlog: no message waits for its first attempt."""
         self._draining = None
 
-    def may_bypass_breaker(self, client: bytes, now_s: float, *, is_open: bool) -> bool:
-        """Return whether a waiting client's request goes ahead of the breaker and the backlog."""
-        streak = self._streak if is_open else self._draining
-        if streak is None or streak.is_outage_for(client):
+    def may_bypass_breaker(self, client_id: bytes, now_s: float, *, is_breaker_open: bool) -> bool:
+        """Return whether to send a client's request despite an open breaker or a backlog."""
+        streak = self._streak if is_breaker_open else self._draining
+        if streak is None or streak.indicates_outage_for(client_id):
             return False
-        bucket = streak.buckets.get(client)
+        bucket = streak.buckets.get(client_id)
         has_token = bucket is None or bucket.tokens(now_s) >= 1
-        return not is_open or (has_token and streak.shared.tokens(now_s) >= 1)
+        return not is_breaker_open or (has_token and streak.shared.tokens(now_s) >= 1)

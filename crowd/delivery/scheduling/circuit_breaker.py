@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import enum
 import math
+from collections import deque
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -79,17 +80,17 @@ class ProbeFailureCause(enum.Enum):
 
 
 class CircuitBreaker:
-    """Circuit breaker that suspends delivery to a failing consumer and schedules probes.
+    """Circuit breaker that suspends delivery to a failing consumer and schedules probes."""
 
-    While open, the next probe is due at `probe_s`, or `new_probe_s` if a new message waits.
-    """
-
-    def __init__(self, definition: BreakerSettings, *, is_totally_ordered: bool = False) -> None:
+    def __init__(self, settings: BreakerSettings, *, is_totally_ordered: bool = False) -> None:
         self.is_open = False
         self.probing = False
         self.reason = ""
-        self.since_s = self.new_probe_s = self.probe_s = 0.0
+        self.since_s = self.next_probe_s = 0.0
+        self.next_new_message_probe_s = 0.0
+        """Replaces `next_probe_s` while messages wait that have never been attempted."""
         self.delivered = 0
+        """Number of deliveries so far."""
         self.was_open = False
         """Open under the previous leader, with no delivery since: one failure reopens it."""
         self.stride = 1
@@ -106,25 +107,26 @@ class CircuitBreaker:
         self._failed: set[Position] = set()
         self._streak = 0
         self._all_had_retry_after = True
-        self._samples: list[bool] = []  # recent attempts; True for a failure
+        self._samples: deque[bool] = deque(maxlen=RATIO_SAMPLES)  # True for a failed attempt
         self._rejections = 0
         self._rejected_since_s = math.inf
         self._has_evicted = False
-        self.reconfigure(definition)
+        self.reconfigure(settings)
 
-    def reconfigure(self, definition: BreakerSettings) -> None:
+    def reconfigure(self, settings: BreakerSettings) -> None:
         """Apply new settings without rescheduling the next probe.
 
-        A configured threshold counts all failures. The default counts distinct messages; the log
-        cannot distinguish it from an explicit setting of the same value.
+        A configured `breaker.failures` counts every failure, whereas the default counts distinct
+        messages. An explicit setting that equals the default counts as the default, because the
+        Raft log stores both alike.
         """
-        self.has_custom_threshold = definition.failures != _DEFAULT_FAILURES
-        self._threshold = definition.failures
+        self.has_custom_threshold = settings.failures != _DEFAULT_FAILURES
+        self._threshold = settings.failures
         if self._is_totally_ordered and not self.has_custom_threshold:
             self._threshold = ORDERED_THRESHOLD
-        self._ratio = definition.ratio if definition.ratio != _DEFAULT_RATIO else math.inf
-        self._first_s = definition.first_us / 1e6
-        self._max_s = definition.most_us / 1e6
+        self._ratio = settings.ratio if settings.ratio != _DEFAULT_RATIO else math.inf
+        self._first_s = settings.first_us / 1e6
+        self._max_s = settings.most_us / 1e6
 
     @property
     def state(self) -> str:
@@ -135,7 +137,7 @@ class CircuitBreaker:
     # --- Results ---
 
     def record_delivery(self, now_s: float) -> bool:
-        """Record a delivery; return whether it closed the breaker."""
+        """Record a delivery, which closes the breaker; return whether it was open."""
         was_open = self.is_open
         self.delivered += 1
         self.is_open, self.reason = False, ""
@@ -146,7 +148,7 @@ class CircuitBreaker:
         if self._failed:
             self._failed.clear()
         if self._ratio < math.inf:
-            self._add_sample(failed=False)
+            self._samples.append(False)
         if was_open:
             self._samples.clear()
             self.since_s = self._closed_s = now_s
@@ -155,16 +157,15 @@ class CircuitBreaker:
 
     def record_failure(
         self, position: Position, now_s: float, reason: str, retry_after_s: float | None = None,
-        *, counts_repeats: bool = False, at_once: bool = False, is_poison: bool = False,
-        from_application: bool = False,
+        *, counts_repeats: bool = False, opens_at_once: bool = False, is_poison: bool = False,
+        is_application_error: bool = False,
     ) -> bool:  # fmt: skip
-        """Record a failure; return whether it opened the breaker.
+        """Record a failed attempt; return whether it opened the breaker.
 
-        - `retry_after_s`: the Retry-After delay, if any.
-        - `counts_repeats`: any message would have failed, or no other could be tried, so repeats count.
-        - `at_once`: this failure alone opens the breaker.
+        - `counts_repeats`: count it even if the same message has failed before, because any message
+          would have failed or no other could be tried.
         - `is_poison`: the message failed earlier while others succeeded, so it adds no evidence.
-        - `from_application`: the response came from the consumer itself.
+        - `is_application_error`: the consumer itself responded, not a gateway in front of it.
         """
         if self.is_open:
             return False
@@ -174,18 +175,18 @@ class CircuitBreaker:
             self._streak += 1
         self._failed.add(position)
         if self._ratio < math.inf:
-            self._add_sample(failed=True)
-        at_once = at_once or self.was_open
+            self._samples.append(True)
+        opens_at_once = opens_at_once or self.was_open
         threshold = self._current_failure_threshold(now_s)
-        if not (at_once or self._streak >= threshold or self._is_failure_ratio_reached):
+        if not (opens_at_once or self._streak >= threshold or self._is_failure_ratio_reached):
             return False
         closed_recently = now_s < self._closed_s + REOPEN_WINDOW_S
-        if closed_recently and from_application:
+        if closed_recently and is_application_error:
             self._adaptive_threshold = min(2.0 * threshold, ADAPTIVE_THRESHOLD_MAX)
             self._adaptive_threshold_s = now_s
         self.is_open, self.reason, self.since_s, self.stride = True, reason, now_s, 1
         self.reopened_at_once = closed_recently and self.delivered == self._delivered_at_close
-        self._schedule_probe(now_s, retry_after_s, is_quick=True)
+        self._schedule_probe(now_s, retry_after_s, suspects_bad_message=True)
         return True
 
     def _current_failure_threshold(self, now_s: float) -> float:
@@ -193,9 +194,6 @@ class CircuitBreaker:
             return self._threshold
         half_lives = (now_s - self._adaptive_threshold_s) / REOPEN_WINDOW_S
         return max(self._threshold, self._adaptive_threshold * 0.5**half_lives)
-
-    def _add_sample(self, *, failed: bool) -> None:
-        self._samples = [*self._samples[1 - RATIO_SAMPLES :], failed]
 
     @property
     def _is_failure_ratio_reached(self) -> bool:
@@ -208,10 +206,9 @@ class CircuitBreaker:
 
     def record_probe_failure(
         self, now_s: float, reason: str, retry_after_s: float | None = None,
-        *, cause: ProbeFailureCause = ProbeFailureCause.UNREACHABLE, has_other: bool = False,
+        *, cause: ProbeFailureCause = ProbeFailureCause.UNREACHABLE, has_other_message: bool = False,
     ) -> None:  # fmt: skip
-        """Schedule the next probe after a failed one. `has_other`: another message could be tried."""
-        self.probing = False
+        """Schedule the next probe after a failed one, possibly at once with another message."""
         if not self.is_open:
             return
         self.reason = reason
@@ -221,40 +218,44 @@ class CircuitBreaker:
             self.stride = 1
         elif is_second:
             self.stride = min(2 * self.stride, PROBE_SKIP_MAX)
-        is_quick = cause is ProbeFailureCause.MESSAGE or (
+        suspects_bad_message = cause is ProbeFailureCause.MESSAGE or (
             cause is ProbeFailureCause.HANDLER and is_early
         )
-        self._schedule_probe(now_s, retry_after_s, is_quick=is_quick)
-        if is_second or not has_other or cause is ProbeFailureCause.UNREACHABLE:
+        self._schedule_probe(now_s, retry_after_s, suspects_bad_message=suspects_bad_message)
+        if is_second or not has_other_message or cause is ProbeFailureCause.UNREACHABLE:
             return
         if self._all_had_retry_after and cause is ProbeFailureCause.CLIENT:
             self.is_second_probe = True  # after the pause that the consumer asked for
         elif not (is_early and (self._all_had_retry_after or cause is ProbeFailureCause.TIMEOUT)):
             self.is_second_probe = True
-            self.new_probe_s = self.probe_s = now_s
+            self.next_new_message_probe_s = self.next_probe_s = now_s
 
-    def _schedule_probe(self, now_s: float, retry_after_s: float | None, *, is_quick: bool) -> None:
-        """Schedule the next round of probes, after a share of the time that the breaker has been open.
+    def _schedule_probe(
+        self, now_s: float, retry_after_s: float | None, *, suspects_bad_message: bool
+    ) -> None:
+        """Schedule the next round of probes, after `PAUSE_SHARE` of the outage's duration so far.
 
-        `is_quick`: particular messages are probably at fault, so with new messages waiting the
-        round starts after the shortest interval. A Retry-After in every failure is honoured.
+        With `suspects_bad_message`, a message that has never been attempted may be sent after the
+        shortest interval. Retry-After is honoured if all failures since the last delivery had one.
         """
         pause_s = max(self._first_s, min(self._max_s, (now_s - self.since_s) * PAUSE_SHARE))
         min_s = retry_after_s if self._all_had_retry_after and retry_after_s is not None else 0.0
         self.is_second_probe = False
-        self.probe_s = now_s + max(pause_s, min_s)
-        self.new_probe_s = now_s + max(self._first_s, min_s) if is_quick else self.probe_s
+        self.next_probe_s = now_s + max(pause_s, min_s)
+        self.next_new_message_probe_s = (
+            now_s + max(self._first_s, min_s) if suspects_bad_message else self.next_probe_s
+        )
 
     # --- Head-of-line blocking ---
 
-    def should_dead_letter_queue_head(self, now_s: float, *, rejected: bool) -> bool:
+    def should_dead_letter_blocking_message(self, now_s: float, *, is_rejected: bool) -> bool:
         """Return whether to dead-letter a failing message so that the one behind it can be tried.
 
-        Call only if others are queued behind it and no other message can be tried. `rejected` means
-        that the consumer itself rejected it. True at most once between deliveries, so that an
-        outage costs at most one dead letter.
+        Call only if others wait for its ordering key and no other message can be tried.
+        `is_rejected` means that the consumer itself responded with an error. True at most once
+        between deliveries, so that an outage costs at most one dead letter.
         """
-        if not rejected:
+        if not is_rejected:
             self._rejections = 0
             return False
         if not self._rejections:
@@ -266,6 +267,8 @@ class CircuitBreaker:
         )
         if is_over and not self._has_evicted:
             self._has_evicted = True
-            self.new_probe_s = min(self.new_probe_s, now_s + self._first_s)
+            self.next_new_message_probe_s = min(
+                self.next_new_message_probe_s, now_s + self._first_s
+            )
             return True
         return False

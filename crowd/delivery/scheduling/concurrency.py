@@ -49,19 +49,21 @@ after about 50 samples for a baseline of 0.3, and about 25 for 0.5.
 """
 
 
-class _ConcurrencyHalvingTrial(NamedTuple):
-    """The concurrency limit and overload rate before a trial halving, to judge whether it helped."""
+class _LimitBeforeHalving(NamedTuple):
+    """The concurrency limit and the rate of overload errors before an experimental halving."""
 
     limit: int
-    share: float
+    overload_rate: float
 
-    def is_overload_rate_clearly_lower(self, share: float) -> bool:
-        """Return whether `share`, the overload rate at half the limit, is clearly below the old rate.
+    def did_halving_help(self, overload_rate: float) -> bool:
+        """Return whether `overload_rate`, measured at half the limit, is clearly lower.
 
         With a fixed capacity, a rate x falls to max(0, 2x - 1); with random failures it stays x.
         The threshold is halfway between the two.
         """
-        return share < self.share - min(self.share, 1 - self.share) / 2
+        return (
+            overload_rate < self.overload_rate - min(self.overload_rate, 1 - self.overload_rate) / 2
+        )
 
 
 class ConcurrencyLimiter:
@@ -72,13 +74,13 @@ class ConcurrencyLimiter:
         self._slow_start = False
         self._latency_min_s: float | None = None
         self._baseline = 0.0
-        self._experiment: _ConcurrencyHalvingTrial | None = None
+        self._experiment: _LimitBeforeHalving | None = None
         self._since_s = float("-inf")  # earlier attempts ran under another limit
         self.reconfigure(limit_max, adaptive=adaptive)
         self._begin_sampling_window()
 
     def reconfigure(self, limit_max: int, *, adaptive: bool) -> None:
-        """Set the maximum concurrency. Unless `adaptive`, only slow start goes below it."""
+        """Set the configured concurrency. Unless `adaptive`, it is the limit outside slow start."""
         assert limit_max >= 1
         is_below = (adaptive or self._slow_start) and self.limit < self._limit_max
         self.limit = min(self.limit, limit_max) if is_below else limit_max
@@ -113,15 +115,14 @@ class ConcurrencyLimiter:
         self._full = False
         self._window = self.limit if self._slow_start else max(WINDOW_MIN, self.limit)
 
-    def record_success(self, now_s: float, started_s: float, in_flight: int) -> None:
-        """Record a success. `in_flight` counts the other attempts still running."""
+    def record_success(self, now_s: float, started_s: float, others_in_flight: int) -> None:
         self._count += 1
         self._sum_s += now_s - started_s
-        if in_flight + 1 >= self.limit:
+        if others_in_flight + 1 >= self.limit:
             self._full = True
         if self._count >= self._window:
             self._end_sampling_window(now_s)
-        self._add_sample(now_s, started_s, overloaded=False)
+        self._sample_overload_rate(now_s, started_s, overloaded=False)
 
     def _end_sampling_window(self, now_s: float) -> None:
         mean_s = self._sum_s / self._count
@@ -138,14 +139,13 @@ class ConcurrencyLimiter:
             self._full
             and self.limit < self._limit_max
             and self._experiment is None
-            and not self._overload_exceeds_baseline
+            and not self._is_overload_above_normal
         ):
             self._raise_limit()
         self._begin_sampling_window()
 
     @property
-    def _overload_exceeds_baseline(self) -> bool:
-        """Whether the share of recent attempts that hit overload is `OVERLOAD_MARGIN` above normal."""
+    def _is_overload_above_normal(self) -> bool:
         return self._failed > (self._baseline + OVERLOAD_MARGIN) * (self._failed + self._count)
 
     def _raise_limit(self) -> None:
@@ -167,32 +167,32 @@ class ConcurrencyLimiter:
         """
         self._failed += 1
         if not throttled:
-            self._add_sample(now_s, started_s, overloaded=True)
+            self._sample_overload_rate(now_s, started_s, overloaded=True)
         elif self._adaptive and started_s >= self._since_s:
             self._slow_start = False
             self._set_limit(self.limit // 2, now_s)
 
-    def _add_sample(self, now_s: float, started_s: float, *, overloaded: bool) -> None:
+    def _sample_overload_rate(self, now_s: float, started_s: float, *, overloaded: bool) -> None:
         if not self._adaptive or started_s < self._since_s:
             return
         self._samples += 1
         self._overloads += overloaded
         if self._samples >= max(SAMPLES_MIN, self.limit):
-            share = self._overloads / self._samples
+            overload_rate = self._overloads / self._samples
             self._samples = self._overloads = 0
-            self._adjust_limit_for_overload(share, now_s)
+            self._adjust_limit_for_overload(overload_rate, now_s)
 
-    def _adjust_limit_for_overload(self, share: float, now_s: float) -> None:
+    def _adjust_limit_for_overload(self, overload_rate: float, now_s: float) -> None:
         experiment = self._experiment
         if experiment is not None:
-            if experiment.is_overload_rate_clearly_lower(share):
+            if experiment.did_halving_help(overload_rate):
                 self._slow_start = False
                 self._experiment = None
             else:
-                self._baseline = min(BASELINE_MAX, max(share, experiment.share))
+                self._baseline = min(BASELINE_MAX, max(overload_rate, experiment.overload_rate))
                 self._set_limit(experiment.limit, now_s)
-        elif share > self._baseline + OVERLOAD_MARGIN and self.limit > 1:
+        elif overload_rate > self._baseline + OVERLOAD_MARGIN and self.limit > 1:
             limit = self.limit
             self._set_limit(limit // 2, now_s)
-            self._experiment = _ConcurrencyHalvingTrial(limit, share)
+            self._experiment = _LimitBeforeHalving(limit, overload_rate)
         self._baseline *= BASELINE_DECAY

@@ -15,9 +15,9 @@ from crowd.delivery.scheduling.outcome import (
     describe_result,
     equivalent_status,
     is_consumer_wide_failure,
-    is_local_failure,
+    is_failure_within_crowd,
     is_overload,
-    is_response_from_application,
+    is_response_from_consumer_itself,
     is_throttling,
 )
 from crowd.http.client.failure import FailureKind
@@ -27,21 +27,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.delivery.scheduling.pending_queue import PendingQueue
+    from crowd.delivery.scheduling.pending_queue import PendingMessageQueue
     from crowd.delivery.scheduling.retry_state import InFlightAttempt
     from crowd.delivery.scheduling.settings import SchedulerSettings
 
 
-class BreakerAndLimiterFeedback:
-    """Adapter that feeds attempt results to a consumer's circuit breaker and concurrency limiter.
+class BreakerAndLimiterUpdater:
+    """Owns a consumer's circuit breaker and concurrency limiter, and reports attempts to them.
 
-    It owns both, and calls `on_breaker_change(now_s)` when the breaker opens or closes.
+    It calls `on_breaker_change(now_s)` when the breaker opens or closes.
     """
 
     def __init__(
         self,
         settings: SchedulerSettings,
-        queue: PendingQueue,
+        queue: PendingMessageQueue,
         on_breaker_change: Callable[[float], None],
     ) -> None:
         self._settings = settings
@@ -61,15 +61,13 @@ class BreakerAndLimiterFeedback:
         self.breaker.reconfigure(settings.breaker)
         self.limiter.reconfigure(settings.concurrency, adaptive=settings.adaptive)
 
-    def record_success(self, flight: InFlightAttempt, now_s: float) -> None:
-        """Report a success to the circuit breaker, and start recovery if it closes."""
-        if flight.probe:
-            self.breaker.probing = False
+    def record_success(self, now_s: float) -> None:
+        """Report a success. If the breaker closes, begin slow start with the oldest messages."""
         self._overloaded.clear()
         self.is_unreachable = False
         if self.breaker.record_delivery(now_s):
             self.limiter.enter_slow_start(now_s)
-            self._queue.prioritize_retries(now_s, alternate=self.breaker.reopened_at_once)
+            self._queue.prioritize_retries(now_s, interleave=self.breaker.reopened_at_once)
             self._on_breaker_change(now_s)
 
     def record_failure(
@@ -77,27 +75,28 @@ class BreakerAndLimiterFeedback:
     ) -> None:
         """Report a failure to the circuit breaker and the concurrency limiter.
 
-        Local failures are ignored, as are those of dead letters other than probes: they have been
-        rejected before. A status that is configured to dead-letter counts as a success.
+        Failures within crowd are ignored. So are those of redelivered dead letters, which have
+        failed before, unless they test an open breaker. A status that is configured to dead-letter
+        counts as a success.
         """
         breaker, queue, position = self.breaker, self._queue, flight.retry.position
-        if is_local_failure(result):
-            if flight.probe:
-                breaker.probing = False
+        if is_failure_within_crowd(result):
             return
         if outcome is Outcome.DEAD:
-            self.record_success(flight, now_s)
+            self.record_success(now_s)
             return
         reason, wait_s = describe_result(result), self._settings.backoff.retry_after_s(result)
         if wait_s is not None:
             reason += f", Retry-After {wait_s:g} s"
         is_default = not (breaker.has_custom_threshold or self._settings.order.is_ordered)
         self.is_unreachable = is_default and is_consumer_wide_failure(result)
-        if flight.probe:
+        if flight.is_probe:
             self.last_probe, self.last_probe_retry_after_s = position, wait_s
-            has_other = queue.has_unattempted_messages or bool(queue.retries)
+            has_other_message = queue.has_unattempted_messages or bool(queue.retries)
             cause = self._probe_failure_cause(result)
-            breaker.record_probe_failure(now_s, reason, wait_s, cause=cause, has_other=has_other)
+            breaker.record_probe_failure(
+                now_s, reason, wait_s, cause=cause, has_other_message=has_other_message
+            )
             queue.probe_failed_through = max(queue.probe_failed_through, position)
         elif position > 0:
             has_opened = breaker.record_failure(
@@ -106,9 +105,9 @@ class BreakerAndLimiterFeedback:
                 reason,
                 wait_s,
                 counts_repeats=is_consumer_wide_failure(result) or queue.is_head_of_line_blocked,
-                at_once=outcome is Outcome.HOLD,
-                is_poison=all(retry.own_failures for retry in flight.retries),
-                from_application=is_response_from_application(result),
+                opens_at_once=outcome is Outcome.HOLD,
+                is_poison=all(retry.own_failures for retry in flight.all_messages),
+                is_application_error=is_response_from_consumer_itself(result),
             )
             if has_opened:
                 self._on_breaker_change(now_s)
@@ -122,9 +121,9 @@ class BreakerAndLimiterFeedback:
 
     def record_batch(
         self, results: Sequence[AttemptResult], outcomes: Sequence[Outcome],
-        flight: InFlightAttempt, now_s: float, in_flight: int,
+        flight: InFlightAttempt, now_s: float, others_in_flight: int,
     ) -> None:  # fmt: skip
-        """Report a batch as one result. `in_flight` counts the other requests.
+        """Report one batch request, given each message's result and outcome.
 
         Any delivery makes it a success. Otherwise a result that opens the breaker takes precedence.
         """
@@ -132,14 +131,14 @@ class BreakerAndLimiterFeedback:
             index = outcomes.index(Outcome.HOLD) if Outcome.HOLD in outcomes else 0
             self.record_failure(results[index], outcomes[index], flight, now_s)
             return
-        self.record_success(flight, now_s)
+        self.record_success(now_s)
         pairs = zip(results, outcomes, strict=True)
         overloads = [r for r, o in pairs if o is not Outcome.DELIVERED and is_overload(r)]
         if overloads:
             throttled = any(map(is_throttling, overloads))
             self.limiter.record_overload(now_s, flight.started_s, throttled=throttled)
         else:
-            self.limiter.record_success(now_s, flight.started_s, in_flight)
+            self.limiter.record_success(now_s, flight.started_s, others_in_flight)
 
     def _probe_failure_cause(self, result: AttemptResult) -> ProbeFailureCause:
         if is_consumer_wide_failure(result):
@@ -148,7 +147,7 @@ class BreakerAndLimiterFeedback:
         if isinstance(result, AttemptFailure) and not status:
             is_timeout = result.kind is FailureKind.TIMEOUT
             return ProbeFailureCause.TIMEOUT if is_timeout else ProbeFailureCause.OVERLOAD
-        if not is_response_from_application(result):
+        if not is_response_from_consumer_itself(result):
             return ProbeFailureCause.CLIENT if status == 429 else ProbeFailureCause.OVERLOAD
         if status < 500:
             return ProbeFailureCause.MESSAGE

@@ -11,7 +11,7 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.scheduling.order import KeyQueues
+from crowd.delivery.scheduling.order import OrderingKeyQueues
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 
 if TYPE_CHECKING:
@@ -26,28 +26,28 @@ for its key, and for the attempt.
 """
 
 
-class DeadLetterKeyOrdering:
+class RedeliveryOrderingQueues:
     def __init__(self) -> None:
         self._unkeyed: list[tuple[Position, RetryState]] = []  # a heap, by original position
-        self._key_queues = KeyQueues()
+        self._key_queues = OrderingKeyQueues()
         self._behind: dict[Position, RetryState] = {}
         self.is_complete = True
         """Whether all dead letters have been added. Until then the next one is unknown."""
 
-    def add(self, position: Position, retry: RetryState) -> None:
-        """Add a dead letter with its original `position`, unless it is already in a key queue."""
+    def add(self, original_position: Position, retry: RetryState) -> None:
+        """Add a dead letter, unless it already waits for its ordering key."""
         if retry.position not in self._behind:
-            heappush(self._unkeyed, (position, retry))
+            heappush(self._unkeyed, (original_position, retry))
 
     @property
-    def next_letter_with_unread_key(self) -> Position | None:
-        """The scheduler position of the next dead letter whose ordering key must be read, or None."""
+    def next_position_needing_key(self) -> Position | None:
+        """The (negative) position of the oldest dead letter whose key is not known yet, or None."""
         if not self._unkeyed or not self.is_complete or len(self._behind) >= QUEUED_MAX:
             return None
         return self._unkeyed[0][1].position
 
-    def assign_key(self, key: bytes | None) -> RetryState | None:
-        """Queue the next dead letter under its ordering key; return it if none is ahead of it."""
+    def enqueue_next(self, key: bytes | None) -> RetryState | None:
+        """Give the oldest dead letter without a key its `key`; return it if it may be sent now."""
         _, retry = heappop(self._unkeyed)
         if self._key_queues.enqueue(retry.position, key):
             return retry
@@ -57,21 +57,20 @@ class DeadLetterKeyOrdering:
     def key_of(self, position: Position) -> bytes | None:
         return self._key_queues.key_of(position)
 
-    def remove_head(self, position: Position) -> RetryState | None:
-        """Remove the head of a key queue; return the new head, if any."""
+    def release_key(self, position: Position) -> RetryState | None:
+        """Remove the oldest dead letter of an ordering key; return its successor, if any."""
         head = self._key_queues.remove_head(position)
         return None if head is None else self._behind.pop(head)
 
-    def retain_only_dead_letters(self, numbers: Collection[int]) -> None:
-        """Drop dead letters not in `numbers`.
-
-        Those in a key queue are dropped on reaching its head.
-        """
+    def drop_all_except(self, dead_letter_numbers: Collection[int]) -> None:
+        """Drop other dead letters whose key is unknown. The caller drops the rest in their turn."""
         self._unkeyed = [
-            each for each in self._unkeyed if dead_letter_number(each[1].position) in numbers
+            each
+            for each in self._unkeyed
+            if dead_letter_number(each[1].position) in dead_letter_numbers
         ]
         heapify(self._unkeyed)
 
-    def retry_states(self) -> Iterator[RetryState]:
+    def queued_retry_states(self) -> Iterator[RetryState]:
         yield from (retry for _, retry in self._unkeyed)
         yield from self._behind.values()

@@ -28,17 +28,18 @@ ALL: Final = b"all"
 """The single key of a totally ordered consumer."""
 
 
-class Order(msgspec.Struct, frozen=True):
-    """A consumer's ordering setting, which derives each message's ordering key.
+class OrderingRule(msgspec.Struct, frozen=True):
+    """A consumer's `order` setting, which says how to derive each message's ordering key.
 
-    The key's source is ``none``, ``all``, the whole ``path``, or a selector's source and name.
+    `by` is ``none``, ``all`` (one key for all messages), ``path``, or the part of the request that
+    has the key, such as ``header``. `argument` is then the name in that part, such as ``x-user``.
     """
 
     by: str = "none"
     argument: str = ""
 
     @classmethod
-    def from_text(cls, text: str) -> Order:
+    def from_text(cls, text: str) -> OrderingRule:
         """Parse a consumer's `order` setting; raise ValueError if it is invalid."""
         if text in {"none", "all", "path", "json:"}:  # the last is the whole document
             return cls(text.removesuffix(":"))
@@ -54,11 +55,11 @@ class Order(msgspec.Struct, frozen=True):
 
     @property
     def key_depends_on_content(self) -> bool:
-        """Whether the ordering key comes from a message's content, which must therefore be read."""
+        """Whether a message must be read to find its ordering key."""
         return self.by not in {"none", "all"}
 
     def key_of(self, message: Message) -> bytes | None:
-        """Return a message's key, or None if the message is unordered.
+        """Return the digest of a message's ordering key, or None if the message is unordered.
 
         There is no key if the value is absent or the body is unreadable. Takes a few microseconds.
         """
@@ -93,8 +94,8 @@ class Order(msgspec.Struct, frozen=True):
             return None
 
 
-class KeyQueues:
-    """One FIFO queue of positions per key. Only the head of a queue may be attempted.
+class OrderingKeyQueues:
+    """One FIFO queue of messages per ordering key. Only a queue's head may be attempted.
 
     Invariant: a position is either the head of its key's queue or waits in that queue.
     """
@@ -107,13 +108,12 @@ class KeyQueues:
         """The number of positions queued behind a head."""
 
     def __len__(self) -> int:
-        """Return the number of queued positions, including heads."""
         return len(self._key_of) + self.queued_count
 
     def enqueue(self, position: Position, key: bytes | None) -> bool:
-        """Append a position to its key's queue; return whether it is the head.
+        """Append a message to its key's queue; return whether it is first, and so may be sent.
 
-        A position without a key is not stored and always counts as a head.
+        A message without a key is not stored, and may always be sent.
         """
         if key is None:
             return True
@@ -133,7 +133,7 @@ class KeyQueues:
         return self._key_of.get(position)
 
     def blocking_head(self, position: Position, key: bytes | None) -> Position | None:
-        """Return the first message of the key queue that `position` waits in, or None. Up to 10 ms."""
+        """Return the oldest message with `key`, if `position` waits for it. Takes up to 10 ms."""
         queue = None if key is None else self._queues.get(key)
         if not queue or position not in queue:
             return None
@@ -146,11 +146,11 @@ class KeyQueues:
     def is_head(self, position: Position) -> bool:
         return position in self._key_of
 
-    def drop_skipped(self, skipped: SkippedPositions, blocking: Container[Position]) -> None:
-        """Remove messages that an operator skipped, unless first in a queue or `blocking` their key."""
+    def drop_skipped_messages(self, skipped: SkippedPositions, keep: Container[Position]) -> None:
+        """Remove the waiting messages that an operator skipped, except those in `keep`."""
         for key, queue in self._queues.items():
             if queue:
-                kept = deque(p for p in queue if p not in skipped or p in blocking)
+                kept = deque(p for p in queue if p not in skipped or p in keep)
                 self.queued_count -= len(queue) - len(kept)
                 self._queues[key] = kept
 

@@ -33,41 +33,38 @@ RETRY_AFTER_DIGITS_MAX: Final = 9
 
 
 class Outcome(Enum):
-    """The effect of an attempt on its message.
-
-    UNKNOWN means that the consumer may have processed it. It is retried like RETRY, because
-    delivery is at least once (I4), but counted separately as a possible duplicate. HOLD is retried
-    and opens the breaker at once. DEAD is not retried: the operator configured that for the status,
-    or the message cannot be turned into a request.
-    """
+    """The effect of a delivery attempt on its message."""
 
     DELIVERED = "delivered"
     RETRY = "retry"
     HOLD = "hold"
+    """Retried, and the circuit breaker opens at once."""
     DEAD = "dead"
+    """Dead-lettered: configured for this status, or the message cannot be turned into a request."""
     UNKNOWN = "unknown"
+    """Possibly processed. Retried, as delivery is at least once (I4), but counted separately."""
 
 
 class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
-    """A complete response from a consumer.
+    """A consumer's response to a delivery attempt.
 
-    - `retry_after_s`: the Retry-After delay, if any.
     - `body_excerpt`: up to 1,024 bytes of the body; empty for a 2xx.
-    - `whole`: the headers and body, if a producer is waiting and they are not too large.
-    - `redirect_target`: a redirect's target, for display.
-    - `is_done`: a 302 or 303 that indicates success (Post/Redirect/Get).
-    - `is_bulk_rejected`: a bulk request was rejected entirely, whatever the status means for one message.
-    - `dropped`: why a waiting client cannot get the response.
+    - `headers_and_body`: the full response, kept only for a client that waits for it.
+    - `redirect_target`: a redirect's URL, for display.
+    - `is_successful_redirect`: a 302 or 303 that indicates success (Post/Redirect/Get).
+    - `is_bulk_rejected`: a bulk API stored none of a batch, even if the status would count as
+      delivered for one message.
+    - `unavailable_reason`: why the full response could not be kept for a waiting client.
     """
 
     status: int
     retry_after_s: float | None = None
     body_excerpt: bytes = b""
-    whole: tuple[tuple[tuple[bytes, bytes], ...], bytes] | None = None
+    headers_and_body: tuple[tuple[tuple[bytes, bytes], ...], bytes] | None = None
     redirect_target: str = ""
-    is_done: bool = False
+    is_successful_redirect: bool = False
     is_bulk_rejected: bool = False
-    dropped: str = ""
+    unavailable_reason: str = ""
 
 
 class AttemptFailure(msgspec.Struct, frozen=True, gc=False):
@@ -146,7 +143,7 @@ def outcome_of(result: AttemptResult, overrides: StatusOverrides = _NO_OVERRIDES
         override = _outcome_override_for_status(result.status, overrides)
         if override is Outcome.DELIVERED and result.is_bulk_rejected:
             return Outcome.RETRY
-        return override or (Outcome.DELIVERED if result.is_done else Outcome.RETRY)
+        return override or (Outcome.DELIVERED if result.is_successful_redirect else Outcome.RETRY)
     if result.kind is FailureKind.UNDELIVERABLE:
         return Outcome.DEAD
     if result.kind in _OPENS_BREAKER:
@@ -171,13 +168,14 @@ def _outcome_override_for_status(status: int, overrides: StatusOverrides) -> Out
     return None
 
 
-def dead_letter_min_age_s(
+def retry_duration_for_error_s(
     result: AttemptResult, overrides: StatusOverrides, *, is_dead_letter: bool
 ) -> float | None:
-    """Return the age at which this rejection dead-letters a message; None leaves it to `retry.for`.
+    """Return how long a message that gets this error is retried before it is dead-lettered.
 
-    A dead letter has failed before, and the operator wants a quick result: it fails at once on a
-    content error, and after a minute on an authentication or routing error.
+    None leaves that to `retry.for`. A redelivered dead letter has failed before, and the operator
+    wants a quick result: it fails at once on a content error, and after a minute on an
+    authentication or routing error.
     """
     status = equivalent_status(result)
     if _outcome_override_for_status(status, overrides) is Outcome.RETRY:
@@ -204,7 +202,7 @@ def is_failure_returned_to_client(result: AttemptResult, overrides: StatusOverri
     )
 
 
-def is_rejection(result: AttemptResult, overrides: StatusOverrides) -> bool:
+def is_write_rejected_by_consumer(result: AttemptResult, overrides: StatusOverrides) -> bool:
     """Return whether a response tells its client that the write was not done.
 
     A 302 or 303 usually follows a successful write, unless it leads to a login page.
@@ -238,7 +236,7 @@ def is_consumer_wide_failure(result: AttemptResult) -> bool:
     return isinstance(result, AttemptFailure) and result.kind in _CONSUMER_WIDE
 
 
-def is_local_failure(result: AttemptResult) -> bool:
+def is_failure_within_crowd(result: AttemptResult) -> bool:
     """Return whether an attempt failed within crowd, which says nothing of the consumer's health."""
     return isinstance(result, AttemptFailure) and result.kind in _LOCAL_FAILURES
 
@@ -256,13 +254,13 @@ def is_throttling(result: AttemptResult) -> bool:
     )
 
 
-def is_response_from_application(result: AttemptResult) -> bool:
+def is_response_from_consumer_itself(result: AttemptResult) -> bool:
     """Return whether the consumer itself responded, with no gateway error or "try later"."""
     status = equivalent_status(result)
     return status > 0 and status not in _UNAVAILABLE
 
 
-def is_message_specific(result: AttemptResult, overrides: StatusOverrides) -> bool:
+def is_caused_by_message(result: AttemptResult, overrides: StatusOverrides) -> bool:
     """Return whether a response is probably specific to the request's content."""
     if not isinstance(result, ConsumerResponse):  # tables apply permissions to each row
         return result.kind in _EQUIVALENT_STATUS
@@ -292,18 +290,18 @@ def describe_result(result: AttemptResult) -> str:
     if isinstance(result, ConsumerResponse):
         if not result.redirect_target:
             return f"answered {result.status}"
-        return printable(f"answered {result.status}, redirect to {result.redirect_target}")
-    return printable(f"{result.kind}: {result.reason}")
+        return to_printable_line(f"answered {result.status}, redirect to {result.redirect_target}")
+    return to_printable_line(f"{result.kind}: {result.reason}")
 
 
 def dead_letter_error_text(result: AttemptResult) -> str:
     """Return the start of the response body or the failure reason, to store with a dead letter."""
     if isinstance(result, ConsumerResponse):
-        return printable(result.body_excerpt.decode("utf-8", "replace"))
+        return to_printable_line(result.body_excerpt.decode("utf-8", "replace"))
     return describe_result(result)
 
 
-def printable(text: str) -> str:
+def to_printable_line(text: str) -> str:
     """Return `text` as one line without control characters, truncated to `DETAIL_LENGTH_MAX`."""
     visible = "".join(character if character.isprintable() else " " for character in text)
     return " ".join(visible.split())[:DETAIL_LENGTH_MAX]

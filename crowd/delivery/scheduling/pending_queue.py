@@ -1,8 +1,11 @@
-"""Queue of one consumer's pending messages.
+"""Queue of one consumer's undelivered messages.
 
-Selects the next message among new messages, due retries and dead letters, in order per key. Each
-loaded position is either with the scheduler or in exactly one place here: behind an earlier message
-of its key, `fresh`, `probe_skipped`, `retries`, `replay_blocked` or `dead_letters`.
+Selects the next message among new messages, due retries and dead letters, in order per ordering
+key. Messages are identified by *position*, their sequence number. The `watermark` is the position
+up to which none is pending, and the `cursor` is the last position loaded from the ledger.
+
+Each loaded position is either with the scheduler or in exactly one place here: behind an earlier
+message of its key, `fresh`, `probe_skipped`, `retries`, `replay_blocked` or `dead_letters`.
 
 Invariant: cursor - watermark <= WINDOW, and the key queues hold at most KEY_QUEUED_MAX positions,
 so memory use is limited however large the backlog is.
@@ -18,8 +21,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from crowd.delivery.scheduling.letter_ordering import DeadLetterKeyOrdering
-from crowd.delivery.scheduling.order import ALL, KeyQueues
+from crowd.delivery.scheduling.letter_ordering import RedeliveryOrderingQueues
+from crowd.delivery.scheduling.order import ALL, OrderingKeyQueues
 from crowd.delivery.scheduling.retry_state import (
     RetryState,
     dead_letter_number,
@@ -31,7 +34,9 @@ from crowd.model.message import Position, SkippedPositions
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 
-    from crowd.delivery.scheduling.order import Order
+    from crowd.delivery.scheduling.backoff import RetryAgeClock
+    from crowd.delivery.scheduling.circuit_breaker import CircuitBreaker
+    from crowd.delivery.scheduling.order import OrderingRule
 
 WINDOW: Final = 1_000_000
 """Maximum distance from watermark to cursor. One failing message pins the watermark, and a new
@@ -109,14 +114,22 @@ UNBLOCK_MAX: Final = 512
 assert SAVED_RETRIES_MAX <= RETRY_STATES_MAX
 
 
-class PendingQueue:
+class PendingMessageQueue:
+    """Chooses which of one consumer's undelivered messages is attempted next."""
+
     def __init__(
-        self, order: Order, watermark: Position, inherited: Iterable[RetryState] = ()
+        self,
+        order: OrderingRule,
+        watermark: Position,
+        age_clock: RetryAgeClock,
+        inherited: Iterable[RetryState],
     ) -> None:
+        self._age_clock = age_clock
         self.cursor = watermark
         self.watermark = watermark
-        self.key_queues = KeyQueues() if order.is_ordered else None
+        self.key_queues = OrderingKeyQueues() if order.is_ordered else None
         self.fresh: deque[Position] = deque()
+        """Messages that have never been attempted."""
         self.probe_skipped: deque[Position] = deque()
         """Unattempted messages that breaker probes passed over. All precede those in `fresh`."""
         self.probe_failed_through = watermark
@@ -124,7 +137,7 @@ class PendingQueue:
         self.retries: list[RetryState] = []  # a heap
         self.dead_letters: list[RetryState] = []  # a heap
         self.loaded_dead_letters: set[int] = set()
-        self.dead_letter_order = DeadLetterKeyOrdering() if order.is_ordered else None
+        self.dead_letter_order = RedeliveryOrderingQueues() if order.is_ordered else None
         self.blocking: set[Position] = set()
         """Dead-lettered messages that block their keys, anywhere in a key queue."""
         self.blocking_replay: Callable[[bytes], object] | None = None
@@ -135,7 +148,7 @@ class PendingQueue:
         self._inherited = {retry.position: retry for retry in inherited}  # not loaded yet
         self._beyond = watermark  # the next pending position, if it was found past the window
         self._last_was_new = False
-        self._alternates = False  # whether `probe_skipped` alternates with new messages
+        self._interleaves = False  # whether `probe_skipped` alternates with new messages
         self._since_letter = 0
         self._since_poison = 0
         self.skipped = SkippedPositions()
@@ -143,24 +156,22 @@ class PendingQueue:
 
     # --- Loading ---
 
-    def positions_to_load(self, stride: int = 0, through: int = 0) -> int:
-        """Return how many pending positions to load after the cursor; 0 for none.
+    def message_count_to_load(self, limit: int = 0, needed_through: int = 0) -> int:
+        """Return how many more messages to load from the ledger, at most `limit` unless that is 0.
 
-        With the breaker open, only the next probe's `stride` is loaded. Positions up to `through` are
-        loaded even if new messages are already queued.
+        While new messages are queued, none are loaded. Up to position `needed_through`, neither
+        that rule nor `limit` applies.
         """
-        if through > self.cursor:
-            stride = 0
+        if needed_through > self.cursor:
+            limit = 0
         elif self.fresh:
             return 0
-        if self.limit_reached:
+        if self.exceeded_limit_text:
             return 0
-        return min(
-            stride or self._load_size, self._load_size, self.watermark + WINDOW - self.cursor
-        )
+        return min(limit or self._load_size, self._load_size, self.watermark + WINDOW - self.cursor)
 
     @property
-    def limit_reached(self) -> str:
+    def exceeded_limit_text(self) -> str:
         """A description of the limit that prevents loading more messages, or ""."""
         if len(self.retries) >= WAITING_MAX:
             return f"{WAITING_MAX:,} messages are awaiting a retry"
@@ -173,7 +184,7 @@ class PendingQueue:
 
     @property
     def retries_block_compaction(self) -> bool:
-        """Whether old retries block log compaction and, being unordered, can leave the log."""
+        """Whether old, unordered messages that keep failing prevent compaction of the Raft log."""
         behind = max(self.cursor + 1, self._beyond) - self.watermark
         is_pinned = behind > PARK_AT and not self.probe_skipped
         return is_pinned and bool(self.retries) and self.key_queues is None
@@ -188,24 +199,23 @@ class PendingQueue:
 
     @property
     def queued_behind_key_count(self) -> int:
-        """The number of messages queued behind another with the same ordering key."""
         return 0 if self.key_queues is None else self.key_queues.queued_count
 
     @property
     def is_head_of_line_blocked(self) -> bool:
-        """Whether messages are queued behind their keys and no other message can be tried."""
+        """Whether all unattempted messages wait for earlier ones with the same ordering key."""
         return self.queued_behind_key_count > 0 and not (
             self.has_unattempted_messages or self.replay_blocked
         )
 
     def load_positions(
-        self, positions: Iterable[Position], keys: Sequence[bytes | None] = (),
-        excluded: Collection[Position] = (),
+        self, positions: Iterable[Position], ordering_keys: Sequence[bytes | None] = (),
+        filtered_out: Collection[Position] = (),
     ) -> None:  # fmt: skip
-        """Load ascending pending positions above the cursor, up to the end of the window.
+        """Queue the next undelivered messages, in ascending order, until `WINDOW` is reached.
 
-        `keys` are their ordering keys, if the order needs them. The cursor passes the positions in
-        `excluded` without queueing them.
+        `ordering_keys` is empty unless the keys depend on content. Messages in `filtered_out` count
+        as loaded, but are not queued.
         """
         for number, position in enumerate(positions):
             assert position > self.cursor, (
@@ -215,10 +225,10 @@ class PendingQueue:
                 self._beyond = position
                 break
             self.cursor = position
-            if position in excluded:
+            if position in filtered_out:
                 continue
             if self.key_queues is None or self.key_queues.enqueue(
-                position, keys[number] if keys else ALL
+                position, ordering_keys[number] if ordering_keys else ALL
             ):
                 self._enqueue(position)
 
@@ -248,20 +258,23 @@ class PendingQueue:
 
     def _release_dead_letter_key(self, position: Position) -> None:
         assert self.dead_letter_order is not None
-        while (retry := self.dead_letter_order.remove_head(position)) is not None:
+        while (retry := self.dead_letter_order.release_key(position)) is not None:
             position = retry.position
             if dead_letter_number(position) in self.loaded_dead_letters:
                 heappush(self.dead_letters, retry)
                 return
 
-    def block_key(self, position: Position, key: bytes | None) -> None:
-        """Make an existing dead letter block its ordering key. Call before loading any position."""
+    def block_ordering_key(self, position: Position, key: bytes | None) -> None:
+        """Make the dead-lettered message at `position` block later messages with the same `key`.
+
+        Call it before any message is loaded, so that it is first in its key's queue.
+        """
         assert self.key_queues is not None
         if key is not None:
             self.key_queues.enqueue(position, key)
             self.blocking.add(position)
 
-    def unblock_key(self, position: Position) -> None:
+    def unblock_ordering_key(self, position: Position) -> None:
         self.blocking.discard(position)
         self.release_ordering_keys((position,))
 
@@ -270,7 +283,7 @@ class PendingQueue:
         return key is not None and blocking_replay is not None and bool(blocking_replay(key))
 
     def requeue_messages_blocked_by_replay(self) -> None:
-        """Re-examine some messages that wait for a replay, and requeue those now unblocked."""
+        """Requeue messages whose ordering key a replay has finished; checks `UNBLOCK_MAX`."""
         for position in list(islice(self.replay_blocked, UNBLOCK_MAX)):
             retry = self.replay_blocked.pop(position)
             if position not in self.skipped and self.is_blocked_by_replay(position):
@@ -278,47 +291,37 @@ class PendingQueue:
             else:
                 self.schedule_retry(retry)
 
-    def drop_skipped(self, skipped: SkippedPositions) -> None:
+    def drop_skipped_messages(self, skipped: SkippedPositions) -> None:
         """Drop the messages, but not the dead letters, that an operator skipped. Takes a few ms."""
         self.skipped = skipped
         if self.key_queues is not None:
-            self.key_queues.drop_skipped(skipped, self.blocking)
-        removed = [
-            position for position in (*self.probe_skipped, *self.fresh) if position in skipped
-        ]
-        removed += [retry.position for retry in self.retries if retry.position in skipped]
-        self.fresh = deque(position for position in self.fresh if position not in skipped)
-        self.probe_skipped = deque(
-            position for position in self.probe_skipped if position not in skipped
-        )
-        self.retries = [retry for retry in self.retries if retry.position not in skipped]
-        heapify(self.retries)
-        inherited = self._inherited.items()
-        self._inherited = {
-            position: retry for position, retry in inherited if position not in skipped
-        }
+            self.key_queues.drop_skipped_messages(skipped, self.blocking)
+        queued = (*self.probe_skipped, *self.fresh, *(retry.position for retry in self.retries))
+        removed = [position for position in queued if position in skipped]
+        self.fresh = deque(each for each in self.fresh if each not in skipped)
+        self.probe_skipped = deque(each for each in self.probe_skipped if each not in skipped)
+        self.retries = _heap_of(retry for retry in self.retries if retry.position not in skipped)
+        self._inherited = {p: retry for p, retry in self._inherited.items() if p not in skipped}
         self.release_ordering_keys(removed)
 
     def sync_dead_letters(
         self, numbers: Iterable[int], now_s: float, in_flight: Container[Position],
-        position_of: Callable[[int], Position],
+        original_position_of: Callable[[int], Position],
     ) -> bool:  # fmt: skip
-        """Make the queued dead letters match `numbers`, the ascending list of all to attempt.
+        """Add and remove queued dead letters to match `numbers`, all that are to be redelivered.
 
-        For an ordered consumer, `position_of` is called once for each one's original position.
-        Returns whether loading is complete. If not, call again soon: none of the new ones is
-        attempted until then.
+        Those whose position is `in_flight` keep their ordering key until the attempt ends. Returns
+        whether all were added. If not, call again soon: no new one is attempted until then.
         """
         wanted = set(islice(numbers, DEAD_LETTERS_MAX))
         removed = self.loaded_dead_letters - wanted
         if removed:
             self.loaded_dead_letters &= wanted
-            self.dead_letters = [
-                t for t in self.dead_letters if dead_letter_number(t.position) in wanted
-            ]
-            heapify(self.dead_letters)
+            self.dead_letters = _heap_of(
+                retry for retry in self.dead_letters if dead_letter_number(retry.position) in wanted
+            )
             if self.dead_letter_order is not None:
-                self.dead_letter_order.retain_only_dead_letters(wanted)
+                self.dead_letter_order.drop_all_except(wanted)
             self.release_ordering_keys(
                 position
                 for position in map(dead_letter_position, removed)
@@ -338,27 +341,29 @@ class PendingQueue:
             if self.dead_letter_order is None:
                 heappush(self.dead_letters, retry)
             else:
-                self.dead_letter_order.add(position_of(number), retry)
+                self.dead_letter_order.add(original_position_of(number), retry)
         return self.dead_letter_order is None or self.dead_letter_order.is_complete
 
     @property
-    def next_dead_letter_with_unread_key(self) -> int:
-        """The number of the next dead letter whose ordering key must be read, or 0."""
+    def next_dead_letter_needing_key(self) -> int:
+        """The number of the next dead letter whose payload must be read for its key, or 0."""
         order = self.dead_letter_order
-        position = None if order is None else order.next_letter_with_unread_key
+        position = None if order is None else order.next_position_needing_key
         return 0 if position is None else dead_letter_number(position)
 
-    def assign_dead_letter_key(self, key: bytes | None) -> None:
-        """Set the ordering key of the next unread dead letter, and queue it if none is ahead of it."""
+    def set_next_dead_letter_key(self, key: bytes | None) -> None:
+        """Give `next_dead_letter_needing_key` its ordering key, and queue it under that key."""
         assert self.dead_letter_order is not None
-        first = self.dead_letter_order.assign_key(key)
-        if first is not None:
+        if (first := self.dead_letter_order.enqueue_next(key)) is not None:
             heappush(self.dead_letters, first)
 
     # --- Selection ---
 
+    def initial_retry_state(self, position: Position, now_s: float) -> RetryState:
+        return RetryState(now_s, position, 0, 0, now_s, self._age_clock.elapsed_s(now_s))
+
     def pop_new_message_if_no_retries(self) -> Position | None:
-        """Pop the next new message if no retries or dead letters compete: a fast path of `pop_due`."""
+        """Pop the next new message; None if there are retries or dead letters. A fast `pop_due`."""
         if not self.fresh or self.retries or self.probe_skipped or self.dead_letters:
             return None
         self._since_poison += 1
@@ -366,33 +371,33 @@ class PendingQueue:
         self._last_was_new = True
         return self.fresh.popleft()
 
-    def pop_due(self, now_s: float, aged_s: float) -> RetryState | None:
+    def pop_due(self, now_s: float) -> RetryState | None:
         """Pop the next due message. New messages and retries alternate, so that neither starves."""
-        if self.has_outage_retries_first:
-            return self._pop_oldest_due_message(now_s, aged_s)
+        if self.is_catching_up_after_outage:
+            return self._pop_oldest_due_message(now_s)
         self._defer_poison_messages(now_s)
         due = _is_due(self.retries, now_s) or bool(self.probe_skipped)
         letter_next = self._since_letter >= LETTER_EVERY or not (due or self.fresh)
         if letter_next and _is_due(self.dead_letters, now_s):
-            return self._pop_dead_letter(now_s, aged_s)
+            return self._pop_dead_letter(now_s)
         self._since_letter += 1
         if self.fresh and not (due and self._last_was_new):
             self._last_was_new = True
-            return RetryState(now_s, self.fresh.popleft(), 0, 0, now_s, aged_s)
+            return self.initial_retry_state(self.fresh.popleft(), now_s)
         if due:
             self._last_was_new = False
-            return self._pop_oldest_due_message(now_s, aged_s)
+            return self._pop_oldest_due_message(now_s)
         return None
 
-    def _pop_oldest_due_message(self, now_s: float, aged_s: float) -> RetryState:
-        """Pop the first due retry or the first message that probes passed, whichever is older."""
+    def _pop_oldest_due_message(self, now_s: float) -> RetryState:
+        """Pop the first due retry or the first of `probe_skipped`, whichever is older."""
         due = _is_due(self.retries, now_s)
         if not self.probe_skipped or (due and self.retries[0].position < self.probe_skipped[0]):
             return heappop(self.retries)
-        return RetryState(now_s, self.probe_skipped.popleft(), 0, 0, now_s, aged_s)
+        return self.initial_retry_state(self.probe_skipped.popleft(), now_s)
 
     def _defer_poison_messages(self, now_s: float) -> None:
-        """Postpone repeatedly failing messages while new ones wait, with rare exceptions."""
+        """Postpone repeatedly failing messages while new ones wait; see `POISON_DELAY_S`."""
         if not self.fresh:
             return
         self._since_poison += 1
@@ -405,8 +410,11 @@ class PendingQueue:
             later = replace(self.retries[0], due_s=now_s + POISON_DELAY_S)
             heapreplace(self.retries, later)
 
-    def pop_first_breaker_probe(self, now_s: float, aged_s: float) -> RetryState | None:
-        """Pop a breaker probe: the oldest due message (poison ones last), or else a dead letter."""
+    def pop_oldest_as_breaker_probe(self, now_s: float) -> RetryState | None:
+        """Pop the message that tests an open circuit breaker first: normally the oldest.
+
+        Messages that failed while others succeeded come last, followed by dead letters.
+        """
         ready = [retry for retry in self.retries if retry.not_before_s <= now_s]
         oldest = min(
             ready, key=lambda t: (t.own_failures >= POISON_FAILURES, t.position), default=None
@@ -415,32 +423,32 @@ class PendingQueue:
         if new and (
             oldest is None or oldest.own_failures >= POISON_FAILURES or new[0] < oldest.position
         ):
-            return RetryState(now_s, new.popleft(), 0, 0, now_s, aged_s)
+            return self.initial_retry_state(new.popleft(), now_s)
         if oldest is not None:
             return self._remove_retry(oldest)
         if not self.dead_letters or self.dead_letters[0].not_before_s > now_s:
             return None
-        return self._pop_dead_letter(now_s, aged_s)
+        return self._pop_dead_letter(now_s)
 
-    def pop_second_breaker_probe(
-        self, now_s: float, aged_s: float, stride: int, first_probe: Position
+    def pop_alternative_breaker_probe(
+        self, now_s: float, distance: int, first_probe: Position
     ) -> RetryState | None:
-        """Pop a second message to test a failing consumer: the `stride`-th new one, or a retry."""
+        """Pop another message to test an open circuit breaker, in case `first_probe` was at fault.
+
+        It is the new message `distance` places into the queue, or else another retry.
+        """
         if self.has_unattempted_messages:
             if len(self.probe_skipped) < PROBE_SKIPPED_MAX:
                 self.probe_skipped += [
-                    self.fresh.popleft() for _ in range(min(stride, len(self.fresh)) - 1)
+                    self.fresh.popleft() for _ in range(min(distance, len(self.fresh)) - 1)
                 ]
-            return RetryState(
-                now_s, (self.fresh or self.probe_skipped).popleft(), 0, 0, now_s, aged_s
-            )
+            return self.initial_retry_state((self.fresh or self.probe_skipped).popleft(), now_s)
         others = (t for t in self.retries if t.position != first_probe and t.not_before_s <= now_s)
         other = min(others, default=None)
         return None if other is None else self._remove_retry(other)
 
     def _remove_retry(self, retry: RetryState) -> RetryState:
-        self.retries = [each for each in self.retries if each is not retry]
-        heapify(self.retries)
+        self.retries = _heap_of(each for each in self.retries if each is not retry)
         return retry
 
     def remove_unattempted_message(self, position: Position) -> bool:
@@ -452,68 +460,69 @@ class PendingQueue:
                     return True
         return False
 
-    def probe_due_s(self, new_probe_s: float, probe_s: float) -> float | None:
-        """Return when the breaker can next probe: `new_probe_s` if new messages are queued."""
+    def probe_due_s(self, breaker: CircuitBreaker) -> float | None:
+        """Return when a message may next test the open circuit breaker; None if there is none."""
         if self.has_unattempted_messages:
-            return new_probe_s
+            return breaker.next_new_message_probe_s
         heaps = (self.retries, self.dead_letters)
-        return min((max(probe_s, heap[0].not_before_s) for heap in heaps if heap), default=None)
+        earliest_s = min((heap[0].not_before_s for heap in heaps if heap), default=None)
+        return None if earliest_s is None else max(breaker.next_probe_s, earliest_s)
 
-    def pop_due_messages(
-        self, now_s: float, aged_s: float, *, new_batch: bool
-    ) -> Iterator[RetryState]:
-        """Yield due messages for a batch, without dead letters. Each stays queued until yielded.
+    def pop_due_messages(self, now_s: float, *, starts_batch: bool) -> Iterator[RetryState]:
+        """Dequeue and yield due messages for a batch, one at a time, without dead letters.
 
-        The source switches between new messages and retries only for a `new_batch` or when one is
-        empty, so batches mix them as little as possible.
+        It switches between new messages and retries only if it `starts_batch` or runs out of one
+        kind, so batches mix them as little as possible.
         """
-        if new_batch:
+        if starts_batch:
             self._since_letter += 1
             self._last_was_new = not self._last_was_new
             self._defer_poison_messages(now_s)
+        clock_s = self._age_clock.elapsed_s(now_s)
         while True:
             due = _is_due(self.retries, now_s) or bool(self.probe_skipped)
             if (
                 self.fresh
-                and not self.has_outage_retries_first
+                and not self.is_catching_up_after_outage
                 and not (due and self._last_was_new)
             ):
-                yield RetryState(now_s, self.fresh.popleft(), 0, 0, now_s, aged_s)
+                yield RetryState(now_s, self.fresh.popleft(), 0, 0, now_s, clock_s)
             elif due:
-                yield self._pop_oldest_due_message(now_s, aged_s)
+                yield self._pop_oldest_due_message(now_s)
             else:
                 return
 
-    def pop_due_dead_letter(self, now_s: float, aged_s: float) -> RetryState | None:
+    def pop_due_dead_letter(self, now_s: float) -> RetryState | None:
         """Pop a due dead letter, unless dead letters have used up their share of the requests."""
         if not _is_due(self.dead_letters, now_s):
             return None
-        if self._since_letter < LETTER_EVERY and self.message_due_s() <= now_s:
+        if self._since_letter < LETTER_EVERY and self.next_message_due_s() <= now_s:
             return None
-        return self._pop_dead_letter(now_s, aged_s)
+        return self._pop_dead_letter(now_s)
 
-    def _pop_dead_letter(self, now_s: float, aged_s: float) -> RetryState:
+    def _pop_dead_letter(self, now_s: float) -> RetryState:
         """Pop the first dead letter. Its age counts from its first attempt, not from loading."""
         self._since_letter = 0
         retry = heappop(self.dead_letters)
-        return retry if retry.attempts else replace(retry, first_s=now_s, aged_s=aged_s)
+        clock_s = self._age_clock.elapsed_s(now_s)
+        return retry if retry.attempts else replace(retry, first_s=now_s, age_clock_start_s=clock_s)
 
     def key_of(self, position: Position) -> bytes | None:
-        """Return the ordering key of a message or dead letter that is first for its key, or None."""
+        """Return the ordering key of a message or dead letter, if no other is ahead of it."""
         queues = self.dead_letter_order if position < 0 else self.key_queues
         return None if queues is None else queues.key_of(position)
 
-    def prefer_dead_letter_next(self) -> None:
+    def give_next_turn_to_dead_letters(self) -> None:
         self._since_letter = LETTER_EVERY
 
-    def due_s(self) -> float | None:
+    def next_attempt_due_s(self) -> float | None:
         """Return when the next message or dead letter is due (possibly past), or None."""
-        due_s = self.message_due_s()
+        due_s = self.next_message_due_s()
         if self.dead_letters:
             due_s = min(due_s, self.dead_letters[0].due_s)
         return None if due_s == math.inf else due_s
 
-    def message_due_s(self) -> float:
+    def next_message_due_s(self) -> float:
         """Return when the next message, excluding dead letters, is due; infinity for never."""
         if self.has_unattempted_messages:
             return -math.inf
@@ -542,29 +551,31 @@ class PendingQueue:
             self.release_ordering_keys((retry.position,))
 
     def prioritize_dead_letters(self, positions: Container[Position], now_s: float) -> None:
-        """Move dead letters to the front, so that their fetched payloads are still in memory."""
+        """Attempt these dead letters next, before their payloads are evicted from the cache."""
         first_s = min([now_s, *(retry.due_s for retry in self.dead_letters)]) - _PRIORITY_LEAD_S
-        self.dead_letters = [
+        self.dead_letters = _heap_of(
             replace(retry, due_s=first_s, not_before_s=first_s)
             if retry.position in positions
             else retry
             for retry in self.dead_letters
-        ]
-        heapify(self.dead_letters)
+        )
 
-    def prioritize_retries(self, now_s: float, *, alternate: bool) -> None:
-        """Put retries before all other messages, in log order, after the consumer recovers.
+    def prioritize_retries(self, now_s: float, *, interleave: bool) -> None:
+        """Put retries before all other messages, oldest first, after the consumer recovers.
 
-        With `alternate`, used if the last recovery made no progress, they alternate with new
-        messages instead. Exempt are retries under a Retry-After, those beyond `PRIORITIZED_MAX`,
-        and poison messages: ten of those in a row would reopen the breaker after every delivery.
+        With `interleave`, they alternate with new messages instead. That is for a consumer whose
+        last recovery made no progress.
+
+        Exempt are retries under a Retry-After, those beyond `PRIORITIZED_MAX`, and messages that
+        failed while others succeeded: ten of those in a row would reopen the circuit breaker after
+        every delivery.
         """
-        self._alternates = alternate
+        self._interleaves = interleave
         while (
-            alternate and self.probe_skipped and self.probe_skipped[-1] > self.probe_failed_through
+            interleave and self.probe_skipped and self.probe_skipped[-1] > self.probe_failed_through
         ):
             self.fresh.appendleft(self.probe_skipped.pop())  # the rejected run ends among these
-        due_s = now_s if alternate else PRIORITY_DUE_S
+        due_s = now_s if interleave else PRIORITY_DUE_S
         self.retries[:PRIORITIZED_MAX] = [
             retry
             if retry.not_before_s > now_s or retry.own_failures >= POISON_FAILURES
@@ -574,34 +585,39 @@ class PendingQueue:
         heapify(self.retries)
 
     @property
-    def has_outage_retries_first(self) -> bool:
-        """Whether messages delayed by an outage currently go before all others."""
-        if self.probe_skipped and not self._alternates:
+    def is_catching_up_after_outage(self) -> bool:
+        """Whether messages that an outage delayed are being sent ahead of all new ones."""
+        if self.probe_skipped and not self._interleaves:
             return True
         return bool(self.retries) and self.retries[0].due_s <= PRIORITY_DUE_S
 
     def pop_oldest_retries(self, limit: int) -> list[RetryState]:
-        """Pop up to `limit` retries near the oldest pending message, to move out of the log."""
+        """Pop up to `limit` retries that are within `PARK_SPAN` of the oldest pending message."""
         last = self.watermark + PARK_SPAN
-        low = nsmallest(
-            limit, (t for t in self.retries if t.position <= last), key=lambda t: t.position
-        )
-        removed = {retry.position for retry in low}
-        self.retries = [retry for retry in self.retries if retry.position not in removed]
-        heapify(self.retries)
-        return low
+        near = (retry for retry in self.retries if retry.position <= last)
+        oldest = nsmallest(limit, near, key=lambda retry: retry.position)
+        removed = {retry.position for retry in oldest}
+        self.retries = _heap_of(retry for retry in self.retries if retry.position not in removed)
+        return oldest
 
     def retry_states(self, retries_max: int | None = None) -> Iterator[RetryState]:
-        """Yield retry states: `retries_max` queued ones, dead letters, and those not yet loaded."""
-        key_queued = () if self.dead_letter_order is None else self.dead_letter_order.retry_states()
+        """Yield all retry states, but at most `retries_max` of the messages awaiting a retry."""
+        order = self.dead_letter_order
+        key_queued = () if order is None else order.queued_retry_states()
         retries = islice(self.retries, retries_max)
         return chain(retries, self.dead_letters, key_queued, self._inherited.values())
 
-    def retry_states_to_save(self, others: Iterable[RetryState]) -> tuple[RetryState, ...]:
-        """Return the oldest retry states, from this queue and `others`, to save for the next leader."""
-        states = chain(others, self.retry_states(SAVED_RETRIES_SCAN_MAX))
+    def retry_states_to_save(self, unqueued: Iterable[RetryState]) -> tuple[RetryState, ...]:
+        """Return the oldest retry states, from here and `unqueued`, to pass to the next leader."""
+        states = chain(unqueued, self.retry_states(SAVED_RETRIES_SCAN_MAX))
         attempted = (retry for retry in states if retry.attempts)
         return tuple(nsmallest(SAVED_RETRIES_MAX, attempted, key=lambda retry: retry.position))
+
+
+def _heap_of(retries: Iterable[RetryState]) -> list[RetryState]:
+    heap = list(retries)
+    heapify(heap)
+    return heap
 
 
 def _is_due(heap: list[RetryState], now_s: float) -> bool:

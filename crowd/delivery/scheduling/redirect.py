@@ -36,7 +36,7 @@ ERROR_WORDS: Final = (
 /500.html, is also an error page; /orders/500 is not.
 """
 
-LEADS_TO_MAX: Final = 200
+URL_LENGTH_MAX: Final = 200
 """Maximum displayed length of a redirect target."""
 
 _DONE: Final = frozenset({302, 303})
@@ -55,10 +55,7 @@ _ERROR: Final = _compile_word_pattern(ERROR_WORDS)
 
 
 class Redirect(NamedTuple):
-    """A consumer's redirect: its URL in visible ASCII, and why it does not count as a delivery.
-
-    Either may be empty.
-    """
+    """A redirect's URL in visible ASCII ("" if invalid), and why the delivery failed, if it did."""
 
     redirect_target: str
     failure_reason: str
@@ -85,33 +82,34 @@ def classify_redirect(
     base = f"{destination.scheme}://{_decode_utf8(destination.authority)}{_decode_utf8(target)}"
     try:
         location = urlsplit(urljoin(base, targets.pop().replace("\\", "/")))  # as browsers read it
-        leads_to = _format_url(location)
+        url = _format_url(location)
     except ValueError:
         return Redirect("", "its Location is not a valid URL")
     if status not in _DONE:
-        return Redirect(leads_to, "only a 302 or 303 indicates success")
+        return Redirect(url, "only a 302 or 303 indicates success")
     if message is None or not _is_form_post(message):
-        return Redirect(leads_to, "the request is not an HTML form post")
-    requested = [
+        return Redirect(url, "the request is not an HTML form post")
+    request_urls = [
         _RequestedUrl(destination.scheme, _normalize_host(destination.host), _decode_utf8(target))
     ]
-    requested += _requested_urls(message)
-    return Redirect(leads_to, _failure_reason(location, requested))
+    request_urls += _urls_seen_by_producer(message)
+    return Redirect(url, _redirect_failure_reason(location, request_urls))
 
 
-def is_login_page(leads_to: str) -> bool:
-    """Return whether the path of the redirect URL `leads_to` looks like a login page."""
-    path = leads_to.partition("://")[2].partition("/")[2]
+def is_login_page(url: str) -> bool:
+    path = url.partition("://")[2].partition("/")[2]
     return _LOGIN.search(unquote(path).lower()) is not None
 
 
-def _failure_reason(location: SplitResult, requested: Sequence[_RequestedUrl]) -> str:
+def _redirect_failure_reason(location: SplitResult, request_urls: Sequence[_RequestedUrl]) -> str:
     """Return why a redirect to `location` is not a success, or "" if it is.
 
     Ports are ignored, because the producer, a proxy and the application may each see a different
-    url.
+    one.
     """
-    same_host = [url for url in requested if url.host == _normalize_host(location.hostname or "")]
+    same_host = [
+        url for url in request_urls if url.host == _normalize_host(location.hostname or "")
+    ]
     if location.scheme not in _PORTS or not same_host:
         return "the redirect leads to another host"
     page = unquote(f"{location.path}?{location.query}").lower()
@@ -131,7 +129,6 @@ def _failure_reason(location: SplitResult, requested: Sequence[_RequestedUrl]) -
 
 
 def _is_form_post(message: Message) -> bool:
-    """Return whether the message is an HTML form post; API clients are not sent to pages."""
     types = [value for name, value in message.headers if name.lower() == b"content-type"]
     return any(value.strip().lower().startswith(_FORMS) for value in types)
 
@@ -141,8 +138,8 @@ def _has_same_path_and_query(location: SplitResult, target: str) -> bool:
     return location.path == path and location.query in {"", query}
 
 
-def _requested_urls(message: Message) -> Iterator[_RequestedUrl]:
-    """Yield the URLs that the producer requested, from Host and X-Forwarded-* headers."""
+def _urls_seen_by_producer(message: Message) -> Iterator[_RequestedUrl]:
+    """Yield the request's URL under each host name in its Host and X-Forwarded-Host headers."""
     scheme, hosts = message.scheme, []
     for name, value in message.headers:
         lowered = name.lower()
@@ -171,7 +168,7 @@ def _format_url(location: SplitResult) -> str:
     host = f"[{host}]" if ":" in host else host
     at = "" if port in {None, _PORTS[location.scheme]} else f":{port}"
     path = quote(location.path, safe="/%:@!$&'()*+,;=~")
-    return f"{location.scheme}://{quote(host, safe='[]:%')}{at}{path or '/'}"[:LEADS_TO_MAX]
+    return f"{location.scheme}://{quote(host, safe='[]:%')}{at}{path or '/'}"[:URL_LENGTH_MAX]
 
 
 def _normalize_host(host: str) -> str:

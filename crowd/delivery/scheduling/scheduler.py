@@ -3,20 +3,21 @@
 It combines the pending queue, circuit breaker, retry policy and limits of this package. It does no
 I/O, and time and randomness are arguments.
 
-Each pending position is loaded from the ledger once, in ascending order; the cursor is the last one
-loaded. From then on it is in exactly one state:
+Each undelivered message is loaded from the ledger once, in ascending order of position (sequence
+number). From then on it is in exactly one state:
 
-    behind key -> fresh -> in flight -> delivered -> proposed -> (removed: settled in the ledger)
+    behind key -> fresh -> in flight -> delivered -> proposed -> (removed: applied to the ledger)
        |                   |  ^    |                    ^
        +-------------------+->retrying, dead -----------+
 
-A message *behind its key* waits for an earlier one with the same ordering key. The earlier one
-releases the key when it is delivered, or when the ledger shows it as a dead letter. If the leader
-fails before that, its successor retries the message, and nothing has overtaken it. Parked and
-replaying dead letters are scheduled too, under negative positions.
+A *fresh* message has never been attempted. A message *behind its key* waits for an earlier one with
+the same ordering key. The earlier one releases the key when it is delivered, or when the ledger
+shows it as a dead letter. If the leader fails before that, its successor retries the message, and
+nothing has overtaken it. Dead letters that are to be redelivered have negative positions here.
 
-Invariant: a position is removed only when the ledger shows it settled. The scheduler is discarded
-on loss of leadership; the next leader starts from its ledger and the replicated retry state.
+Invariant: a message is removed only when the ledger shows that it needs no more delivery. The
+scheduler is discarded on loss of leadership; the next leader starts from its ledger and the
+replicated retry state.
 
 Invariant: every attempt, including probes and retries, is charged to the rate limit when it starts.
 A message delayed by the rate limit stays fresh or retrying, not in flight.
@@ -31,21 +32,21 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from crowd.delivery.scheduling.backoff import MessageAgeClock
+from crowd.delivery.scheduling.backoff import RetryAgeClock
 from crowd.delivery.scheduling.dead_letter_policy import (
     classify_failure,
     dead_letter_reason,
     rejection_reason,
 )
-from crowd.delivery.scheduling.feedback import BreakerAndLimiterFeedback
+from crowd.delivery.scheduling.feedback import BreakerAndLimiterUpdater
 from crowd.delivery.scheduling.outcome import (
     ConsumerResponse,
     Outcome,
     dead_letter_error_text,
+    is_caused_by_message,
     is_failure_returned_to_client,
-    is_local_failure,
-    is_message_specific,
-    is_response_from_application,
+    is_failure_within_crowd,
+    is_response_from_consumer_itself,
     may_be_content_error,
     may_have_been_processed,
     outcome_of,
@@ -54,22 +55,22 @@ from crowd.delivery.scheduling.pending_queue import (
     POISON_FAILURES,
     PRIORITY_DUE_S,
     SAVED_RETRIES_MAX,
-    PendingQueue,
+    PendingMessageQueue,
 )
 from crowd.delivery.scheduling.retry_state import (
     FROM_EARLIER_LEADER,
-    Attempt,
     InFlightAttempt,
     PendingDeadLetter,
     RetryState,
     SavedSchedulerState,
+    ScheduledAttempt,
     dead_letter_number,
     dead_letter_position,
 )
 from crowd.delivery.scheduling.uncommitted_results import (
     DEAD_MAX,
-    DeadLetterOverflow,
-    UncommittedResults,
+    DeadLetterQueueOverflow,
+    UncommittedDeliveryResults,
 )
 from crowd.http.client.failure import FailureKind
 from crowd.model.message import Position
@@ -96,15 +97,21 @@ class DeliveryScheduler:
         """Schedule the messages after `watermark`, resuming the retries a previous leader `saved`."""
         self.settings = settings
         self.rate = rate
-        retries = _inherit_retry_states(saved, now_s) if saved is not None else []
-        self.queue = PendingQueue(settings.order, watermark, retries)
-        self.uncommitted = UncommittedResults()
-        self.overflow = DeadLetterOverflow(self.uncommitted)
-        self._feedback = BreakerAndLimiterFeedback(settings, self.queue, self._on_breaker_change)
+        saved = saved or SavedSchedulerState(0.0, ())
+        was_breaker_open = saved.breaker_open
+        retries = [
+            _restore_retry_state(each, now_s, was_breaker_open=was_breaker_open)
+            for each in saved.retries
+        ]
+        self.age_clock = RetryAgeClock(saved.age_clock_s)
+        self.queue = PendingMessageQueue(settings.order, watermark, self.age_clock, retries)
+        self.uncommitted = UncommittedDeliveryResults()
+        self.overflow = DeadLetterQueueOverflow(self.uncommitted)
+        self._feedback = BreakerAndLimiterUpdater(settings, self.queue, self._on_breaker_change)
         self.breaker, self.limiter = self._feedback.breaker, self._feedback.limiter
-        self.breaker.was_open = saved is not None and saved.breaker_open
+        self.breaker.was_open = was_breaker_open
         self.paused = False
-        self.urgent: deque[Position] = deque()
+        self.bypass_queue: deque[Position] = deque()
         """Messages of waiting clients that bypass the circuit breaker and the backlog."""
         self.revision = 0
         """Incremented on every change to the state that is saved for the next leader."""
@@ -112,7 +119,6 @@ class DeliveryScheduler:
         self._deferred: list[RetryState] = []  # their ordering key is in flight
         self._suspended_until_s = -math.inf
         self._suspend_reason = ""
-        self.age_clock = MessageAgeClock(saved.aged_s if saved else 0.0)
         self._update_age_clock(now_s)
 
     # --- State ---
@@ -122,32 +128,34 @@ class DeliveryScheduler:
         return len(self._in_flight)
 
     @property
-    def has_capacity(self) -> bool:
-        return len(self._in_flight) < self.limiter.limit or bool(self.urgent)
+    def can_accept_more_work(self) -> bool:
+        return len(self._in_flight) < self.limiter.limit or bool(self.bypass_queue)
 
     @property
     def is_pending_queue_full(self) -> bool:
-        return not self.queue.has_unattempted_messages and bool(self.queue.limit_reached)
+        return not self.queue.has_unattempted_messages and bool(self.queue.exceeded_limit_text)
 
-    def suspension(self, now_s: float) -> tuple[str, float | None]:
+    def suspension_reason_and_end_s(self, now_s: float) -> tuple[str, float | None]:
         """Return why delivery is suspended ("" if it is not) and until when, if known."""
         breaker = self.breaker
         if breaker.is_open:
-            until_s = self.queue.probe_due_s(breaker.new_probe_s, breaker.probe_s)
-            return breaker.reason, max(until_s or breaker.probe_s, self._suspended_until_s)
+            until_s = self.queue.probe_due_s(breaker)
+            return breaker.reason, max(until_s or breaker.next_probe_s, self._suspended_until_s)
         if now_s < self._suspended_until_s:
             return self._suspend_reason, self._suspended_until_s
         if len(self.overflow.unrepeatable) >= DEAD_MAX:
             return "the dead-letter queue is full", None
-        return self.queue.limit_reached if self.is_pending_queue_full else "", None
+        return self.queue.exceeded_limit_text if self.is_pending_queue_full else "", None
 
     def is_in_flight(self, position: Position) -> bool:
         flights = self._in_flight.values()
-        return any(retry.position == position for flight in flights for retry in flight.retries)
+        return any(
+            retry.position == position for flight in flights for retry in flight.all_messages
+        )
 
     def retry_state_of(self, position: Position) -> RetryState | None:
         """Return a queued message's retry state, or None. Scans all queues: up to about 10 ms."""
-        retries = chain(self.queue.retry_states(), self._unqueued_retries())
+        retries = chain(self.queue.retry_states(), self._retry_states_outside_queue())
         return next((retry for retry in retries if retry.position == position), None)
 
     def reconfigure(self, settings: SchedulerSettings) -> None:
@@ -170,27 +178,28 @@ class DeliveryScheduler:
         self._update_age_clock(now_s)
 
     def _update_age_clock(self, now_s: float) -> None:
-        """Stop counting message age while delivery is paused, suspended or its breaker is open."""
+        """Stop the `retry.for` clock while delivery is paused, suspended or the breaker is open."""
         is_stopped = self.paused or self.breaker.is_open
         self.age_clock.pause_until(math.inf if is_stopped else self._suspended_until_s, now_s)
 
     # --- Input from the ledger ---
 
-    def positions_to_load(self) -> int:
-        """Return how many more pending messages to load from the ledger into the queue."""
+    def message_count_to_load(self) -> int:
         stride = self.breaker.stride if self.breaker.is_open else 0
-        return self.queue.positions_to_load(stride, max(self.urgent) if self.urgent else 0)
+        return self.queue.message_count_to_load(
+            stride, max(self.bypass_queue) if self.bypass_queue else 0
+        )
 
     def load_positions(
-        self, positions: Iterable[Position], keys: Sequence[bytes | None] = (),
-        excluded: Sequence[Position] = (), now_s: float = 0.0,
+        self, positions: Iterable[Position], ordering_keys: Sequence[bytes | None] = (),
+        filtered_out: Sequence[Position] = (), now_s: float = 0.0,
     ) -> None:  # fmt: skip
-        """Queue pending messages with their ordering keys; mark `excluded` ones as done, unsent."""
+        """Queue undelivered messages. Those in `filtered_out` count as delivered, unsent."""
         queue, before = self.queue, self.queue.cursor
-        queue.load_positions(positions, keys, excluded)
+        queue.load_positions(positions, ordering_keys, filtered_out)
         if self._feedback.is_unreachable and queue.cursor > before and not self.breaker.is_open:
-            queue.prioritize_retries(now_s, alternate=False)  # new messages must not overtake them
-        self.uncommitted.delivered += [each for each in excluded if each <= queue.cursor]
+            queue.prioritize_retries(now_s, interleave=False)  # new messages must not overtake them
+        self.uncommitted.delivered += [each for each in filtered_out if each <= queue.cursor]
 
     def on_entries_applied(
         self, watermark: Position, is_settled: Callable[[Position], bool]
@@ -202,7 +211,7 @@ class DeliveryScheduler:
         self._on_dead_lettered(self.uncommitted.retry_dead_letter_proposal(is_settled))
 
     def _on_dead_lettered(self, positions: Sequence[Position]) -> None:
-        """Release or block the ordering keys of messages that the ledger shows as dead letters."""
+        """Release the ordering keys of new dead letters, or block them if `on_dead` is ``hold``."""
         self.overflow.positions.difference_update(positions)
         queue = self.queue
         if self.settings.dead_letters_block and queue.key_queues is not None:
@@ -210,28 +219,33 @@ class DeliveryScheduler:
         else:
             queue.release_ordering_keys(positions)
 
-    def drop_skipped(self, skipped: SkippedPositions) -> None:
+    def drop_skipped_messages(self, skipped: SkippedPositions) -> None:
         """Drop the messages that an operator skipped. Attempts in flight finish first."""
         self.revision += 1
-        self.queue.drop_skipped(skipped)
+        self.queue.drop_skipped_messages(skipped)
         self.overflow.positions = {each for each in self.overflow.positions if each not in skipped}
-        self.overflow.resubmit()
-        self.queue.release_ordering_keys(self.uncommitted.drop_skipped(skipped))
+        self.overflow.retry_dead_lettering()
+        self.queue.release_ordering_keys(self.uncommitted.drop_skipped_messages(skipped))
 
     def sync_dead_letters(
         self, numbers: Collection[int], now_s: float,
-        position_of: Callable[[int], Position] = Position,
+        original_position_of: Callable[[int], Position] = Position,
     ) -> bool:  # fmt: skip
-        """Queue dead letters `numbers`, again if a result was lost; return whether all loaded."""
+        """Make the dead letters queued for redelivery match `numbers`; return whether all are.
+
+        A dead letter is queued again if the result of its redelivery never took effect in the
+        ledger.
+        """
         overdue = self.uncommitted.pop_overdue_dead_letters(numbers, now_s)
         self.queue.loaded_dead_letters.difference_update(overdue)
         self.queue.release_ordering_keys(map(dead_letter_position, overdue))
-        return self.queue.sync_dead_letters(numbers, now_s, self._in_flight, position_of)
+        return self.queue.sync_dead_letters(numbers, now_s, self._in_flight, original_position_of)
 
     def park_retries_blocking_compaction(self, now_s: float, limit: int) -> None:
-        """Move the oldest retries out of the log if they prevent compaction; they are still retried.
+        """Copy the oldest failing messages to the dead-letter store, so the log can be compacted.
 
-        Nothing is parked during an outage or for an ordered consumer.
+        Such *parked* messages are still retried. Nothing is parked during an outage or for an
+        ordered consumer.
         """
         is_allowed = not (self.breaker.is_open or self.uncommitted.dead or self.overflow.positions)
         if is_allowed and self.queue.retries_block_compaction:
@@ -240,15 +254,16 @@ class DeliveryScheduler:
 
     # --- Starting attempts ---
 
-    def next_attempt(self, now_s: float) -> Attempt | None:
+    def next_attempt(self, now_s: float) -> ScheduledAttempt | None:
         """Return an attempt to start now and mark it as in flight, or return None.
 
-        A healthy consumer without ordering, retries or a rate limit just gets its next new message.
-        The result and the new state are always those of `select_next_attempt`.
+        This adds a fast path to `select_next_attempt`, with the same result and new state: a
+        healthy consumer without ordering, retries or a rate limit just gets its next new message.
         """
         breaker, queue = self.breaker, self.queue
         if (
-            breaker.is_open or self.urgent or self.rate is not None or queue.key_queues is not None
+            breaker.is_open or self.bypass_queue or self.rate is not None
+            or queue.key_queues is not None
             or len(self._in_flight) >= self.limiter.limit
             or now_s < self._suspended_until_s or self._is_stopped
             or (position := queue.pop_new_message_if_no_retries()) is None
@@ -256,63 +271,69 @@ class DeliveryScheduler:
             return self.select_next_attempt(now_s)
         breaker.probing = False
         retry = RetryState(now_s, position, 0, 0, now_s, self.age_clock.elapsed_s(now_s))
-        self._in_flight[position] = InFlightAttempt(retry, now_s, False, (), breaker.delivered)
-        return Attempt(position, 1)
+        self._in_flight[position] = InFlightAttempt(retry, now_s, breaker.delivered)
+        return ScheduledAttempt(position, 1)
 
-    def select_next_attempt(self, now_s: float) -> Attempt | None:
-        """Choose an attempt and mark it in flight, like `next_attempt` without its fast path."""
-        if self.urgent and (retry := self._pop_message_of_waiting_client(now_s)) is not None:
-            return self._mark_in_flight(retry, now_s, urgent=True)
+    def select_next_attempt(self, now_s: float) -> ScheduledAttempt | None:
+        """Choose a due message, mark it as in flight and return its attempt, or return None."""
+        if self.bypass_queue and (retry := self._pop_breaker_bypass_message(now_s)) is not None:
+            return self._mark_in_flight(retry, now_s, is_bypass=True)
         if not self._may_start_attempt(now_s):
             return None
         while (retry := self._pop_next_message_to_attempt(now_s)) is not None:
-            if not self._defer_if_ordering_key_in_use(retry):
+            if not self._defer_if_ordering_key_busy(retry):
                 return self._mark_in_flight(retry, now_s)
         return None
 
     def _pop_next_message_to_attempt(self, now_s: float) -> RetryState | None:
-        aged_s, breaker, queue = self.age_clock.elapsed_s(now_s), self.breaker, self.queue
+        breaker, queue = self.breaker, self.queue
         if not breaker.is_open:
-            return queue.pop_due(now_s, aged_s)
-        if now_s < (breaker.new_probe_s if queue.has_unattempted_messages else breaker.probe_s):
+            return queue.pop_due(now_s)
+        if now_s < (
+            breaker.next_new_message_probe_s
+            if queue.has_unattempted_messages
+            else breaker.next_probe_s
+        ):
             return None
         if not breaker.is_second_probe:
-            return queue.pop_first_breaker_probe(now_s, aged_s)
-        retry = queue.pop_second_breaker_probe(
-            now_s, aged_s, breaker.stride, self._feedback.last_probe
+            return queue.pop_oldest_as_breaker_probe(now_s)
+        retry = queue.pop_alternative_breaker_probe(
+            now_s, breaker.stride, self._feedback.last_probe
         )
         if retry is None:  # the round of probes is over
             wait_s = self._feedback.last_probe_retry_after_s
             breaker.record_probe_failure(now_s, breaker.reason, wait_s)
         return retry
 
-    def _pop_message_of_waiting_client(self, now_s: float) -> RetryState | None:
-        """Return the next waiting client's message, if concurrency and rate allow an attempt."""
-        while now_s >= self._waiting_client_attempt_due_s():
-            position = self.urgent.popleft()
+    def _pop_breaker_bypass_message(self, now_s: float) -> RetryState | None:
+        """Pop the next message that may bypass the circuit breaker, if the limits allow."""
+        while now_s >= self._breaker_bypass_due_s():
+            position = self.bypass_queue.popleft()
             if self.queue.remove_unattempted_message(position):
-                retry = RetryState(now_s, position, 0, 0, now_s, self.age_clock.elapsed_s(now_s))
-                if not self._defer_if_ordering_key_in_use(retry):
+                retry = self.queue.initial_retry_state(position, now_s)
+                if not self._defer_if_ordering_key_busy(retry):
                     return retry
         return None
 
-    def _waiting_client_attempt_due_s(self) -> float:
-        """Return when a waiting client's message may start; infinity if only an event allows it.
+    def _breaker_bypass_due_s(self) -> float:
+        """Return when a message may bypass the circuit breaker; infinity if it awaits an event.
 
-        These attempts have the adaptive limit to themselves: retries of other clients' messages must
-        not use it up. `concurrency` limits all attempts together.
+        These requests are counted against the adaptive concurrency limit separately, so that other
+        clients' retries cannot crowd them out. `concurrency` limits all requests together.
         """
         is_full = len(self._in_flight) >= self.settings.concurrency
-        if not self.urgent or self._is_stopped or is_full:
+        if not self.bypass_queue or self._is_stopped or is_full:
             return math.inf
-        if self.urgent[0] > self.queue.cursor and not self.queue.limit_reached:
+        if self.bypass_queue[0] > self.queue.cursor and not self.queue.exceeded_limit_text:
             return math.inf
-        if sum(flight.urgent for flight in self._in_flight.values()) >= self.limiter.limit:
+        if sum(flight.is_bypass for flight in self._in_flight.values()) >= self.limiter.limit:
             return math.inf
-        return max(self._suspended_until_s, -math.inf if self.rate is None else self.rate.due_s())
+        return max(
+            self._suspended_until_s, -math.inf if self.rate is None else self.rate.next_allowed_s()
+        )
 
-    def _defer_if_ordering_key_in_use(self, retry: RetryState) -> bool:
-        """Defer a message whose ordering key is in flight or being replayed; return whether so."""
+    def _defer_if_ordering_key_busy(self, retry: RetryState) -> bool:
+        """Set a message aside if its ordering key is in flight or in a replay; return True if so."""
         queue = self.queue
         if queue.blocking_replay is not None and queue.is_blocked_by_replay(retry.position):
             queue.replay_blocked[retry.position] = retry
@@ -321,26 +342,28 @@ class DeliveryScheduler:
         if key is None or all(
             queue.key_of(each.position) != key
             for flight in self._in_flight.values()
-            for each in flight.retries
+            for each in flight.all_messages
         ):
             return False
         self._deferred.append(retry)
         if retry.position < 0:
-            queue.prefer_dead_letter_next()
+            queue.give_next_turn_to_dead_letters()
         return True
 
-    def _mark_in_flight(self, retry: RetryState, now_s: float, *, urgent: bool = False) -> Attempt:
+    def _mark_in_flight(
+        self, retry: RetryState, now_s: float, *, is_bypass: bool = False
+    ) -> ScheduledAttempt:
         if not retry.attempts and retry.first_s != now_s:
             # Nothing was sent last time, and age counts from the first attempt.
-            retry = replace(retry, first_s=now_s, aged_s=self.age_clock.elapsed_s(now_s))
+            retry = replace(retry, first_s=now_s, age_clock_start_s=self.age_clock.elapsed_s(now_s))
         if self.rate is not None:
             self.rate.consume(now_s)
-        probe = self.breaker.is_open and not urgent
-        if not urgent:
-            self.breaker.probing = probe
-        flight = InFlightAttempt(retry, now_s, probe, (), self.breaker.delivered, urgent)
+        is_probe = self.breaker.is_open and not is_bypass
+        if not is_bypass:
+            self.breaker.probing = is_probe
+        flight = InFlightAttempt(retry, now_s, self.breaker.delivered, is_probe, is_bypass)
         self._in_flight[retry.position] = flight
-        return Attempt(retry.position, retry.attempts + 1)
+        return ScheduledAttempt(retry.position, retry.attempts + 1)
 
     def _may_start_attempt(self, now_s: float) -> bool:
         is_full = len(self._in_flight) >= self._in_flight_limit
@@ -362,28 +385,30 @@ class DeliveryScheduler:
 
     def next_due_s(self) -> float | None:
         """Return when the next attempt may start (possibly past), or None if it awaits an event."""
-        due_s = self._non_urgent_attempt_due_s()
-        if self.urgent and (urgent_s := self._waiting_client_attempt_due_s()) < math.inf:
+        due_s = self._queued_attempt_due_s()
+        if self.bypass_queue and (urgent_s := self._breaker_bypass_due_s()) < math.inf:
             return urgent_s if due_s is None else min(due_s, urgent_s)
         return due_s
 
-    def _non_urgent_attempt_due_s(self) -> float | None:
+    def _queued_attempt_due_s(self) -> float | None:
         if self._is_stopped or len(self._in_flight) >= self._in_flight_limit:
             return None
         if self.breaker.is_open:
-            due_s = self.queue.probe_due_s(self.breaker.new_probe_s, self.breaker.probe_s)
+            due_s = self.queue.probe_due_s(self.breaker)
         else:
-            due_s = self.queue.due_s()
+            due_s = self.queue.next_attempt_due_s()
         if due_s is None:
             return None
         due_s = max(due_s, self._suspended_until_s)
-        return due_s if self.rate is None else max(due_s, self.rate.due_s())
+        return due_s if self.rate is None else max(due_s, self.rate.next_allowed_s())
 
     # --- Ending attempts ---
 
     def _end_attempt(self, position: Position) -> InFlightAttempt:
         """Remove an in-flight attempt, and requeue messages that waited for an ordering key."""
         flight = self._in_flight.pop(position)
+        if flight.is_probe:
+            self.breaker.probing = False
         if self._deferred:
             deferred, self._deferred = self._deferred, []
             for retry in deferred:
@@ -392,51 +417,46 @@ class DeliveryScheduler:
 
     def postpone(self, position: Position, due_s: float) -> None:
         """Requeue an attempt that was not sent. It counts neither as an attempt nor as a failure."""
-        flight = self._end_attempt(position)
-        if flight.probe:
-            self.breaker.probing = False
-        self.queue.schedule_retry(replace(flight.retry, due_s=due_s, not_before_s=due_s))
+        retry = self._end_attempt(position).retry
+        self.queue.schedule_retry(replace(retry, due_s=due_s, not_before_s=due_s))
 
     def cancel_attempt(self, position: Position) -> None:
-        """Cancel an unsent attempt for a settled message, or a purged or reassigned dead letter."""
-        if self._end_attempt(position).probe:
-            self.breaker.probing = False
-        self._release(position)
+        """End an unsent attempt whose message or dead letter no longer needs delivery."""
+        self._end_attempt(position)
+        self._forget_message(position)
         self.queue.loaded_dead_letters.discard(dead_letter_number(position))
 
-    def _release(self, position: Position) -> None:
+    def _forget_message(self, position: Position) -> None:
         self.overflow.positions.discard(position)
         self.queue.release_ordering_keys((position,))
 
     def complete_attempt(
-        self, position: Position, result: AttemptResult, now_s: float, draw: float,
-        *, client_notified: bool = False, passed_through: bool = False, repeatable: bool = True,
+        self, position: Position, result: AttemptResult, now_s: float, random_fraction: float,
+        *, client_learns_outcome: bool = False, is_response_relayed: bool = False, safe_to_resend: bool = True,
     ) -> Outcome:  # fmt: skip
-        """Process an attempt's result and return its outcome. `draw` is random in [0, 1).
+        """Process an attempt's result and return its outcome. `random_fraction` is for jitter.
 
-        - `client_notified`: a waiting client learns the result, so a final rejection is not retried.
-        - `passed_through`: the client gets the response itself, so a final rejection counts as a
-          delivery, without affecting the circuit breaker.
-        - `repeatable`: if False, a request that may have been processed becomes a dead letter.
+        - `client_learns_outcome`: a 3xx or 4xx is reported to a waiting client, and is not retried.
+        - `is_response_relayed`: the client gets the consumer's response itself, so such a status
+          counts as a delivery, without affecting the circuit breaker.
+        - `safe_to_resend`: if False, a request that may have been processed becomes a dead letter.
         """
         if not isinstance(result, ConsumerResponse) and result.kind is FailureKind.FENCED:
             self.postpone(position, now_s)
             return Outcome.RETRY
         flight, overrides = self._end_attempt(position), self.settings.overrides
-        outcome, was_open = outcome_of(result, overrides), self.breaker.is_open
+        outcome, was_breaker_open = outcome_of(result, overrides), self.breaker.is_open
         if outcome is Outcome.DELIVERED:
-            self._feedback.record_success(flight, now_s)
-        elif passed_through and is_failure_returned_to_client(result, overrides):
+            self._feedback.record_success(now_s)
+        elif is_response_relayed and is_failure_returned_to_client(result, overrides):
             self._feedback.is_unreachable = False
-            if flight.probe:
-                self.breaker.probing = False
         else:
             self._feedback.record_failure(result, outcome, flight, now_s)
-            if client_notified and is_failure_returned_to_client(result, overrides):
+            if client_learns_outcome and is_failure_returned_to_client(result, overrides):
                 outcome = Outcome.DEAD
             self._retry_or_dead_letter(
-                flight, flight.retry, result, outcome, now_s, draw, was_open=was_open,
-                repeatable=repeatable,
+                flight, flight.retry, result, outcome, now_s, random_fraction, was_breaker_open=was_breaker_open,
+                safe_to_resend=safe_to_resend,
             )  # fmt: skip
             return outcome
         self.limiter.record_success(now_s, flight.started_s, len(self._in_flight))
@@ -453,56 +473,65 @@ class DeliveryScheduler:
                 self.uncommitted.redelivered.append(number)
         elif position not in self.queue.skipped:  # a skipped message is already settled
             self.uncommitted.delivered.append(position)
-        self._release(position)
+        self._forget_message(position)
 
     def _retry_or_dead_letter(  # noqa: PLR0913  the last three are keywords
         self, flight: InFlightAttempt, retry: RetryState, result: AttemptResult, outcome: Outcome,
-        now_s: float, draw: float, *, was_open: bool, batch_limit: int = 0, repeatable: bool = True,
+        now_s: float, random_fraction: float, *, was_breaker_open: bool, batch_limit: int = 0, safe_to_resend: bool = True,
     ) -> None:  # fmt: skip
-        """Schedule a retry for a failed message, or dead-letter it.
+        """Schedule a retry of the failed message `retry`, sent in `flight`, or dead-letter it.
 
         `batch_limit` is positive if a whole batch shared the response. The message is then not
-        dead-lettered, and if one member may be at fault, it limits the size of its next batch.
+        dead-lettered, and if one member may be at fault, it limits the size of its next batch. The
+        other parameters are those of `complete_attempt`.
         """
         self.revision += 1
         settings, queue, delivered = self.settings, self.queue, self.breaker.delivered
         if retry.position in queue.skipped:
-            self._release(retry.position)
+            self._forget_message(retry.position)
             return
         failure = classify_failure(
-            settings, flight, retry, result, outcome, delivered=delivered, was_open=was_open
+            settings,
+            flight,
+            retry,
+            result,
+            outcome,
+            delivered_total=delivered,
+            was_breaker_open=was_breaker_open,
         )
-        is_split = batch_limit > 0 and not was_open
+        is_split = batch_limit > 0 and not was_breaker_open
         is_split = is_split and (
-            outcome is Outcome.DEAD or is_message_specific(result, settings.overrides)
+            outcome is Outcome.DEAD or is_caused_by_message(result, settings.overrides)
         )
-        if is_local_failure(result):  # no evidence: keep comparing with the earlier count
-            delivered = retry.delivered if retry.attempts else flight.delivered
+        if is_failure_within_crowd(result):  # no evidence: keep comparing with the earlier count
+            delivered = (
+                retry.deliveries_at_failure if retry.attempts else flight.deliveries_at_start
+            )
         retry = replace(
             retry,
             attempts=retry.attempts + 1,
             uncounted=retry.uncounted + (is_split or not failure.counts),
-            own_failures=retry.own_failures + (failure.is_message_specific and not is_split),
-            delivered=delivered,
+            own_failures=retry.own_failures + (failure.is_caused_by_message and not is_split),
+            deliveries_at_failure=delivered,
             not_before_s=now_s + (settings.backoff.retry_after_s(result) or 0.0),
         )
         reason: DeadLetterReason | None
-        may_repeat = repeatable or not may_have_been_processed(result, settings.overrides)
+        may_repeat = safe_to_resend or not may_have_been_processed(result, settings.overrides)
         if not may_repeat:
             reason = "answer" if isinstance(result, ConsumerResponse) else "attempts"
             batch_limit = 0
-        elif not batch_limit and self._should_dead_letter_queue_head(result, outcome, now_s):
+        elif not batch_limit and self._should_dead_letter_blocking_message(result, outcome, now_s):
             reason = rejection_reason(result)
         else:
-            age_s = self.age_clock.elapsed_s(now_s) - retry.aged_s
+            age_s = self.age_clock.elapsed_s(now_s) - retry.age_clock_start_s
             reason = dead_letter_reason(settings, retry, result, outcome, failure, age_s)
         if reason is None or batch_limit:
-            wait_s = 0.0 if is_split else settings.backoff.delay_s(retry.attempts, draw)
+            delay_s = settings.backoff.jittered_delay_s(retry.attempts, random_fraction)
             if not batch_limit or (
-                reason is None and (was_open or not may_be_content_error(result))
+                reason is None and (was_breaker_open or not may_be_content_error(result))
             ):
                 batch_limit = retry.batch_limit
-            due_s = max(retry.not_before_s, now_s + wait_s)
+            due_s = max(retry.not_before_s, now_s if is_split else now_s + delay_s)
             queue.schedule_retry(replace(retry, due_s=due_s, batch_limit=batch_limit))
         elif retry.position > 0 or dead_letter_number(retry.position) in queue.loaded_dead_letters:
             status = result.status if isinstance(result, ConsumerResponse) else 0
@@ -512,14 +541,14 @@ class DeliveryScheduler:
         else:
             queue.release_ordering_keys((retry.position,))
 
-    def _should_dead_letter_queue_head(
+    def _should_dead_letter_blocking_message(
         self, result: AttemptResult, outcome: Outcome, now_s: float
     ) -> bool:
-        """Return whether to dead-letter a rejected message that blocks all other attempts."""
+        """Return whether to dead-letter a is_rejected message that blocks all other attempts."""
         if outcome is Outcome.DEAD or not self.queue.is_head_of_line_blocked:
             return False
-        rejected = outcome is Outcome.RETRY and is_response_from_application(result)
-        return self.breaker.should_dead_letter_queue_head(now_s, rejected=rejected)
+        is_rejected = outcome is Outcome.RETRY and is_response_from_consumer_itself(result)
+        return self.breaker.should_dead_letter_blocking_message(now_s, is_rejected=is_rejected)
 
     def defer_dead_letter(self, dead: PendingDeadLetter, now_s: float) -> None:
         """Keep a failed message pending because the dead-letter queue is full.
@@ -528,30 +557,33 @@ class DeliveryScheduler:
         """
         if dead.position > 0:
             self.overflow.positions.add(dead.position)
-        if not dead.repeatable:
+        if not dead.safe_to_resend:
             self.overflow.unrepeatable.append(dead)
             return
         delay_s = min(self.settings.backoff.max_delay_s, 1.0 + len(self.overflow.positions))
-        retry = dead.to_retry(now_s + delay_s)
+        retry = dead.to_retry_state(now_s + delay_s)
         self.queue.schedule_retry(
-            replace(retry, delivered=self.breaker.delivered, not_before_s=retry.due_s)
+            replace(retry, deliveries_at_failure=self.breaker.delivered, not_before_s=retry.due_s)
         )
 
     # --- State for the next leader ---
 
     def export_state(self, now_s: float) -> SavedSchedulerState:
         flights = self._in_flight.values()
-        running = [replace(retry, due_s=now_s) for flight in flights for retry in flight.retries]
+        running = [
+            replace(retry, due_s=now_s) for flight in flights for retry in flight.all_messages
+        ]
         # Unproposed dead letters are included, because the dead-letter queue may be full.
-        dead = [each.to_retry(now_s) for each in self.uncommitted.dead]
-        retries = self.queue.retry_states_to_save([*running, *self._unqueued_retries(), *dead])
+        dead = [each.to_retry_state(now_s) for each in self.uncommitted.dead]
+        unqueued = [*running, *self._retry_states_outside_queue(), *dead]
+        retries = self.queue.retry_states_to_save(unqueued)
         if self.breaker.is_open:
             retries = tuple(_reset_outage_backoff(retry, now_s) for retry in retries)
         is_open = self.breaker.is_open or self.breaker.was_open
         return SavedSchedulerState(self.age_clock.elapsed_s(now_s), retries, is_open)
 
-    def _unqueued_retries(self) -> Iterable[RetryState]:
-        """Return the retry states of messages held back by a busy ordering key or by a replay."""
+    def _retry_states_outside_queue(self) -> Iterable[RetryState]:
+        """Return the retry states of messages that were dequeued, but are not in flight."""
         return chain(self._deferred, islice(self.queue.replay_blocked.values(), SAVED_RETRIES_MAX))
 
 
@@ -565,11 +597,8 @@ def _reset_outage_backoff(retry: RetryState, now_s: float) -> RetryState:
     return replace(retry, due_s=max(now_s, retry.not_before_s))
 
 
-def _inherit_retry_states(saved: SavedSchedulerState, now_s: float) -> list[RetryState]:
-    """Return the previous leader's retry states. After an outage, due messages go before new ones."""
-    return [
-        replace(retry, delivered=FROM_EARLIER_LEADER, due_s=PRIORITY_DUE_S)
-        if saved.breaker_open and retry.position > 0 and retry.due_s <= now_s
-        else replace(retry, delivered=FROM_EARLIER_LEADER)
-        for retry in saved.retries
-    ]
+def _restore_retry_state(retry: RetryState, now_s: float, *, was_breaker_open: bool) -> RetryState:
+    """Adopt a previous leader's retry state. After an outage, a due message precedes new ones."""
+    is_delayed_by_outage = was_breaker_open and retry.position > 0 and retry.due_s <= now_s
+    due_s = PRIORITY_DUE_S if is_delayed_by_outage else retry.due_s
+    return replace(retry, deliveries_at_failure=FROM_EARLIER_LEADER, due_s=due_s)

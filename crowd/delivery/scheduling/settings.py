@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from crowd.config import options
 from crowd.delivery.scheduling.backoff import Backoff
-from crowd.delivery.scheduling.order import Order
+from crowd.delivery.scheduling.order import OrderingRule
 from crowd.delivery.scheduling.outcome import StatusOverrides
 from crowd.model.definition import BatchLimits
 from crowd.model.definition import BreakerSettings as BreakerDefinition
@@ -31,7 +31,7 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
     adaptive: bool = False
     breaker: BreakerDefinition = BreakerDefinition()
     overrides: StatusOverrides = StatusOverrides()
-    order: Order = Order()
+    order: OrderingRule = OrderingRule()
     dead_letters_block: bool = False
     batch: BatchLimits | None = None
     idempotent: bool = True
@@ -39,7 +39,7 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
     @classmethod
     def from_definition(cls, definition: ConsumerDefinition) -> SchedulerSettings:
         """Return a definition's settings; raise ValueError if its order is invalid."""
-        order, batch = Order.from_text(definition.order), definition.batch
+        order, batch = OrderingRule.from_text(definition.order), definition.batch
         if batch is not None and order.by == "all":
             batch = replace(batch, count=1)
         return cls(

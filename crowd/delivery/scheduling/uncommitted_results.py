@@ -2,7 +2,7 @@
 
 Groups results into proposals and tracks which have taken effect. Proposals take effect in order.
 
-    delivered, dead -> proposed -> (removed: settled in the ledger)
+    delivered, dead -> proposed -> (removed: applied to the ledger)
     dead <- proposed               the dead-letter queue was full
 """
 
@@ -31,7 +31,7 @@ reassigned and then assigned back, or there was no capacity. A commit takes mill
 """
 
 
-class UncommittedResults:
+class UncommittedDeliveryResults:
     def __init__(self) -> None:
         self.delivered: list[Position] = []
         """Delivered messages that are not proposed yet."""
@@ -54,7 +54,10 @@ class UncommittedResults:
         return len(self.dead) >= DEAD_MAX
 
     def add_dead_letter(self, dead: PendingDeadLetter) -> None:
-        """Queue a dead letter for the log. One that failed again needs no space, so goes first."""
+        """Queue a failed message to be proposed as a dead letter.
+
+        A redelivered dead letter goes first: its payload is already stored, so it needs no space.
+        """
         if dead.position < 0:
             self.dead.insert(0, dead)
         else:
@@ -79,11 +82,12 @@ class UncommittedResults:
         del self.dead[:count]
 
     def on_redeliveries_proposed(self, count: int, now_s: float) -> None:
+        """Record that the removal of the first `count` delivered dead letters was proposed."""
         self._proposed_at_s |= dict.fromkeys(self.redelivered[:count], now_s)
         del self.redelivered[:count]
 
     def drop_applied_proposals(self, is_settled: Callable[[Position], bool]) -> list[Position]:
-        """Drop the applied proposals; return the positions that have become dead letters."""
+        """Forget the proposals that were applied; return the messages that became dead letters."""
         dead_lettered: list[Position] = []
         while self._proposed and is_settled(self._proposed[0][-1]):
             positions = self._proposed.popleft()
@@ -101,7 +105,10 @@ class UncommittedResults:
         return position in self._proposed_letters
 
     def retry_dead_letter_proposal(self, is_settled: Callable[[Position], bool]) -> list[Position]:
-        """Requeue what the oldest dead-letter proposal failed to store; return the other positions."""
+        """Undo the oldest proposal if it was to create dead letters, and took only partial effect.
+
+        Returns the messages that did become dead letters. The others are proposed again.
+        """
         if not self._proposed or self._proposed[0][-1] not in self._proposed_letters:
             return []
         positions = self._proposed.popleft()
@@ -109,31 +116,36 @@ class UncommittedResults:
         self.dead.extend(dead[position] for position in positions if not is_settled(position))
         return [position for position in positions if is_settled(position)]
 
-    def drop_skipped(self, skipped: SkippedPositions) -> list[Position]:
-        """Drop the results of messages that an operator skipped; return the failed ones' positions."""
+    def drop_skipped_messages(self, skipped: SkippedPositions) -> list[Position]:
+        """Drop the results of skipped messages; return those that would have been dead-lettered."""
         self.delivered = [position for position in self.delivered if position not in skipped]
         removed = [dead.position for dead in self.dead if dead.position in skipped]
         if removed:
             self.dead = [dead for dead in self.dead if dead.position not in skipped]
         return removed
 
-    def drop_stale_dead_letters(self, is_pending: Callable[[int], bool]) -> None:
-        """Drop queued failures of redelivered dead letters that were since purged or reassigned."""
+    def drop_stale_dead_letters(self, is_still_assigned: Callable[[int], bool]) -> None:
+        """Drop leading failures of dead letters since purged or replayed to another consumer."""
         while self.dead and self.dead[0].position < 0:
-            if is_pending(dead_letter_number(self.dead[0].position)):
+            if is_still_assigned(dead_letter_number(self.dead[0].position)):
                 break
             del self.dead[0]
 
-    def dead_letter_timeout_at_s(self) -> float | None:
-        """Return when a proposed result of a dead letter's redelivery next counts as lost, or None."""
+    def next_redelivery_timeout_s(self) -> float | None:
+        """Return when `pop_overdue_dead_letters` may next find one, or None if none is proposed."""
         times_s = self._proposed_at_s
         return min(times_s.values()) + LETTER_RESULT_TIMEOUT_S if times_s else None
 
-    def pop_overdue_dead_letters(self, existing: Collection[int], now_s: float) -> list[int]:
-        """Pop the numbers of `existing` dead letters whose proposed result was not applied in time."""
+    def pop_overdue_dead_letters(
+        self, numbers_to_deliver: Collection[int], now_s: float
+    ) -> list[int]:
+        """Pop the dead letters to attempt again, because the last result never took effect.
+
+        These are still among `numbers_to_deliver`, `LETTER_RESULT_TIMEOUT_S` after it was proposed.
+        """
         if not self._proposed_at_s:
             return []
-        known = set(existing)
+        known = set(numbers_to_deliver)
         self._proposed_at_s = {n: at_s for n, at_s in self._proposed_at_s.items() if n in known}
         overdue = [
             n for n, at_s in self._proposed_at_s.items() if at_s + LETTER_RESULT_TIMEOUT_S <= now_s
@@ -143,10 +155,10 @@ class UncommittedResults:
         return overdue
 
 
-class DeadLetterOverflow:
+class DeadLetterQueueOverflow:
     """Failed messages that stay pending because the dead-letter queue is full."""
 
-    def __init__(self, uncommitted: UncommittedResults) -> None:
+    def __init__(self, uncommitted: UncommittedDeliveryResults) -> None:
         self._uncommitted = uncommitted
         self.positions: set[Position] = set()
         self.unrepeatable: list[PendingDeadLetter] = []
@@ -154,8 +166,8 @@ class DeadLetterOverflow:
         self.reason = ""
         """A description of the limit that was reached."""
 
-    def resubmit(self) -> None:
-        """Try again to dead-letter the messages that must not be sent again."""
+    def retry_dead_lettering(self) -> None:
+        """Queue the `unrepeatable` messages as dead letters again: there may be space now."""
         for dead in self.unrepeatable:
             self._uncommitted.add_dead_letter(dead)
         self.unrepeatable = []

@@ -19,7 +19,7 @@ NOT_IDEMPOTENT = (("idempotent", "false"),)
 
 
 def response(status, **more):
-    return ConsumerResponse(status, whole=((), b"from the API"), **more)
+    return ConsumerResponse(status, headers_and_body=((), b"from the API"), **more)
 
 
 class Front:

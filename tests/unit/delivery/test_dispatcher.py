@@ -1218,7 +1218,9 @@ def test_dead_letter_burst_is_logged_at_its_start_and_end(logged):
 def test_404_is_returned_to_a_waiting_producer_and_not_retried():
     """The producer acts on the response, so the message must not be resent."""
     cluster = Cluster(consumer("c", answers=ResponseStatusRules()))
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(404, whole=((), b"no such shop")))
+    node = Node(
+        cluster, answer=lambda *_: ConsumerResponse(404, headers_and_body=((), b"no such shop"))
+    )
     node.dispatcher.start_delivering()
     number = cluster.ledger.consumer_id("c")
     results = []

@@ -262,7 +262,7 @@ def test_401_is_returned_to_producer_unless_crowd_authenticates(
     options = (("auth.bearer", f'"file:{secret}"'),) if logs_in else ()
     refusal = b'HTTP/1.1 401 No\r\nWWW-Authenticate: Basic realm="a"\r\nContent-Length: 0\r\n\r\n'
     answer = awaited(reactor, consumer, refusal, options=options)
-    assert (answer.status, answer.whole is None) == (401, logs_in)
+    assert (answer.status, answer.headers_and_body is None) == (401, logs_in)
 
 
 def test_awaited_response_is_kept_in_full(reactor, consumer):
@@ -274,7 +274,7 @@ def test_awaited_response_is_kept_in_full(reactor, consumer):
         b"Transfer-Encoding: chunked\r\n\r\n4\r\nmade\r\n0\r\nX-Trailer: 1\r\n\r\n",
     )
     fields = ((b"X-B", b"1"), (b"x-a", b"2"), (b"Transfer-Encoding", b"chunked"))
-    assert answer == ConsumerResponse(201, whole=(fields, b"made"))
+    assert answer == ConsumerResponse(201, headers_and_body=(fields, b"made"))
 
 
 @pytest.mark.parametrize("size", [BODY_BYTES_MAX, BODY_BYTES_MAX + 1])
@@ -282,7 +282,7 @@ def test_oversized_awaited_response_is_dropped(reactor, consumer, size):
     head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size
     answer = awaited(reactor, consumer, head + bytes(size))
     assert answer.status == 200
-    assert (answer.whole is not None) == (size == BODY_BYTES_MAX)
+    assert (answer.headers_and_body is not None) == (size == BODY_BYTES_MAX)
     assert answer.dropped == ("" if size == BODY_BYTES_MAX else TOO_LARGE)
 
 
@@ -320,7 +320,7 @@ def test_redirect_classification_is_logged_once_per_kind(reactor, consumer):
     """One line for delivered redirects and one for the rest; Location cannot inject text."""
     there = b"//elsewhere.example/a b{consumer}?token=1"
     answers, lines = redirects(reactor, consumer, b"/thanks", there, b"/again", b"/login")
-    assert [answer.is_done for answer in answers] == [True, False, True, False]
+    assert [answer.is_successful_redirect for answer in answers] == [True, False, True, False]
     done, not_done = lines
     own = f"http://127.0.0.1:{consumer.port}/thanks"
     assert (
@@ -365,5 +365,5 @@ def test_redirect_delivers_no_message_of_a_batch(reactor, consumer, form):
 def test_truncated_awaited_response_is_delivered_without_its_body(reactor, consumer):
     head = b"HTTP/1.1 201 Made\r\nContent-Length: 10\r\n\r\nhalf"
     assert awaited(reactor, consumer, head, timeout_us=300_000) == ConsumerResponse(
-        201, dropped=INCOMPLETE
+        201, unavailable_reason=INCOMPLETE
     )

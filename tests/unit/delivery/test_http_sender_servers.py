@@ -93,7 +93,7 @@ def test_stdlib_http10_server_response_is_delivered(reactor, serving, tmp_path, 
     url = f"{scheme}://127.0.0.1:{serving(server)}"
     answer = attempt(reactor, url, proof=proof, awaited=is_awaited)
     assert answer.status == 200
-    assert (answer.whole is not None) == (is_awaited and scheme == "http")
+    assert (answer.headers_and_body is not None) == (is_awaited and scheme == "http")
     assert server.got == ["/orders"]
 
 
@@ -186,7 +186,11 @@ def test_flask_redirects_are_classified(reactor, serving, target, leads_to, is_d
     stored = []
     url = f"http://127.0.0.1:{serving(make_server('127.0.0.1', 0, shop(stored), threaded=True))}"
     answer = attempt(reactor, url, target)
-    assert (answer.status, answer.redirect_target, answer.is_done) == (302, url + leads_to, is_done)
+    assert (answer.status, answer.redirect_target, answer.is_successful_redirect) == (
+        302,
+        url + leads_to,
+        is_done,
+    )
     assert stored == (["17"] if is_done else [])
 
 

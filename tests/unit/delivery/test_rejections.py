@@ -100,8 +100,8 @@ def test_other_consumers_wait_no_longer_than_the_client():
         (response(303, redirect_target="http://api/orders/1"), ("delivered", 303)),
         (response(302, redirect_target="http://api/accounts/login/"), ("rejected", 302)),
         (response(308, redirect_target="http://api/orders/"), ("rejected", 308)),
-        (ConsumerResponse(200, dropped=TOO_LARGE), ("delivered", 502)),
-        (ConsumerResponse(422, dropped=TOO_LARGE), ("rejected", 502)),
+        (ConsumerResponse(200, unavailable_reason=TOO_LARGE), ("delivered", 502)),
+        (ConsumerResponse(422, unavailable_reason=TOO_LARGE), ("rejected", 502)),
     ],
 )
 def test_state_says_whether_the_write_was_done(answer, expected):

@@ -14,11 +14,11 @@ from crowd.model.message import RESPONSE_MARK, ConsumerId, Position, wait_for_co
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 FIRST = ConsumerId(1)
-MADE = ConsumerResponse(201, whole=(((b"Location", b"/orders/1"),), b"made"))
-REFUSED = ConsumerResponse(422, whole=(((b"A", b"b"),), b"no"))
+MADE = ConsumerResponse(201, headers_and_body=(((b"Location", b"/orders/1"),), b"made"))
+REFUSED = ConsumerResponse(422, headers_and_body=(((b"A", b"b"),), b"no"))
 RESULTS = {
-    201: [wait_result_from_response("delivered", 201, *MADE.whole)],
-    422: [wait_result_from_response("rejected", 422, *REFUSED.whole)],
+    201: [wait_result_from_response("delivered", 201, *MADE.headers_and_body)],
+    422: [wait_result_from_response("rejected", 422, *REFUSED.headers_and_body)],
 }
 
 
@@ -131,7 +131,7 @@ def test_waiter_is_released_immediately_when_message_is_retried():
 
 @pytest.mark.parametrize("status", [408, 425, 429, 500, 503])
 def test_retryable_response_is_not_returned_to_the_producer(status):
-    node = started(lambda: (ConsumerResponse(status, whole=((), b"")), 0.1))
+    node = started(lambda: (ConsumerResponse(status, headers_and_body=((), b"")), 0.1))
     node.cluster.accept(posted())
     notified = ask(node)
     node.pass_s(0.2)

@@ -25,7 +25,9 @@ from crowd.model.message import ConsumerId, Position, wait_for_consumer_header
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 DONE = WaitResult("delivered", 201, ((b"X-A", b"b"),), b"made")
-CREATED = ConsumerResponse(201, whole=(((b"X-A", b"b"), (b"Content-Length", b"4")), b"made"))
+CREATED = ConsumerResponse(
+    201, headers_and_body=(((b"X-A", b"b"), (b"Content-Length", b"4")), b"made")
+)
 
 
 FIRST, OTHER = ConsumerId(1), ConsumerId(2)
@@ -189,14 +191,14 @@ def delivered(answer, *, mark=1, more=b"", **definition):
 
 def test_waiter_gets_the_response_of_a_delivery():
     notified, node = delivered(lambda *_: CREATED)
-    assert notified == [wait_result_from_response("delivered", 201, *CREATED.whole)]
+    assert notified == [wait_result_from_response("delivered", 201, *CREATED.headers_and_body)]
     assert {(name, metadata.awaited) for name, _, metadata in node.attempts} == {
         ("c", True), ("other", False),
     }  # fmt: skip
 
 
 def test_waiter_gets_the_response_of_a_dead_letter():
-    refused = ConsumerResponse(422, whole=(((b"A", b"b"),), b"no"))
+    refused = ConsumerResponse(422, headers_and_body=(((b"A", b"b"),), b"no"))
     notified, _ = delivered(lambda *_: refused)
     assert [(ending.state, ending.status, ending.body) for ending in notified] == [
         ("dead", 422, b"no")
@@ -258,7 +260,7 @@ def test_stepping_down_reports_unknown():
 
 def test_i3_dead_letter_is_reported_only_after_commit():
     """After a failover, the next leader could contradict an uncommitted result."""
-    refused = ConsumerResponse(422, whole=(((b"A", b"b"),), b"no"))
+    refused = ConsumerResponse(422, headers_and_body=(((b"A", b"b"),), b"no"))
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: refused)
     node.dispatcher.start_delivering()
@@ -271,7 +273,7 @@ def test_i3_dead_letter_is_reported_only_after_commit():
     assert ask(node.dispatcher.awaited, now_s=cluster.clock.seconds(), who="b") == []
     cluster.commit()
     node.pass_s(0.1)
-    assert notified == [wait_result_from_response("dead", 422, *refused.whole)]
+    assert notified == [wait_result_from_response("dead", 422, *refused.headers_and_body)]
 
 
 def test_awaited_dead_letter_is_proposed_promptly():

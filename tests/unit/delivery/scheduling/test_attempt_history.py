@@ -16,11 +16,11 @@ from crowd.delivery.scheduling.outcome import ConsumerResponse
 
 
 def failed(at_s, status=500):
-    return make_attempt_record(ConsumerResponse(status), at_s, is_done=False)
+    return make_attempt_record(ConsumerResponse(status), at_s, is_delivered=False)
 
 
 def delivered(at_s):
-    return make_attempt_record(ConsumerResponse(200), at_s, is_done=True)
+    return make_attempt_record(ConsumerResponse(200), at_s, is_delivered=True)
 
 
 def test_attempts_are_listed_per_consumer_in_order():
@@ -55,9 +55,13 @@ def test_i7_attempts_are_bounded():
 
 
 def test_only_a_prefix_of_a_long_response_is_kept():
-    answer = ConsumerResponse(422, body_excerpt=b"x" * 1024, whole=((), b"y" * 100_000))
-    kept = make_attempt_record(answer, 1.0, is_done=False).result
-    assert (kept.whole, len(kept.body_excerpt), kept.status) == (None, EXCERPT_BYTES_MAX, 422)
+    answer = ConsumerResponse(422, body_excerpt=b"x" * 1024, headers_and_body=((), b"y" * 100_000))
+    kept = make_attempt_record(answer, 1.0, is_delivered=False).result
+    assert (kept.headers_and_body, len(kept.body_excerpt), kept.status) == (
+        None,
+        EXCERPT_BYTES_MAX,
+        422,
+    )
 
 
 def test_delivery_rate_reflects_only_recent_seconds():

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.scheduling.backoff import Backoff, MessageAgeClock
+from crowd.delivery.scheduling.backoff import Backoff, RetryAgeClock
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.definition import RetryPolicy
 
@@ -24,32 +24,41 @@ CHANCES = st.floats(0, 1, exclude_max=True)
 
 def test_default_ceiling_doubles_from_1s_up_to_5min():
     backoff = Backoff.from_definition(RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12))
-    assert [backoff.ceiling_s(n) for n in (1, 2, 3, 9, 10, 10**9)] == [1, 2, 4, 256, 300, 300]
+    assert [backoff.delay_before_jitter_s(n) for n in (1, 2, 3, 9, 10, 10**9)] == [
+        1,
+        2,
+        4,
+        256,
+        300,
+        300,
+    ]
 
 
 @given(BACKOFFS, st.integers(1, 10**9), CHANCES)
 def test_delay_is_between_zero_and_the_maximum(backoff, failures, chance):
-    assert 0 <= backoff.delay_s(failures, chance) <= backoff.max_s
+    assert 0 <= backoff.jittered_delay_s(failures, chance) <= backoff.max_s
 
 
 @given(BACKOFFS, st.integers(1, 1_000))
 def test_ceilings_never_shrink(backoff, failures):
-    assert backoff.ceiling_s(failures) <= backoff.ceiling_s(failures + 1) * (1 + 1e-9)
+    assert backoff.delay_before_jitter_s(failures) <= backoff.delay_before_jitter_s(
+        failures + 1
+    ) * (1 + 1e-9)
 
 
 @given(BACKOFFS, st.integers(1, 1_000), CHANCES, st.floats(0, 1))
 def test_jitter_reduces_delay_by_at_most_its_fraction(backoff, failures, chance, jitter):
     backoff = msgspec.structs.replace(backoff, jitter=jitter)
-    ceiling_s = backoff.ceiling_s(failures)
-    delay_s = backoff.delay_s(failures, chance)
-    assert (1 - jitter) * ceiling_s * (1 - 1e-9) <= delay_s <= ceiling_s
+    delay_before_jitter_s = backoff.delay_before_jitter_s(failures)
+    delay_s = backoff.jittered_delay_s(failures, chance)
+    assert (1 - jitter) * delay_before_jitter_s * (1 - 1e-9) <= delay_s <= delay_before_jitter_s
 
 
 def test_schedule_sets_the_delays_and_the_attempt_limit():
     """`schedule = ["5 s", "5 min"]` allows three attempts."""
     retry = RetryPolicy(1, 2.0, 2, 10**12, jitter=0.0, schedule_us=(5_000_000, 300_000_000))
     backoff = Backoff.from_definition(retry)
-    assert [backoff.delay_s(n, 0.3) for n in (1, 2)] == [5, 300]
+    assert [backoff.jittered_delay_s(n, 0.3) for n in (1, 2)] == [5, 300]
     assert [backoff.reached_retry_limit(n, 0.0) for n in (1, 2, 3)] == [None, None, "attempts"]
 
 
@@ -81,7 +90,7 @@ def test_retry_after_is_honoured_up_to_its_cap():
 
 @given(st.lists(st.tuples(st.floats(0, 100), st.sampled_from(["stand", "run", "later"]))))
 def test_age_clock_excludes_time_with_the_breaker_open(steps):
-    clock, now_s, counted_s, runs_from_s = MessageAgeClock(), 0.0, 0.0, math.inf
+    clock, now_s, counted_s, runs_from_s = RetryAgeClock(), 0.0, 0.0, math.inf
     for seconds, what in steps:
         counted_s += max(0.0, now_s + seconds - max(now_s, runs_from_s))
         now_s += seconds

@@ -8,7 +8,7 @@ from hypothesis.stateful import initialize, invariant, rule
 
 from crowd.delivery.scheduling.backoff import Backoff
 from crowd.delivery.scheduling.batch_scheduler import BatchScheduler
-from crowd.delivery.scheduling.order import Order
+from crowd.delivery.scheduling.order import OrderingRule
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, StatusOverrides
 from crowd.delivery.scheduling.pending_queue import WINDOW
 from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
@@ -70,7 +70,7 @@ def test_batch_is_sent_when_next_message_is_past_the_window():
     scheduler = make_scheduler(batch=BatchLimits("bulk", 4, 100, 0))
     scheduler.load_positions([*positions(1, 2), Position(WINDOW + 1)])
     assert gathered(scheduler) == [1, 2]
-    assert not scheduler.positions_to_load()
+    assert not scheduler.message_count_to_load()
     assert sent(scheduler) == [1, 2]
 
 
@@ -161,7 +161,7 @@ def test_item_status_in_answers_hold_is_the_breaker_reason():
     gathered(scheduler)
     sent(scheduler, 1.0)
     scheduler.complete_batch(Position(1), [ConsumerResponse(500), ConsumerResponse(401)], 1.0, 0.5)
-    assert scheduler.suspension(1.0)[0] == "answered 401"
+    assert scheduler.suspension_reason_and_end_s(1.0)[0] == "answered 401"
 
 
 def test_letters_are_sent_singly_between_batches():
@@ -226,7 +226,7 @@ class BatchMachine(PlanMachine):
             concurrency,
             breaker=BreakerDefinition(4, 0.9),
             overrides=StatusOverrides(retry=("422",), dead=("400",)),
-            order=Order("none" if keys is None else "path"),
+            order=OrderingRule("none" if keys is None else "path"),
             dead_letters_block=holds,
             batch=BatchLimits("bulk", count, 100, 1_000_000),
         )
@@ -240,7 +240,7 @@ class BatchMachine(PlanMachine):
         )
         if self.keys is not None and self.options.dead_letters_block:
             for position in sorted(self.letters):
-                self.scheduler.queue.block_key(position, self.key(position))
+                self.scheduler.queue.block_ordering_key(position, self.key(position))
 
     @rule()
     def start(self):
@@ -316,7 +316,7 @@ class BatchMachine(PlanMachine):
         places = [
             [retry.position for retry in scheduler.queue.retries],
             list(scheduler.queue.fresh),
-            [retry.position for retry in scheduler._unqueued_retries()],
+            [retry.position for retry in scheduler._retry_states_outside_queue()],
             *self.in_flight.values(),
             [p for batch, _ in self.log for a, b in batch for p in range(a, b + 1)],
             list(scheduler.uncommitted.delivered),
@@ -348,7 +348,7 @@ class BatchMachine(PlanMachine):
             self.apply()
             self.letters.clear()
             for position in sorted(self.scheduler.queue.blocking):
-                self.scheduler.queue.unblock_key(position)
+                self.scheduler.queue.unblock_ordering_key(position)
             self.take(20)
             if self.turn():
                 continue

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.scheduling.batcher import Batcher
+from crowd.delivery.scheduling.batch_scheduler import Batcher
 from crowd.model.definition import BatchLimits
 
 
@@ -22,18 +22,18 @@ def test_batch_is_ready_at_its_count_limit():
     assert full == [False, False, True]
     assert made.is_full
     assert not made.try_add(1, 7.0)
-    assert len(made) == 3
+    assert made.count == 3
 
 
 def test_batch_is_ready_when_its_first_message_has_lingered():
     """Later messages do not extend the deadline."""
     made = gathering()
-    assert made.due_s is None
+    assert made.linger_ends_s is None
     assert not made.is_ready(9.0)
     assert made.try_add(1, 7.0)
-    assert made.due_s == pytest.approx(7.05)
+    assert made.linger_ends_s == pytest.approx(7.05)
     assert made.try_add(1, 7.04)
-    assert made.due_s == pytest.approx(7.05)
+    assert made.linger_ends_s == pytest.approx(7.05)
     assert not made.is_ready(7.049)
     assert made.is_ready(7.051)
     assert not made.is_full

@@ -17,9 +17,9 @@ from crowd.model.definition import BreakerSettings
 USUAL = BreakerSettings()
 
 
-def fail(breaker, position, now_s=0.0, *, counts_repeats=False, at_once=False):
+def fail(breaker, position, now_s=0.0, *, counts_repeats=False, opens_at_once=False):
     return breaker.record_failure(
-        position, now_s, "so it is", counts_repeats=counts_repeats, at_once=at_once
+        position, now_s, "so it is", counts_repeats=counts_repeats, opens_at_once=opens_at_once
     )
 
 
@@ -74,13 +74,15 @@ def test_configured_failure_ratio_opens_breaker_despite_deliveries():
 
 def test_probe_interval_grows_with_the_outage_and_not_with_the_number_of_probes():
     breaker = CircuitBreaker(USUAL)
-    fail(breaker, 1, 100.0, at_once=True)
+    fail(breaker, 1, 100.0, opens_at_once=True)
     for outage_s, pause_s in [(1, 1), (1, 1), (2, 1), (10, 2.5), (10, 2.5), (100, 25), (900, 60)]:
         breaker.record_probe_failure(100.0 + outage_s, "still")
-        assert breaker.new_probe_s == breaker.probe_s == 100.0 + outage_s + pause_s
+        assert (
+            breaker.next_new_message_probe_s == breaker.next_probe_s == 100.0 + outage_s + pause_s
+        )
     assert breaker.record_delivery(1_100.0) is True
-    fail(breaker, 1, 2_000.0, at_once=True)
-    assert breaker.probe_s == 2_001.0, "the next outage starts with the shortest interval"
+    fail(breaker, 1, 2_000.0, opens_at_once=True)
+    assert breaker.next_probe_s == 2_001.0, "the next outage starts with the shortest interval"
 
 
 @pytest.mark.parametrize(
@@ -100,24 +102,27 @@ def test_second_probe_follows_if_the_oldest_message_may_be_at_fault(
     cause, asked_s, outage_s, second_in_s
 ):
     breaker = CircuitBreaker(USUAL)
-    breaker.record_failure(1, 0.0, "down", asked_s, at_once=True)
-    breaker.record_probe_failure(outage_s, "down", asked_s, cause=cause, has_other=True)
-    assert (breaker.new_probe_s - outage_s if breaker.is_second_probe else None) == second_in_s
-    breaker.record_probe_failure(outage_s, "down", asked_s, cause=cause, has_other=True)
+    breaker.record_failure(1, 0.0, "down", asked_s, opens_at_once=True)
+    breaker.record_probe_failure(outage_s, "down", asked_s, cause=cause, has_other_message=True)
+    assert (
+        breaker.next_new_message_probe_s - outage_s if breaker.is_second_probe else None
+    ) == second_in_s
+    breaker.record_probe_failure(outage_s, "down", asked_s, cause=cause, has_other_message=True)
     assert not breaker.is_second_probe
 
 
 def test_head_is_evicted_once_after_ten_rejections_and_five_minutes():
     breaker = CircuitBreaker(USUAL, is_totally_ordered=True)
     given_up = [
-        breaker.should_dead_letter_queue_head(now_s, rejected=True) for now_s in range(0, 3_000, 20)
+        breaker.should_dead_letter_blocking_message(now_s, is_rejected=True)
+        for now_s in range(0, 3_000, 20)
     ]
     assert given_up.index(True) * 20 == EVICT_HEAD_AFTER_S
     assert given_up.count(True) == 1
     breaker.record_delivery(3_000.0)
-    assert not breaker.should_dead_letter_queue_head(3_001.0, rejected=True)
+    assert not breaker.should_dead_letter_blocking_message(3_001.0, is_rejected=True)
     later = [
-        breaker.should_dead_letter_queue_head(3_400.0 + n, rejected=True)
+        breaker.should_dead_letter_blocking_message(3_400.0 + n, is_rejected=True)
         for n in range(EVICT_HEAD_REJECTIONS)
     ]
     assert later.count(True) == 1
@@ -127,7 +132,7 @@ def test_outage_never_evicts_the_head_message():
     """A connection failure or a proxy error resets the rejection count."""
     breaker = CircuitBreaker(USUAL, is_totally_ordered=True)
     for now_s in range(10_000):
-        assert not breaker.should_dead_letter_queue_head(now_s, rejected=now_s % 9 != 0)
+        assert not breaker.should_dead_letter_blocking_message(now_s, is_rejected=now_s % 9 != 0)
 
 
 @pytest.mark.parametrize("failures", [1, 3, 7])
@@ -143,7 +148,7 @@ def test_breaker_opens_only_after_consecutive_failures(failures, results):
             run = 0
         elif breaker.is_open:
             breaker.record_probe_failure(now_s, "still")
-            assert breaker.new_probe_s <= breaker.probe_s <= now_s + 60
+            assert breaker.next_new_message_probe_s <= breaker.next_probe_s <= now_s + 60
         else:
             run += 1
             assert fail(breaker, position, now_s) == (run >= failures)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from crowd.delivery.scheduling.order import Order
+from crowd.delivery.scheduling.order import OrderingRule
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
 from crowd.delivery.scheduling.scheduler import DeliveryScheduler
@@ -41,7 +41,7 @@ def disturb(scheduler, rng, now_s):
     elif event == 1:
         scheduler.suspend_until(now_s + 1, "takeover", now_s)
     elif event == 2 and queue.fresh:
-        scheduler.urgent.append(queue.fresh[-1])
+        scheduler.bypass_queue.append(queue.fresh[-1])
     elif event == 3 and queue.key_queues is None:
         scheduler.sync_dead_letters([queue.cursor + 1], now_s)
     elif event == 4:
@@ -49,7 +49,9 @@ def disturb(scheduler, rng, now_s):
     elif event == 5 and queue.key_queues is not None:
         queue.blocking_replay = lambda key: key == b"0"
     elif event == 6 and queue.key_queues is None:
-        scheduler.drop_skipped(SkippedPositions(queue.cursor))  # an open breaker without retries
+        scheduler.drop_skipped_messages(
+            SkippedPositions(queue.cursor)
+        )  # an open breaker without retries
     elif event == 7 and len(queue.fresh) > 1:
         queue.probe_skipped.append(queue.fresh.popleft())
 
@@ -57,7 +59,7 @@ def disturb(scheduler, rng, now_s):
 def run_scheduler(seed, method):
     """Return every attempt and the state after it, and the number of attempts by path."""
     rng, now_s, in_flight, trace = random.Random(seed), 0.0, [], []
-    order = Order.from_text("header:K" if seed % 5 == 0 else "none")
+    order = OrderingRule.from_text("header:K" if seed % 5 == 0 else "none")
     settings = make_scheduler(
         rng.choice([1, 4, 16]), order=order, adaptive=seed % 2 == 0,
         breaker=BreakerSettings(failures=rng.choice([1, 3, 10])),

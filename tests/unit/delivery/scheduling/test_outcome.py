@@ -17,15 +17,15 @@ from crowd.delivery.scheduling.outcome import (
     Outcome,
     StatusOverrides,
     dead_letter_error_text,
-    dead_letter_min_age_s,
     describe_result,
     is_failure_returned_to_client,
     is_overload,
-    is_response_from_application,
+    is_response_from_consumer_itself,
     is_throttling,
     may_be_content_error,
     outcome_of,
     parse_retry_after_s,
+    retry_duration_for_error_s,
 )
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import DETAIL_LENGTH_MAX
@@ -99,7 +99,9 @@ def test_manual_documents_handling_of_each_error_status(status):
     (row,) = exact or [row for row in rows if f"{status // 100}xx" in row[0]]
     answer = ConsumerResponse(status)
     kind, _ = failure_cause_and_advice(answer, "shop")
-    assert row[2] == TRIED[dead_letter_min_age_s(answer, StatusOverrides(), is_dead_letter=False)]
+    assert (
+        row[2] == TRIED[retry_duration_for_error_s(answer, StatusOverrides(), is_dead_letter=False)]
+    )
     assert row[4] == LOOK_AT[kind] + " |"
 
 
@@ -117,7 +119,9 @@ def test_only_2xx_counts_as_delivered(status, answers):
 
 def test_same_site_redirect_is_delivered_unless_configured_otherwise():
     """Post/Redirect/Get: the form was accepted, and the redirect names the result page."""
-    done = ConsumerResponse(303, redirect_target="http://shop.example/thanks", is_done=True)
+    done = ConsumerResponse(
+        303, redirect_target="http://shop.example/thanks", is_successful_redirect=True
+    )
     assert outcome_of(done) is Outcome.DELIVERED
     assert outcome_of(done, StatusOverrides(dead=("303",))) is Outcome.DEAD
     elsewhere = ConsumerResponse(302, redirect_target="http://login.example/")
@@ -169,8 +173,8 @@ def test_retry_duration_of_a_rejected_message_by_status(answer, answers, message
 
     The hour covers the gap of a deployment.
     """
-    assert dead_letter_min_age_s(answer, answers, is_dead_letter=False) == message_s
-    assert dead_letter_min_age_s(answer, answers, is_dead_letter=True) == letter_s
+    assert retry_duration_for_error_s(answer, answers, is_dead_letter=False) == message_s
+    assert retry_duration_for_error_s(answer, answers, is_dead_letter=True) == letter_s
 
 
 def test_only_non_retryable_responses_are_final_for_a_waiting_producer():
@@ -268,4 +272,4 @@ def test_only_429_and_503_with_retry_after_request_a_slowdown():
 )
 def test_which_responses_show_that_the_consumer_is_up(answer, there):
     """A proxy's 502, 503 or 504 does not show that the consumer is up."""
-    assert is_response_from_application(answer) is there
+    assert is_response_from_consumer_itself(answer) is there

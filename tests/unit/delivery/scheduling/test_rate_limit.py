@@ -6,13 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.scheduling.rate_limit import (
-    BURST_S,
-    ITERATION_S,
-    SHARE,
-    AttemptRateLimiter,
-    DeliveryTimeBudget,
-)
+from crowd.delivery.budgets import BURST_S, ITERATION_S, SHARE, ReactorTimeBudget
+from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
 
 
 @given(
@@ -20,12 +15,12 @@ from crowd.delivery.scheduling.rate_limit import (
 )
 def test_work_stays_within_its_share_plus_idle_time(steps):
     """The upper limit is delivery's share, plus unused time, one burst and one final slice."""
-    budget, now_s, worked_s, left_s = DeliveryTimeBudget(), 0.0, 0.0, 0.0
-    budget.allowance_s(0.0, 1.0)
+    budget, now_s, worked_s, left_s = ReactorTimeBudget(), 0.0, 0.0, 0.0
+    budget.available_s(0.0, 1.0)
     for pause_s, busy, wanted_s in steps:
         now_s += pause_s
         others_s = pause_s * busy
-        slice_s = budget.allowance_s(now_s, others_s)
+        slice_s = budget.available_s(now_s, others_s)
         if slice_s > 0:
             left_s += max(0.0, ITERATION_S - others_s)
             took_s = min(slice_s, wanted_s)
@@ -37,28 +32,28 @@ def test_work_stays_within_its_share_plus_idle_time(steps):
 
 @given(st.floats(0, 1), st.floats(0, 100))
 def test_exhausted_budget_recovers_after_the_advised_wait(spent_s, now_s):
-    budget = DeliveryTimeBudget()
-    budget.allowance_s(now_s, 1.0)
+    budget = ReactorTimeBudget()
+    budget.available_s(now_s, 1.0)
     budget.charge(spent_s)
     for _ in range(20):
-        now_s += budget.recheck_delay_s(now_s) + 1e-6
-    assert budget.allowance_s(now_s, 1.0) > 0
+        now_s += budget.refill_delay_s(now_s) + 1e-6
+    assert budget.available_s(now_s, 1.0) > 0
 
 
 def test_idle_time_of_a_reactor_iteration_is_not_charged():
-    budget = DeliveryTimeBudget()
-    budget.allowance_s(0.0, 1.0)
+    budget = ReactorTimeBudget()
+    budget.available_s(0.0, 1.0)
     budget.charge(3_600.0)
-    assert budget.allowance_s(0.0, 0.0001) == pytest.approx(ITERATION_S - 0.0001)
-    assert budget.allowance_s(0.0, ITERATION_S) <= 0
+    assert budget.available_s(0.0, 0.0001) == pytest.approx(ITERATION_S - 0.0001)
+    assert budget.available_s(0.0, ITERATION_S) <= 0
 
 
 def test_debt_is_bounded():
     """Work done while no producer waited must not stall delivery once one does."""
-    budget = DeliveryTimeBudget()
-    budget.allowance_s(0.0, 1.0)
+    budget = ReactorTimeBudget()
+    budget.available_s(0.0, 1.0)
     budget.charge(3_600.0)
-    assert budget.allowance_s(0.0101, 1.0) > 0
+    assert budget.available_s(0.0101, 1.0) > 0
 
 
 @given(
@@ -75,7 +70,7 @@ def test_no_window_has_more_attempts_than_the_rate_and_a_burst(per_s, burst, sta
             if rate.is_available(now_s):
                 rate.consume(now_s)
                 taken_s.append(now_s)
-        now_s = now_s + intervals / per_s if intervals > 1 else max(now_s, rate.due_s())
+        now_s = now_s + intervals / per_s if intervals > 1 else max(now_s, rate.next_allowed_s())
     clock_s = 1e-7  # float resolution at the timestamps used here
     for first, start in enumerate(taken_s):
         for count, end in enumerate(taken_s[first:], 1):
@@ -86,7 +81,7 @@ def test_no_window_has_more_attempts_than_the_rate_and_a_burst(per_s, burst, sta
 def test_waiting_until_due_achieves_the_full_rate(per_s, burst, start_s):
     rate, now_s = AttemptRateLimiter(per_s, burst, start_s), start_s
     for _ in range(100):
-        now_s = max(now_s, rate.due_s())
+        now_s = max(now_s, rate.next_allowed_s())
         assert rate.is_available(now_s)
         rate.consume(now_s)
     assert now_s - start_s <= 99 / per_s + 1e-6
@@ -103,7 +98,7 @@ def test_rate_limit_starts_with_one_token_and_accumulates_a_burst():
         return count
 
     assert burst(50.0) == 1
-    assert rate.due_s() == 50.005
+    assert rate.next_allowed_s() == 50.005
     assert burst(51.0) == 20
     assert burst(60.0) == 20
     assert burst(60.0025) == 0

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from crowd.delivery.scheduling.redirect import (
     ERROR_WORDS,
-    LEADS_TO_MAX,
     LOGIN_WORDS,
+    URL_LENGTH_MAX,
     classify_redirect,
 )
 from crowd.http.client.request import parse_destination
@@ -209,5 +209,5 @@ def test_redirect_of_a_batch_is_not_delivered():
 def test_any_location_yields_a_short_printable_url(locations, host, status):
     asked = Message(b"POST", b"/x", ((b"Host", host),), b"", 1, b"", b"http")
     leads_to, _ = classify_redirect(status, locations, API, b"/x", asked)
-    assert len(leads_to) <= LEADS_TO_MAX
+    assert len(leads_to) <= URL_LENGTH_MAX
     assert all("!" <= character <= "~" for character in leads_to)

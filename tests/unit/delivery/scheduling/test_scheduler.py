@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 
 from crowd.delivery.scheduling import pending_queue
 from crowd.delivery.scheduling.backoff import Backoff
-from crowd.delivery.scheduling.order import Order
+from crowd.delivery.scheduling.order import OrderingRule
 from crowd.delivery.scheduling.outcome import (
     REJECTIONS_MIN,
     AttemptFailure,
@@ -294,7 +294,7 @@ def test_unreadable_secret_opens_the_breaker_immediately():
     scheduler.complete_attempt(
         Position(1), AttemptFailure(FailureKind.UNSIGNED, "no file"), 0.0, 0.5
     )
-    assert scheduler.suspension(0.0)[0] == "unsigned: no file"
+    assert scheduler.suspension_reason_and_end_s(0.0)[0] == "unsigned: no file"
 
 
 def test_open_breaker_makes_no_dead_letters_however_long():
@@ -331,12 +331,15 @@ def test_retry_after_delays_probe_only_if_every_failure_had_it():
         scheduler.load_positions(positions(1, 10))
         started(scheduler)
         scheduler.complete_attempt(Position(1), first, 0.0, 0.0)
-        assert scheduler.suspension(0.0) == ("", None)
+        assert scheduler.suspension_reason_and_end_s(0.0) == ("", None)
         scheduler.complete_attempt(Position(2), ConsumerResponse(503, 30.0), 0.0, 0.0)
-        assert scheduler.suspension(0.0) == ("answered 503, Retry-After 30 s", due_s)
+        assert scheduler.suspension_reason_and_end_s(0.0) == (
+            "answered 503, Retry-After 30 s",
+            due_s,
+        )
         assert started(scheduler, due_s - 0.1) == []
         scheduler.complete_attempt(*started(scheduler, due_s), OK, due_s, 0.0)
-        assert scheduler.suspension(due_s) == ("", None)
+        assert scheduler.suspension_reason_and_end_s(due_s) == ("", None)
 
 
 # --- Dead-lettering ---
@@ -410,11 +413,11 @@ def test_uncommitted_dead_letters_are_limited():
     """I7: attempts stop while too many dead letters are waiting to be proposed."""
     scheduler = make_scheduler(1_000)
     for _ in range(40):
-        if scheduler.positions_to_load():
+        if scheduler.message_count_to_load():
             scheduler.load_positions(
                 positions(
                     scheduler.queue.cursor + 1,
-                    scheduler.queue.cursor + scheduler.positions_to_load(),
+                    scheduler.queue.cursor + scheduler.message_count_to_load(),
                 )
             )
         for position in started(scheduler):
@@ -423,7 +426,7 @@ def test_uncommitted_dead_letters_are_limited():
     scheduler.uncommitted.on_dead_letters_proposed(len(scheduler.uncommitted.dead), 0.0)
     scheduler.load_positions(
         positions(
-            scheduler.queue.cursor + 1, scheduler.queue.cursor + scheduler.positions_to_load()
+            scheduler.queue.cursor + 1, scheduler.queue.cursor + scheduler.message_count_to_load()
         )
     )
     assert started(scheduler) != []
@@ -489,13 +492,13 @@ def test_rejection_returned_to_the_producer_is_final():
     started(scheduler)
     assert (
         scheduler.complete_attempt(
-            Position(1), ConsumerResponse(404), 0.0, 0.5, client_notified=True
+            Position(1), ConsumerResponse(404), 0.0, 0.5, client_learns_outcome=True
         )
         is Outcome.DEAD
     )
     assert (
         scheduler.complete_attempt(
-            Position(2), ConsumerResponse(500), 0.0, 0.5, client_notified=True
+            Position(2), ConsumerResponse(500), 0.0, 0.5, client_learns_outcome=True
         )
         is Outcome.RETRY
     )
@@ -567,7 +570,7 @@ def test_letter_probes_as_soon_as_its_payload_is_available():
     scheduler.load_positions(positions(1, 1))
     started(scheduler)
     scheduler.complete_attempt(Position(1), DOWN, 0.0, 0.5)
-    scheduler.drop_skipped(SkippedPositions(Position(1)))
+    scheduler.drop_skipped_messages(SkippedPositions(Position(1)))
     scheduler.sync_dead_letters([3, 7, 9], 0.0)
     assert dead_letter_number(scheduler.next_attempt(1.0).position) == 3
     scheduler.postpone(dead_letter_position(3), 2.5)  # its payload has to be read
@@ -665,7 +668,7 @@ def test_new_leader_retries_an_overflow_message():
 
 
 def ordered(concurrency=4, by="path", **options):
-    return make_scheduler(concurrency, order=Order(by), **options)
+    return make_scheduler(concurrency, order=OrderingRule(by), **options)
 
 
 def test_order_all_delivers_one_message_at_a_time():
@@ -710,30 +713,30 @@ def test_on_dead_hold_blocks_key_until_letter_is_removed():
     scheduler.on_entries_applied(Position(1), lambda position: position == 1)
     assert started(scheduler) == []
     assert sorted(scheduler.queue.blocking) == [1]
-    scheduler.queue.unblock_key(Position(1))
+    scheduler.queue.unblock_ordering_key(Position(1))
     assert started(scheduler) == [2]
 
 
 def test_new_leader_blocks_keys_of_existing_dead_letters():
-    scheduler = make_scheduler(4, 10, order=Order("path"), dead_letters_block=True)
-    scheduler.queue.block_key(Position(4), b"a")
+    scheduler = make_scheduler(4, 10, order=OrderingRule("path"), dead_letters_block=True)
+    scheduler.queue.block_ordering_key(Position(4), b"a")
     scheduler.load_positions(positions(11, 12), [b"a", b"b"])
     assert started(scheduler) == [12]
-    scheduler.queue.unblock_key(Position(4))
+    scheduler.queue.unblock_ordering_key(Position(4))
     assert started(scheduler) == [11]
 
 
 def test_key_stays_blocked_until_its_last_letter_is_removed():
     """Letters created under `on_dead = "release"` can share a key."""
-    scheduler = make_scheduler(4, order=Order("path"), dead_letters_block=True)
+    scheduler = make_scheduler(4, order=OrderingRule("path"), dead_letters_block=True)
     for position in positions(1, 3):
-        scheduler.queue.block_key(position, b"one")
+        scheduler.queue.block_ordering_key(position, b"one")
     scheduler.load_positions(positions(4, 5), [b"one", b"other"])
     assert started(scheduler) == [5]
-    scheduler.queue.unblock_key(Position(1))
-    scheduler.queue.unblock_key(Position(3))
+    scheduler.queue.unblock_ordering_key(Position(1))
+    scheduler.queue.unblock_ordering_key(Position(3))
     assert started(scheduler) == []
-    scheduler.queue.unblock_key(Position(2))
+    scheduler.queue.unblock_ordering_key(Position(2))
     assert started(scheduler) == [3], "which is settled, and dropped when it is to be attempted"
     scheduler.cancel_attempt(Position(3))
     assert started(scheduler) == [4]
@@ -742,8 +745,8 @@ def test_key_stays_blocked_until_its_last_letter_is_removed():
 def test_i7_read_ahead_past_a_blocked_key_is_limited(monkeypatch):
     monkeypatch.setattr(pending_queue, "KEY_QUEUED_MAX", 2_000)
     scheduler = ordered()
-    while scheduler.positions_to_load():
-        count = scheduler.positions_to_load()
+    while scheduler.message_count_to_load():
+        count = scheduler.message_count_to_load()
         assert count <= READ_MAX
         scheduler.load_positions(
             positions(scheduler.queue.cursor + 1, scheduler.queue.cursor + count), [b"a"] * count
@@ -752,7 +755,7 @@ def test_i7_read_ahead_past_a_blocked_key_is_limited(monkeypatch):
             scheduler.complete_attempt(position, REFUSED, 0.0, 0.99)
     assert 2_000 - READ_MAX < scheduler.queue.cursor <= 2_000
     assert (
-        scheduler.suspension(0.0)[0]
+        scheduler.suspension_reason_and_end_s(0.0)[0]
         == "2,000 messages are waiting for earlier messages with the same ordering key"
     )
 
@@ -762,7 +765,8 @@ def test_100k_messages_behind_a_failing_key_do_not_block_other_keys():
     while scheduler.queue.cursor < 100_032:
         scheduler.load_positions(
             positions(
-                scheduler.queue.cursor + 1, scheduler.queue.cursor + scheduler.positions_to_load()
+                scheduler.queue.cursor + 1,
+                scheduler.queue.cursor + scheduler.message_count_to_load(),
             ),
             [b"a"] * READ_MAX,
         )
@@ -772,7 +776,7 @@ def test_100k_messages_behind_a_failing_key_do_not_block_other_keys():
         positions(scheduler.queue.cursor + 1, scheduler.queue.cursor + 1), [b"b"]
     )
     assert started(scheduler) == [100_033]
-    assert scheduler.suspension(0.0) == ("", None)
+    assert scheduler.suspension_reason_and_end_s(0.0) == ("", None)
 
 
 # --- Limits ---
@@ -781,8 +785,8 @@ def test_100k_messages_behind_a_failing_key_do_not_block_other_keys():
 def test_the_cursor_stays_within_the_window():
     scheduler = make_scheduler(1, 5)
     taken = 0
-    while scheduler.positions_to_load():
-        count = scheduler.positions_to_load()
+    while scheduler.message_count_to_load():
+        count = scheduler.message_count_to_load()
         assert count <= FRESH_MAX
         scheduler.load_positions(
             positions(scheduler.queue.cursor + 1, scheduler.queue.cursor + count)
@@ -799,10 +803,11 @@ def test_i7_full_window_uses_less_than_30_mb():
     """100,000 rejected messages cost the leader less than 30 MB."""
     tracemalloc.start()
     scheduler = make_scheduler(100, 0)
-    while scheduler.positions_to_load():
+    while scheduler.message_count_to_load():
         scheduler.load_positions(
             positions(
-                scheduler.queue.cursor + 1, scheduler.queue.cursor + scheduler.positions_to_load()
+                scheduler.queue.cursor + 1,
+                scheduler.queue.cursor + scheduler.message_count_to_load(),
             )
         )
         for batch in iter(lambda: started(scheduler), []):
@@ -815,7 +820,7 @@ def test_i7_full_window_uses_less_than_30_mb():
     tracemalloc.stop()
     assert WAITING_MAX <= scheduler.queue.retrying_count <= WAITING_MAX + FRESH_MAX
     assert held_bytes < 30_000_000
-    assert scheduler.suspension(0.0)[0] == "100,000 messages are awaiting a retry"
+    assert scheduler.suspension_reason_and_end_s(0.0)[0] == "100,000 messages are awaiting a retry"
 
 
 def test_positions_are_merged_into_ranges():
@@ -835,7 +840,8 @@ def test_straggler_is_parked_so_the_log_can_be_compacted(monkeypatch):
     while scheduler.queue.cursor < 10_001:
         scheduler.load_positions(
             positions(
-                scheduler.queue.cursor + 1, scheduler.queue.cursor + scheduler.positions_to_load()
+                scheduler.queue.cursor + 1,
+                scheduler.queue.cursor + scheduler.message_count_to_load(),
             )
         )
         for position in started(scheduler):
@@ -848,7 +854,7 @@ def test_straggler_is_parked_so_the_log_can_be_compacted(monkeypatch):
     scheduler.on_entries_applied(Position(4_000), lambda position: position == 1)
     scheduler.park_retries_blocking_compaction(1.0, 16)
     assert not scheduler.uncommitted.dead
-    assert scheduler.positions_to_load()
+    assert scheduler.message_count_to_load()
 
 
 def test_message_past_the_window_is_not_requested_repeatedly():
@@ -858,12 +864,12 @@ def test_message_past_the_window_is_not_requested_repeatedly():
     for position in started(scheduler):
         scheduler.complete_attempt(position, REFUSED if position == 1 else OK, 0.0, 0.99)
     assert scheduler.queue.cursor == 2
-    assert not scheduler.positions_to_load()
+    assert not scheduler.message_count_to_load()
     scheduler.park_retries_blocking_compaction(0.5, 16)
     assert [dead.position for dead in scheduler.uncommitted.dead] == [1]
     scheduler.uncommitted.on_dead_letters_proposed(1, 0.5)
     scheduler.on_entries_applied(Position(2), lambda position: position <= 2)
-    assert scheduler.positions_to_load()
+    assert scheduler.message_count_to_load()
 
 
 def test_message_that_cannot_be_parked_respects_retry_after():
@@ -899,10 +905,10 @@ def test_new_leader_resumes_attempt_counts_and_due_times():
     started(scheduler)
     scheduler.complete_attempt(Position(1), REFUSED, 5.0, 0.5)  # due at 55 s
     scheduler.complete_attempt(Position(2), OK, 5.0, 0.5)
-    client_notified = scheduler.export_state(6.0)
-    assert [retry.position for retry in client_notified.retries] == [1]
-    assert client_notified.aged_s == 6.0
-    successor = DeliveryScheduler(scheduler.settings, Position(0), None, 6.0, client_notified)
+    saved = scheduler.export_state(6.0)
+    assert [retry.position for retry in saved.retries] == [1]
+    assert saved.age_clock_s == 6.0
+    successor = DeliveryScheduler(scheduler.settings, Position(0), None, 6.0, saved)
     successor.load_positions(positions(1, 1) + positions(3, 5))
     assert started(successor, 6.0) == [3, 4, 5]
     assert successor.next_attempt(54.9) is None
@@ -941,9 +947,9 @@ def test_replicated_retry_state_is_limited_and_changes_only_on_failure():
         for position in started(scheduler):
             scheduler.complete_attempt(position, REFUSED if position % 2 else OK, 0.0, 0.99)
     assert scheduler.revision == 2_500
-    client_notified = scheduler.export_state(0.0)
-    assert [retry.position for retry in client_notified.retries] == positions(5_001, 9_000)[::2]
-    assert len(client_notified.retries) == SAVED_RETRIES_MAX
+    saved = scheduler.export_state(0.0)
+    assert [retry.position for retry in saved.retries] == positions(5_001, 9_000)[::2]
+    assert len(saved.retries) == SAVED_RETRIES_MAX
 
 
 class PlanMachine(RuleBasedStateMachine):
@@ -974,7 +980,7 @@ class PlanMachine(RuleBasedStateMachine):
             adaptive,
             BreakerDefinition(4, 0.9),
             StatusOverrides(retry=("422",), dead=("400",)),
-            Order("none" if keys is None else "path"),
+            OrderingRule("none" if keys is None else "path"),
             holds,
         )
         self.lead(None)
@@ -988,7 +994,7 @@ class PlanMachine(RuleBasedStateMachine):
         )
         if self.keys is not None and self.options.dead_letters_block:
             for position in sorted(self.letters):
-                self.scheduler.queue.block_key(position, self.key(position))
+                self.scheduler.queue.block_ordering_key(position, self.key(position))
 
     def key(self, position):
         return None if self.keys is None or position % 7 == 0 else b"%d" % (position % self.keys)
@@ -1005,7 +1011,7 @@ class PlanMachine(RuleBasedStateMachine):
 
     @rule(limit=st.integers(1, 20))
     def take(self, limit):
-        wanted = min(limit, self.scheduler.positions_to_load())
+        wanted = min(limit, self.scheduler.message_count_to_load())
         pending = [
             Position(p)
             for p in range(self.scheduler.queue.cursor + 1, self.accepted + 1)
@@ -1100,7 +1106,7 @@ class PlanMachine(RuleBasedStateMachine):
         self.settled.update(range(1, through + 1))
         self.ended.update(range(1, through + 1))
         self.scheduler.on_entries_applied(Position(self.watermark()), lambda p: p in self.settled)
-        self.scheduler.drop_skipped(
+        self.scheduler.drop_skipped_messages(
             SkippedPositions(Position(self.watermark()), frozenset(self.settled))
         )
 
@@ -1115,7 +1121,7 @@ class PlanMachine(RuleBasedStateMachine):
             self.scheduler.on_entries_applied(
                 Position(self.watermark()), lambda p: p in self.settled
             )
-            self.scheduler.drop_skipped(
+            self.scheduler.drop_skipped_messages(
                 SkippedPositions(Position(self.watermark()), frozenset(self.settled))
             )
 
@@ -1125,14 +1131,14 @@ class PlanMachine(RuleBasedStateMachine):
             self.letters.remove(data.draw(st.sampled_from(sorted(self.letters))))
         for position in sorted(self.scheduler.queue.blocking):
             if position not in self.letters:
-                self.scheduler.queue.unblock_key(position)
+                self.scheduler.queue.unblock_ordering_key(position)
 
-    @rule(client_notified=st.booleans())
-    def change_leader(self, client_notified):
+    @rule(saved=st.booleans())
+    def change_leader(self, saved):
         """Lose every uncommitted result; attempts in flight have unknown outcomes."""
         self.lost = set(self.ended - self.settled)
-        self.lead(self.scheduler.export_state(self.now_s) if client_notified else None)
-        if not client_notified:
+        self.lead(self.scheduler.export_state(self.now_s) if saved else None)
+        if not saved:
             self.counted.clear()
 
     @invariant()
@@ -1188,7 +1194,7 @@ class PlanMachine(RuleBasedStateMachine):
             self.apply()
             self.letters.clear()
             for position in sorted(self.scheduler.queue.blocking):
-                self.scheduler.queue.unblock_key(position)
+                self.scheduler.queue.unblock_ordering_key(position)
             self.take(20)
             due_s = self.scheduler.next_due_s()
             if due_s is None and self.watermark() == self.accepted:

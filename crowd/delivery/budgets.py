@@ -1,0 +1,91 @@
+"""Limits that all consumers share: memory for messages in flight, and time in the reactor."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+DEFAULT_LIMIT_BYTES: Final = 64 << 20
+
+SHARE: Final = 0.2
+"""Delivery's share of a saturated reactor while producers wait. With unmeasured overhead the total
+is at most 30%.
+"""
+
+BURST_S: Final = 0.002
+"""Bucket capacity: about twenty attempts, which delay a producer less than its fsync does."""
+
+ITERATION_S: Final = 0.002
+"""While producers wait, delivery may use the idle part of this interval regardless of its share. It
+equals a burst, so the worst-case delay is the same.
+"""
+
+
+class MemoryBudget:
+    """Limit on the bytes of all messages in flight to consumers (`limits.delivery_memory`).
+
+    Half of the limit is first come, first served. The other half is divided equally, so slow
+    consumers cannot take what a fast one needs. A consumer with nothing in flight can always start
+    a request.
+
+    Invariant: the bytes in flight are at most the limit plus one request per consumer.
+    """
+
+    def __init__(self) -> None:
+        self.limit_bytes = DEFAULT_LIMIT_BYTES
+        self.consumer_count = 1
+        self.used_bytes = 0
+        self._used_by: dict[object, int] = {}
+
+    def has_capacity_for(self, consumer: object) -> bool:
+        if 2 * self.used_bytes < self.limit_bytes:
+            return True
+        return 2 * self.consumer_count * self._used_by.get(consumer, 0) < self.limit_bytes
+
+    def reserve(self, consumer: object, size_bytes: int) -> None:
+        self.used_bytes += size_bytes
+        self._used_by[consumer] = self._used_by.get(consumer, 0) + size_bytes
+
+    def release(self, consumer: object, size_bytes: int) -> None:
+        self.used_bytes -= size_bytes
+        left = self._used_by.pop(consumer, 0) - size_bytes
+        if left:
+            self._used_by[consumer] = left
+
+
+class ReactorTimeBudget:
+    """Token bucket, in seconds of work, that keeps delivery from delaying incoming requests.
+
+    It applies only while producers wait for responses. Delivery may use the larger of a guaranteed
+    `SHARE` of the reactor's time and the idle time of the last reactor iteration.
+
+    Invariant: over any interval in which `available_s` is obeyed, the work done is at most `SHARE`
+    of the interval, plus its idle time, `BURST_S` and the excess of the last piece of work.
+    """
+
+    def __init__(self) -> None:
+        self._left_s = BURST_S
+        self._refilled_s = -math.inf
+
+    def _refill(self, now_s: float) -> None:
+        if now_s > self._refilled_s:
+            self._left_s = min(BURST_S, self._left_s + (now_s - self._refilled_s) * SHARE)
+            self._refilled_s = now_s
+
+    def charge(self, seconds: float) -> None:
+        """Deduct time spent on delivery. The debt is at most `BURST_S`.
+
+        Work is also charged while the budget does not apply. Without the cap, the first request
+        from a producer would then stop delivery for minutes instead of about 10 ms.
+        """
+        self._left_s = max(-BURST_S, self._left_s - seconds)
+
+    def available_s(self, now_s: float, other_work_s: float) -> float:
+        """Return how long delivery may run, given the reactor's other work since it last did."""
+        self._refill(now_s)
+        return max(self._left_s, ITERATION_S - other_work_s)
+
+    def refill_delay_s(self, now_s: float) -> float:
+        """Return the time until the bucket is half full, but at most `ITERATION_S`."""
+        self._refill(now_s)
+        return max(0.0, min(ITERATION_S, (BURST_S / 2 - self._left_s) / SHARE))

@@ -25,51 +25,35 @@ class BacklogSize(NamedTuple):
 def cluster_backlog(ledger: LedgerQueries) -> BacklogSize:
     """Count all pending messages. Takes about 1 ms per group of consumers with the same routes."""
     groups: dict[int, list[Consumer]] = {}
-    parts = []
-    for consumer in _consumers_without_replays(ledger):
-        if (
-            consumer.watermark < consumer.position_of_last_route_change
-        ):  # it may have messages of earlier routes
-            parts.append(_consumer_backlog(consumer))
+    backlogs = []
+    for consumer in ledger.consumers_without_replays():
+        if consumer.watermark < consumer.position_of_last_route_change:
+            # It may have messages of earlier routes.
+            backlogs.append(_summed_backlog([consumer]))
         elif consumer.backlog:
             groups.setdefault(consumer.route_mask, []).append(consumer)
-    for routes, group in groups.items():
-        total = _sum_backlog_sizes([_consumer_backlog(consumer) for consumer in group])
+    for route_mask, group in groups.items():
+        total = _summed_backlog(group)
         if len(group) > 1:
-            oldest = min(consumer.watermark for consumer in group)
-            shared = ledger.position_index.count_and_bytes(oldest + 1, ledger.last_position, routes)
-            total = _min_count_and_bytes(total, BacklogSize(*shared))
-        parts.append(total)
-    return _sum_backlogs_capped_at_log_size(ledger, parts)
+            first = min(consumer.watermark for consumer in group) + 1
+            shared = ledger.position_index.count_and_bytes(first, ledger.last_position, route_mask)
+            total = BacklogSize(*map(min, total, shared))
+        backlogs.append(total)
+    messages, size_bytes = sum(each[0] for each in backlogs), sum(each[1] for each in backlogs)
+    return _capped_at_log_size(ledger, BacklogSize(messages, size_bytes))
 
 
 def cluster_backlog_upper_bound(ledger: LedgerQueries) -> BacklogSize:
     """Overestimate `cluster_backlog` cheaply enough to run after every log entry."""
-    return _sum_backlogs_capped_at_log_size(
-        ledger, [_consumer_backlog(consumer) for consumer in _consumers_without_replays(ledger)]
-    )
+    return _capped_at_log_size(ledger, _summed_backlog(ledger.consumers_without_replays()))
 
 
-def _consumers_without_replays(ledger: LedgerQueries) -> list[Consumer]:
-    return [consumer for consumer in ledger.consumers.values() if consumer.replay_of is None]
-
-
-def _sum_backlogs_capped_at_log_size(
-    ledger: LedgerQueries, parts: Sequence[BacklogSize]
-) -> BacklogSize:
-    log = BacklogSize(ledger.backlog_messages, ledger.backlog_bytes)
-    return _min_count_and_bytes(log, _sum_backlog_sizes(parts)) if ledger.consumers else log
-
-
-def _consumer_backlog(consumer: Consumer) -> BacklogSize:
-    return BacklogSize(consumer.backlog, consumer.backlog_bytes)
-
-
-def _sum_backlog_sizes(parts: Sequence[BacklogSize]) -> BacklogSize:
-    return BacklogSize(sum(part.messages for part in parts), sum(part.size_bytes for part in parts))
-
-
-def _min_count_and_bytes(first: BacklogSize, second: BacklogSize) -> BacklogSize:
+def _summed_backlog(consumers: Sequence[Consumer]) -> BacklogSize:
     return BacklogSize(
-        min(first.messages, second.messages), min(first.size_bytes, second.size_bytes)
+        sum(each.backlog for each in consumers), sum(each.backlog_bytes for each in consumers)
     )
+
+
+def _capped_at_log_size(ledger: LedgerQueries, backlog: BacklogSize) -> BacklogSize:
+    log = BacklogSize(ledger.backlog_messages, ledger.backlog_bytes)
+    return BacklogSize(*map(min, log, backlog)) if ledger.consumers else log

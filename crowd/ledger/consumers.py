@@ -14,15 +14,14 @@ dead-lettered, filtered or skipped. Invariants:
 
 from __future__ import annotations
 
-from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from itertools import islice, pairwise
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from crowd.config import options
-from crowd.ledger.filtered import FilteredMessages
 from crowd.ledger.ranges import RangeSet
-from crowd.ledger.snapshot_header import decode_ranges, require_consistent_snapshot
+from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.definition import definition_as_cbor_values
 from crowd.model.message import Position, SkippedPositions
 from crowd.model.struct import INTEGER_MAX
@@ -42,18 +41,62 @@ SCAN_POSITIONS_MAX: Final = 16_384
 """Positions scanned past the first pending one per call: four index chunks, or about 1 ms."""
 
 
+FILTERED_RANGES_MAX: Final = 4_096
+"""Maximum ranges of filtered positions: 64 KiB per consumer in each checkpoint and digest."""
+
+
+class FilteredOutMessages:
+    """The number of messages that a consumer's filter excluded, and the most recent positions.
+
+    Invariant: every filtered position above `horizon` is in the set. A settled message at or below
+    the horizon may have been filtered, so it is never reported as delivered.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.horizon = 0
+        self._positions = RangeSet()
+
+    def __contains__(self, position: int) -> bool:
+        return position in self._positions
+
+    def add_range(self, first: int, last: int) -> None:
+        """Record messages `first` to `last` as filtered out; when full, forget the oldest eighth."""
+        if last > self.horizon:
+            self._positions.add(max(first, self.horizon + 1), last)
+        if len(self._positions) > FILTERED_RANGES_MAX:
+            _, self.horizon = next(islice(self._positions, FILTERED_RANGES_MAX // 8, None))
+            self._positions.discard_through(self.horizon)
+
+    def snapshot_state(self) -> SnapshotFields:
+        """Return the count and positions of filtered messages for a snapshot; empty if none."""
+        return [[self.count, self.horizon, self._positions.to_bytes()]] if self.count else []
+
+    def restore(self, count: int, horizon: int, ranges: bytes, last_position: int) -> None:
+        self.count, self.horizon = count, horizon
+        self._positions = decode_ranges(ranges, "filtered positions")
+        require_consistent_snapshot(
+            self.horizon <= last_position,
+            len(self._positions) <= FILTERED_RANGES_MAX,
+            not self._positions.overlaps(0, self.horizon),
+            not self._positions.values_after(last_position, 1),
+            part="filtered positions",
+        )
+
+
 class _Subscription(msgspec.Struct, frozen=True, gc=False):
     """The routes, as a bit mask by route id, that a consumer receives above position ``after``."""
 
     after: int
-    routes: int
+    route_mask: int
 
 
 class Consumer:
     """Replicated delivery progress of one consumer. Only the ledger may modify it.
 
-    It receives the messages above ``from_position``. ``settled_count`` counts those that it is done
-    with, including the skipped and the filtered ones.
+    The consumer receives the messages with sequence numbers above ``from_position``. None up to
+    ``watermark`` is pending. ``settled`` holds the later ones that are delivered, dead-lettered,
+    filtered out or skipped, and ``settled_count`` counts all such messages.
     """
 
     def __init__(
@@ -61,7 +104,7 @@ class Consumer:
         consumer: ConsumerId,
         definition: ConsumerDefinition,
         from_position: Position,
-        routes: int,
+        route_mask: int,
         position_index: PositionIndex,
     ) -> None:
         self.id = consumer
@@ -76,7 +119,7 @@ class Consumer:
         self.total_count = 0
         self.settled_count = 0
         self.skipped = 0
-        self.filtered = FilteredMessages()
+        self.filtered = FilteredOutMessages()
         self.backlog_bytes = 0
         """Size of the pending messages. It is an estimate while a batch is partly delivered."""
         self.settled_bytes = 0
@@ -85,13 +128,13 @@ class Consumer:
         self._skipped_positions: SkippedPositions | None = SkippedPositions()
         self.change_count = 0
         """Counter of applied changes that may affect delivery. Not replicated."""
-        self._subscriptions = [_Subscription(from_position, routes)]
+        self._subscriptions = [_Subscription(from_position, route_mask)]
         # Cache, not replicated: this range has no pending message. It stays valid because new
         # messages get higher positions and no command makes an old position pending.
         self._scanned_range = (0, 0)
 
     def initialize_backlog_counts(self) -> None:
-        self.total_count, self.backlog_bytes = self._subscribed_count_and_bytes(
+        self.total_count, self.backlog_bytes = self._own_message_count_and_bytes(
             self.from_position + 1, self._index.last
         )
         self._advance_watermark()
@@ -113,11 +156,11 @@ class Consumer:
 
     @property
     def route_mask(self) -> int:
-        return self._subscriptions[-1].routes
+        return self._subscriptions[-1].route_mask
 
-    def subscribe(self, routes: int, after: Position) -> None:
-        """Receive the routes in the bit mask `routes` for messages after position `after`."""
-        if routes == self.route_mask:
+    def subscribe(self, route_mask: int, after: Position) -> None:
+        """Receive the routes in the bit mask `route_mask` for messages after position `after`."""
+        if route_mask == self.route_mask:
             return
         ends = [following.after for following in self._subscriptions[1:]] + [after]
         # Drop subscriptions that are empty or end at or below the watermark.
@@ -126,7 +169,7 @@ class Consumer:
             for subscription, end in zip(self._subscriptions, ends, strict=True)
             if end > max(subscription.after, self.watermark)
         ]
-        self._subscriptions.append(_Subscription(after, routes))
+        self._subscriptions.append(_Subscription(after, route_mask))
 
     @property
     def position_of_last_route_change(self) -> Position:
@@ -135,8 +178,8 @@ class Consumer:
         return Position(last if last > self.from_position else 0)
 
     @property
-    def oldest_known_subscription_position(self) -> Position:
-        """Message position after which the consumer's history of subscribed routes is known."""
+    def routes_known_after_position(self) -> Position:
+        """Message position after which it is still known which routes the consumer received."""
         return Position(self._subscriptions[0].after)
 
     @property
@@ -145,11 +188,10 @@ class Consumer:
 
     @property
     def skipped_positions(self) -> SkippedPositions:
-        """The messages that need no more delivery attempts, as of the last skip or erasure.
+        """The messages that needed no more delivery attempts as of the last skip or erasure.
 
-        The dispatcher compares this copy of the settled positions by identity and cancels the
-        messages in it. It is built on demand, so applying an entry never copies anything, and its
-        size does not grow with past erasures.
+        The dispatcher cancels their attempts whenever this is a new object. It is built on demand,
+        so applying an entry never copies anything, and its size does not grow with past erasures.
         """
         if self._skipped_positions is None:
             self._skipped_positions = SkippedPositions(self.watermark, self.settled.copy())
@@ -165,49 +207,47 @@ class Consumer:
         return len(self.settled)
 
     def add_batch_to_backlog(
-        self, totals: Iterable[tuple[RouteId, int, int]], before: Position
+        self,
+        count_and_bytes_by_route: Iterable[tuple[RouteId, int, int]],
+        previous_position: Position,
     ) -> None:
-        """Add the batch accepted after position `before` to the backlog.
+        """Add the batch of messages that follows `previous_position` to the backlog.
 
-        `totals` is (route, messages, bytes) for each route in the batch. A batch without a
-        subscribed route returns early, because there may be hundreds of consumers.
+        A batch without a subscribed route returns early, because there may be hundreds of
+        consumers.
         """
-        routes, count = self._subscriptions[-1].routes, 0
+        route_mask, count = self._subscriptions[-1].route_mask, 0
         is_skipped = self._skips_when_full and self.is_backlog_full
-        for route, messages, size in totals:
-            if routes >> route & 1:
+        for route, messages, size in count_and_bytes_by_route:
+            if route_mask >> route & 1:
                 count += messages
                 self.backlog_bytes += size
         if not (count or is_skipped):
-            if self.watermark == before:  # the backlog is empty
+            if self.watermark == previous_position:  # the backlog is empty
                 self.watermark = self._index.last
             return
         self.total_count += count
         self.change_count += 1
-        if self.watermark == before:
+        if self.watermark == previous_position:
             self._advance_watermark()
         if is_skipped:
-            self.skip_range(Position(before + 1), self._index.last)
+            self.skip_range(Position(previous_position + 1), self._index.last)
 
     def skip_through(self, through: Position) -> None:
         """Skip all existing messages up to position `through`, at an operator's request."""
         self._skipped_positions = None
         self.skip_range(Position(1), through)
 
-    def skip_ranges(self, ranges: Iterable[tuple[int, int]]) -> None:
-        """Skip the messages in these inclusive ranges, wherever they are in the backlog.
+    def skip_ranges(self, position_ranges: Iterable[tuple[int, int]]) -> None:
+        """Drop the pending messages in these inclusive ranges, and count them as skipped.
 
-        The cost depends on `ranges` only, not on earlier erasures. A range that is already settled
-        costs one binary search.
+        The cost depends only on the given ranges. One that was dropped before costs a binary
+        search.
         """
-        unsettled: list[tuple[Position, Position]] = []
-        for first, last in ranges:
-            if last <= self.watermark or (self.settled.end_of_containing_range(first) or 0) >= last:
-                continue
-            is_adjacent = bool(unsettled) and unsettled[-1][1] + 1 == first
-            unsettled.append(
-                (unsettled.pop()[0] if is_adjacent else Position(first), Position(last))
-            )
+        unsettled = RangeSet()
+        for first, last in position_ranges:
+            if last > max(self.watermark, self.settled.end_of_containing_range(first) or 0):
+                unsettled.add(first, last)
         if unsettled:
             before = self.settled_count
             self.settle(unsettled)
@@ -221,45 +261,47 @@ class Consumer:
         self.settle([(first, last)])
         self.skipped += self.settled_count - before
 
-    def mark_ranges_filtered(self, ranges: Sequence[tuple[Position, Position]]) -> None:
+    def settle_as_filtered_out(self, ranges: Sequence[tuple[Position, Position]]) -> None:
         """Remove the inclusive position `ranges` from the backlog as excluded by the filter."""
         for start, end in ranges:
             first, last = max(start, self.watermark + 1), min(end, self._index.last)
             for a, b in self.settled.gaps(first, last) if first <= last else ():
-                count, _ = self._subscribed_count_and_bytes(a, b)
+                count, _ = self._own_message_count_and_bytes(a, b)
                 if count:
                     self.filtered.count += count
                     self.filtered.add_range(a, b)
         self.settle(ranges)
 
-    def settle(self, ranges: Iterable[tuple[Position, Position]]) -> None:
-        """Remove the messages in the inclusive position `ranges` from the backlog.
+    def settle(self, position_ranges: Iterable[tuple[int, int]]) -> None:
+        """Remove the messages in the inclusive position `position_ranges` from the backlog.
 
         Positions that do not exist yet are ignored, since they cannot have been delivered.
         """
         self.change_count += 1
-        for start, end in ranges:
+        for start, end in position_ranges:
             first, last = max(start, self.watermark + 1), min(end, self._index.last)
             if first > last:
                 continue
             for a, b in self.settled.gaps(first, last):
-                messages, size = self._subscribed_count_and_bytes(a, b)
+                messages, size = self._own_message_count_and_bytes(a, b)
                 self.settled_count += messages
                 self.backlog_bytes -= size
                 self.settled_bytes += size
-            self.settled.add(self._extend_back_to_last_pending(first), last)
+            self.settled.add(self._position_after_previous_pending(first), last)
         self._advance_watermark()
 
-    def _extend_back_to_last_pending(self, first: int) -> int:
-        """Return the lowest position from which no message before `first` is still pending."""
-        below = max(self.watermark, self.settled.previous_range_end(first - 1) or 0)
-        if first - 1 in self.settled:  # fast path for the usual case
-            return first
-        for subscription, until in reversed(self._subscriptions_in_range(below + 1, first - 1)):
-            if subscription.routes == ALL_ROUTES:
+    def _position_after_previous_pending(self, position: int) -> int:
+        """Return the position after the last pending message that precedes `position`."""
+        if position - 1 in self.settled:  # fast path for the usual case
+            return position
+        below = max(self.watermark, self.settled.previous_range_end(position - 1) or 0)
+        for subscription, until in reversed(
+            self._subscriptions_with_end_positions(below + 1, position - 1)
+        ):
+            if subscription.route_mask == ALL_ROUTES:
                 return until + 1
             found = self._index.last_position_on_routes(
-                max(below, subscription.after) + 1, until, subscription.routes
+                max(below, subscription.after) + 1, until, subscription.route_mask
             )
             if found is not None:
                 return found + 1
@@ -270,7 +312,7 @@ class Consumer:
         while True:
             end = self.settled.end_of_containing_range(watermark + 1)
             start = (watermark if end is None else end) + 1
-            following = next(self._subscribed_position_ranges(start, self._index.last), None)
+            following = next(self._own_position_ranges(start, self._index.last), None)
             reached = self._index.last if following is None else following[0] - 1
             if reached == watermark:
                 break
@@ -292,7 +334,7 @@ class Consumer:
         found: list[Position] = []
         until = self._index.last
         for gap_first, gap_last in self.settled.gaps(start, self._index.last):
-            for a, b in self._subscribed_position_ranges(gap_first, gap_last):
+            for a, b in self._own_position_ranges(gap_first, gap_last):
                 if not found:
                     until = Position(min(self._index.last, a + SCAN_POSITIONS_MAX))
                 stop = min(b, until, a + limit - len(found) - 1)
@@ -308,7 +350,7 @@ class Consumer:
         return (
             position <= self.watermark
             or position in self.settled
-            or not self._was_subscribed_at_position(position)
+            or not self._is_own_position(position)
         )
 
     def select_settled_positions(self, positions: Collection[Position]) -> list[Position]:
@@ -316,31 +358,33 @@ class Consumer:
         first, last = min(positions), max(positions)
         if first > self.watermark and not self.settled.overlaps(first, last):
             return []  # the usual case
-        return [position for position in positions if self.is_in_settled_range(position)]
+        return [position for position in positions if self.is_marked_settled(position)]
 
     def is_recipient_of(self, position: Position) -> bool:
-        """Return whether the message at `position`, settled or not, belongs to this consumer.
+        """Return whether the message at `position`, delivered or not, is for this consumer.
 
-        Past subscriptions are only kept above the watermark. For older positions the current routes
-        are used.
+        Earlier route lists are forgotten once their messages are no longer pending. For those
+        messages the current routes are used.
         """
         if not self.from_position < position <= self._index.last:
             return False
         if position > self._subscriptions[0].after:
-            return self._was_subscribed_at_position(position)
+            return self._is_own_position(position)
         return bool(self.route_mask >> self._index.locate(position).route & 1)
 
-    def _was_subscribed_at_position(self, position: Position) -> bool:
+    def _is_own_position(self, position: Position) -> bool:
         current = self._subscriptions[-1]
-        if current.routes == ALL_ROUTES and position > current.after:
+        if current.route_mask == ALL_ROUTES and position > current.after:
             return position <= self._index.last
-        return next(self._subscribed_position_ranges(position, position), None) is not None
+        return next(self._own_position_ranges(position, position), None) is not None
 
-    def is_in_settled_range(self, position: Position) -> bool:
+    def is_marked_settled(self, position: Position) -> bool:
         return position <= self.watermark or position in self.settled
 
-    def _subscriptions_in_range(self, first: int, last: int) -> list[tuple[_Subscription, int]]:
-        """Return the subscriptions that overlap a position range, each with its last position."""
+    def _subscriptions_with_end_positions(
+        self, first: int, last: int
+    ) -> list[tuple[_Subscription, int]]:
+        """Return each set of routes in force for messages `first` to `last`, and where it ends."""
         if first > last:
             return []
         if len(self._subscriptions) == 1:
@@ -352,34 +396,36 @@ class Consumer:
             if subscription.after < last and end >= first
         ]
 
-    def _subscribed_position_ranges(self, first: int, last: int) -> Iterator[tuple[int, int]]:
-        """Yield ascending (first, last) ranges of this consumer's messages, settled or not."""
-        for subscription, end in self._subscriptions_in_range(first, last):
+    def _own_position_ranges(self, first: int, last: int) -> Iterator[tuple[int, int]]:
+        """Yield ascending (first, last) ranges of this consumer's messages, delivered or not."""
+        for subscription, end in self._subscriptions_with_end_positions(first, last):
             start = max(first, subscription.after + 1)
-            if subscription.routes == ALL_ROUTES:
+            if subscription.route_mask == ALL_ROUTES:
                 if start <= min(end, self._index.last):
                     yield start, min(end, self._index.last)
-            elif subscription.routes:
-                yield from self._index.position_ranges_on_routes(start, end, subscription.routes)
+            elif subscription.route_mask:
+                yield from self._index.position_ranges_on_routes(
+                    start, end, subscription.route_mask
+                )
 
-    def _subscribed_count_and_bytes(self, first: int, last: int) -> tuple[int, int]:
+    def _own_message_count_and_bytes(self, first: int, last: int) -> tuple[int, int]:
         """Return the number and total bytes of this consumer's messages from `first` to `last`.
 
-        The range must exist and lie above the watermark, so that none of it has been compacted.
+        The range must exist and not precede the oldest pending message, or it may be compacted.
         """
         count = size = 0
-        for subscription, end in self._subscriptions_in_range(first, last):
+        for subscription, end in self._subscriptions_with_end_positions(first, last):
             start = max(first, subscription.after + 1)
-            if subscription.routes == ALL_ROUTES:
+            if subscription.route_mask == ALL_ROUTES:
                 count += end - start + 1
                 size += self._index.cumulative_bytes(end) - self._index.cumulative_bytes(start - 1)
-            elif subscription.routes:
-                more, more_bytes = self._index.count_and_bytes(start, end, subscription.routes)
+            elif subscription.route_mask:
+                more, more_bytes = self._index.count_and_bytes(start, end, subscription.route_mask)
                 count += more
                 size += more_bytes
         return count, size
 
-    def snapshot_state(self) -> list[Any]:
+    def snapshot_state(self) -> SnapshotFields:
         return [
             self.id,
             definition_as_cbor_values(self.definition),
@@ -391,38 +437,41 @@ class Consumer:
             self.settled_count,
             self.skipped,
             self.backlog_bytes,
-            [[each.after, f"{each.routes:x}"] for each in self._subscriptions],
+            [[each.after, f"{each.route_mask:x}"] for each in self._subscriptions],
             *self.filtered.snapshot_state(),
         ]
 
-    def restore(self, part: ConsumerSnapshot, header: SnapshotHeader) -> None:
+    def restore(self, snapshot: ConsumerSnapshot, header: SnapshotHeader) -> None:
         self.is_restored = True
-        self.watermark, self.paused = part.watermark, part.paused
-        self.total_count, self.settled_count = part.total_count, part.settled_count
-        self.skipped, self.backlog_bytes = part.skipped, part.backlog_bytes
+        self.watermark, self.paused = snapshot.watermark, snapshot.paused
+        self.total_count, self.settled_count = snapshot.total_count, snapshot.settled_count
+        self.skipped, self.backlog_bytes = snapshot.skipped, snapshot.backlog_bytes
         self._subscriptions = [
-            _Subscription(after, int(routes, 16)) for after, routes in part.subscriptions
+            _Subscription(after, int(routes, 16)) for after, routes in snapshot.subscriptions
         ]
-        self.settled = decode_ranges(part.settled, "settled positions")
+        self.settled = decode_ranges(snapshot.settled, "settled positions")
         settled = list(self.settled)
         last_position = header.accepted.last_position
-        if part.filtered is not None:
-            self.filtered.restore(part.filtered, last_position)
+        if snapshot.filtered is not None:
+            self.filtered.restore(*snapshot.filtered, last_position)
         require_consistent_snapshot(
-            part.from_position <= part.watermark <= last_position,
-            header.position_index.first <= part.watermark + 1
+            snapshot.from_position <= snapshot.watermark <= last_position,
+            header.position_index.first <= snapshot.watermark + 1
             or header.released.relocation is not None,
-            not settled or part.watermark + 1 < settled[0][0] <= settled[-1][1] <= last_position,
-            part.skipped + self.filtered.count <= part.settled_count <= part.total_count,
-            part.total_count <= last_position - part.from_position,
-            part.backlog_bytes <= header.accepted.bytes_total,
-            part.backlog_bytes == 0 or part.settled_count < part.total_count,
-            self._subscriptions[0].after <= part.watermark,
+            not settled
+            or snapshot.watermark + 1 < settled[0][0] <= settled[-1][1] <= last_position,
+            snapshot.skipped + self.filtered.count
+            <= snapshot.settled_count
+            <= snapshot.total_count,
+            snapshot.total_count <= last_position - snapshot.from_position,
+            snapshot.backlog_bytes <= header.accepted.bytes_total,
+            snapshot.backlog_bytes == 0 or snapshot.settled_count < snapshot.total_count,
+            self._subscriptions[0].after <= snapshot.watermark,
             self._subscriptions[-1].after <= last_position,
             all(a.after < b.after for a, b in pairwise(self._subscriptions)),
             all(
-                subscription.routes >> (header.last_route_id + 1) in {0, ALL_ROUTES}
+                subscription.route_mask >> (header.last_route_id + 1) in {0, ALL_ROUTES}
                 for subscription in self._subscriptions
             ),
-            what="consumer",
+            part="consumer",
         )

@@ -1,11 +1,11 @@
 """Storage of dead-letter metadata in pre-encoded snapshot sections.
 
-Records are packed into leaves of up to `LEAF_MAX`, so snapshots and digests never re-encode
-unchanged records. The leaves form a one-level B-tree (Bayer and McCreight, 1972).
+Records are packed into blocks, so snapshots and digests never re-encode unchanged records. The
+blocks are the leaves of a one-level B-tree (Bayer and McCreight, 1972).
 
-Invariant: records ascend by number. Each leaf has 1 to `LEAF_MAX` records, and adjacent leaves have
-more than `MERGED_MAX` together. So there are few leaves, and their layout depends only on the
-sequence of additions and removals.
+Invariant: records ascend by number. Each block has 1 to `BLOCK_RECORDS_MAX` records, and adjacent
+blocks have more than `MERGED_MAX` together. So there are few blocks, and their layout depends only
+on the sequence of additions and removals.
 """
 
 from __future__ import annotations
@@ -15,25 +15,23 @@ from array import array
 from bisect import bisect_left, bisect_right
 from itertools import accumulate, groupby, pairwise
 from operator import sub
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
-from crowd.ledger.snapshot_header import require_consistent_snapshot
-from crowd.model.codec import pack, unpack
-from crowd.model.command import DETAIL_LENGTH_MAX
-from crowd.model.errors import MalformedError
-from crowd.model.message import ConsumerId, Position
-from crowd.model.struct import INTEGER_MAX, Amount, Bytes32, CborStruct, Counted
+from crowd.ledger.snapshot_header import decode_snapshot_fields, require_consistent_snapshot
+from crowd.model.codec import cbor_array_header, pack, unpack
+from crowd.model.command import DETAIL_LENGTH_MAX, DeadLetterReason, ValidConsumerId, ValidPosition
+from crowd.model.struct import Amount, Bytes32, CborStruct, Counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-LEAF_MAX: Final = 64
-"""Maximum records per leaf: about 15 KB, rebuilt in microseconds when a record is removed."""
+BLOCK_RECORDS_MAX: Final = 64
+"""Maximum records per block: about 15 KB, rebuilt in microseconds when a record is removed."""
 
-MERGED_MAX: Final = LEAF_MAX // 2
+MERGED_MAX: Final = BLOCK_RECORDS_MAX // 2
 
 RECORDS_MAX: Final = 200_000
 """Maximum dead letters in a cluster: about 100 MB of memory, at under 500 bytes each including the
@@ -46,9 +44,6 @@ RECORDS_BYTES_MAX: Final = 96 << 20
 _FIXED_BYTES: Final = 136
 """Maximum record size without error text: eight 9-byte integers, hash, reason, CBOR overhead."""
 
-_ConsumerId = Annotated[ConsumerId, Meta(ge=1, le=INTEGER_MAX)]
-_Position = Annotated[Position, Meta(ge=1, le=INTEGER_MAX)]
-
 
 class DeadLetterRecord(CborStruct, frozen=True):
     """A dead letter's immutable metadata, without the message bytes.
@@ -57,9 +52,9 @@ class DeadLetterRecord(CborStruct, frozen=True):
     """
 
     number: Counted
-    consumer: _ConsumerId
-    position: _Position
-    reason: Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
+    consumer: ValidConsumerId
+    position: ValidPosition
+    reason: DeadLetterReason
     status: Annotated[int, Meta(ge=0, le=999)]
     detail: Annotated[str, Meta(max_length=DETAIL_LENGTH_MAX)]
     attempts: Amount
@@ -75,13 +70,13 @@ class _RecordBlock:
 
     __slots__ = ("ends", "numbers", "section", "sha256")
 
-    def __init__(self, numbers: Iterable[int], sizes: Iterable[int], body: bytes) -> None:
-        """`sizes` are the records' encoded sizes, and `body` their concatenated encodings."""
+    def __init__(
+        self, numbers: Iterable[int], record_sizes: Iterable[int], encoded_records: bytes
+    ) -> None:
         self.numbers = array("Q", numbers)
-        count = len(self.numbers)
-        header = bytes((0x80 | count,)) if count < 24 else bytes((0x98, count))  # RFC 8949, 3.1
-        self.ends = array("I", accumulate(sizes, initial=len(header)))
-        self.section = header + body
+        header = cbor_array_header(len(self.numbers))
+        self.ends = array("I", accumulate(record_sizes, initial=len(header)))
+        self.section = header + encoded_records
         self.sha256 = hashlib.sha256(self.section).digest()
 
     @property
@@ -91,12 +86,12 @@ class _RecordBlock:
     def record_sizes(self) -> list[int]:
         return list(map(sub, self.ends[1:], self.ends))
 
-    def without_records(self, slots: Sequence[int]) -> _RecordBlock:
-        """Return a copy without the records at `slots`, which must be ascending."""
-        edges = (-1, *slots, len(self.numbers))
+    def without_records(self, record_indexes: Sequence[int]) -> _RecordBlock:
+        """Return a copy without the records at `record_indexes`, which must be ascending."""
+        edges = (-1, *record_indexes, len(self.numbers))
         kept = [self.section[self.ends[a + 1] : self.ends[b]] for a, b in pairwise(edges)]
         numbers, sizes = self.numbers[:], self.record_sizes()
-        for slot in reversed(slots):
+        for slot in reversed(record_indexes):
             del numbers[slot], sizes[slot]
         return _RecordBlock(numbers, sizes, b"".join(kept))
 
@@ -121,126 +116,116 @@ class DeadLetterRecords:
         self._bytes_max = bytes_max
         self.count = 0
         self._bytes = 0
-        self._leaves: list[_RecordBlock] = []
+        self._blocks: list[_RecordBlock] = []
         self._digest: bytes | None = None
 
-    def has_capacity(self, count: int, detail_bytes: int) -> bool:
-        more = count * _FIXED_BYTES + detail_bytes
+    def has_capacity(self, count: int, error_text_bytes: int) -> bool:
+        more = count * _FIXED_BYTES + error_text_bytes
         return self.count + count <= self._count_max and self._bytes + more <= self._bytes_max
 
     def add(self, records: Sequence[DeadLetterRecord]) -> None:
         """Append records, whose numbers must ascend and exceed all earlier ones."""
-        leaves, start = self._leaves, 0
+        blocks, start = self._blocks, 0
         while start < len(records):
-            free = LEAF_MAX - len(leaves[-1].numbers) if leaves else 0
-            more = _build_record_block(records[start : start + (free or LEAF_MAX)])
+            free = BLOCK_RECORDS_MAX - len(blocks[-1].numbers) if blocks else 0
+            more = _build_record_block(records[start : start + (free or BLOCK_RECORDS_MAX)])
             if free:
-                leaves[-1] = leaves[-1].merged_with(more)
+                blocks[-1] = blocks[-1].merged_with(more)
             else:
-                leaves.append(more)
-            start += free or LEAF_MAX
+                blocks.append(more)
+            start += free or BLOCK_RECORDS_MAX
             self._bytes += len(more.encoded_records)
         self.count += len(records)
         self._digest = None
 
     def remove(self, numbers: Sequence[int]) -> None:
-        """Remove records by number. The numbers must exist and be ascending.
-
-        Takes about 10 µs per affected leaf.
-        """
+        """Remove dead letters by their existing, ascending numbers; 10 µs per changed block."""
         groups = [
-            (leaf_index, list(group))
-            for leaf_index, group in groupby(numbers, self._block_index_for_dead_letter)
+            (block_index, list(group))
+            for block_index, group in groupby(numbers, self._block_index_of)
         ]
-        for leaf_index, group in reversed(groups):
-            leaf = self._leaves[leaf_index]
-            left = leaf.without_records([bisect_left(leaf.numbers, number) for number in group])
-            self._bytes -= len(leaf.encoded_records) - len(left.encoded_records)
-            self._leaves[leaf_index : leaf_index + 1] = [left] if left.numbers else []
-            self._merge_record_blocks(leaf_index)
+        for block_index, group in reversed(groups):
+            block = self._blocks[block_index]
+            left = block.without_records([bisect_left(block.numbers, number) for number in group])
+            self._bytes -= len(block.encoded_records) - len(left.encoded_records)
+            self._blocks[block_index : block_index + 1] = [left] if left.numbers else []
+            self._merge_small_blocks_around(block_index)
         self.count -= len(numbers)
         self._digest = None
 
-    def _merge_record_blocks(self, leaf_index: int) -> None:
-        leaves = self._leaves
-        for low in (leaf_index, leaf_index - 1):
-            while 0 <= low < len(leaves) - 1:
-                one, other = leaves[low], leaves[low + 1]
+    def _merge_small_blocks_around(self, block_index: int) -> None:
+        blocks = self._blocks
+        for low in (block_index, block_index - 1):
+            while 0 <= low < len(blocks) - 1:
+                one, other = blocks[low], blocks[low + 1]
                 if len(one.numbers) + len(other.numbers) > MERGED_MAX:
                     break
-                leaves[low : low + 2] = [one.merged_with(other)]
+                blocks[low : low + 2] = [one.merged_with(other)]
 
-    def _block_index_for_dead_letter(self, number: int) -> int:
-        return max(0, bisect_right(self._leaves, number, key=lambda leaf: leaf.numbers[0]) - 1)
+    def _block_index_of(self, number: int) -> int:
+        return max(0, bisect_right(self._blocks, number, key=lambda block: block.numbers[0]) - 1)
 
     def __contains__(self, number: int) -> bool:
-        return self._locate_record(number) is not None
-
-    def _locate_record(self, number: int) -> tuple[_RecordBlock, int] | None:
-        if not self._leaves:
-            return None
-        leaf = self._leaves[self._block_index_for_dead_letter(number)]
-        slot = bisect_left(leaf.numbers, number)
-        return (leaf, slot) if slot < len(leaf.numbers) and leaf.numbers[slot] == number else None
+        return self.numbers_after(number - 1, 1) == [number]
 
     def get(self, number: int) -> DeadLetterRecord | None:
         """Return a dead letter's metadata, or None if it does not exist. Takes microseconds."""
-        found = self._locate_record(number)
-        if found is None:
+        if not self._blocks:
             return None
-        leaf, slot = found
-        fields = unpack(leaf.section[leaf.ends[slot] : leaf.ends[slot + 1]])
-        return DeadLetterRecord(*fields)
+        block = self._blocks[self._block_index_of(number)]
+        slot = bisect_left(block.numbers, number)
+        if slot == len(block.numbers) or block.numbers[slot] != number:
+            return None
+        return DeadLetterRecord(*unpack(block.section[block.ends[slot] : block.ends[slot + 1]]))
 
     def numbers_after(self, number: int, limit: int) -> list[int]:
         """Return up to `limit` ascending dead-letter numbers above `number`, in linear time."""
         found: list[int] = []
-        leaf_index = self._block_index_for_dead_letter(number)
-        while leaf_index < len(self._leaves) and len(found) < limit:
-            numbers = self._leaves[leaf_index].numbers
+        block_index = self._block_index_of(number)
+        while block_index < len(self._blocks) and len(found) < limit:
+            numbers = self._blocks[block_index].numbers
             slot = bisect_right(numbers, number)
             found.extend(numbers[slot : slot + limit - len(found)])
-            leaf_index += 1
+            block_index += 1
         return found
 
     def numbers(self) -> Iterator[int]:
         """Yield all dead-letter numbers, ascending. Do not change the records while iterating."""
-        for leaf in self._leaves:
-            yield from leaf.numbers
+        for block in self._blocks:
+            yield from block.numbers
 
     def snapshot_sections(self) -> list[bytes]:
-        return [leaf.section for leaf in self._leaves]
+        return [block.section for block in self._blocks]
 
     def digest(self) -> bytes:
         """Return a SHA-256 that covers all dead-letter records: the hash of their blocks' hashes."""
         if self._digest is None:
-            self._digest = hashlib.sha256(b"".join(leaf.sha256 for leaf in self._leaves)).digest()
+            self._digest = hashlib.sha256(b"".join(block.sha256 for block in self._blocks)).digest()
         return self._digest
 
     def restore(self, sections: Sequence[bytes]) -> Iterator[DeadLetterRecord]:
         """Load dead-letter records from snapshot `sections`, yielding each (about 10 µs apiece)."""
         before = 0
         for section in sections:
-            try:
-                records = msgspec.convert(unpack(section), tuple[DeadLetterRecord, ...])
-            except msgspec.ValidationError as error:
-                raise MalformedError(
-                    f"invalid checkpoint: cannot decode dead letters: {error}"
-                ) from error
-            require_consistent_snapshot(0 < len(records) <= LEAF_MAX, what="dead-letter section")
-            for record in records:
-                require_consistent_snapshot(before < record.number, what="dead-letter numbers")
-                before = record.number
-            leaf = _build_record_block(records)
-            previous = len(self._leaves[-1].numbers) if self._leaves else LEAF_MAX
-            require_consistent_snapshot(leaf.section == section, what="dead-letter encoding")
-            require_consistent_snapshot(
-                previous + len(records) > MERGED_MAX, what="dead-letter sections"
+            records = decode_snapshot_fields(
+                unpack(section), tuple[DeadLetterRecord, ...], "dead letters"
             )
-            self._leaves.append(leaf)
-            self._bytes += len(leaf.encoded_records)
+            require_consistent_snapshot(
+                0 < len(records) <= BLOCK_RECORDS_MAX, part="dead-letter section"
+            )
+            for record in records:
+                require_consistent_snapshot(before < record.number, part="dead-letter numbers")
+                before = record.number
+            block = _build_record_block(records)
+            previous = len(self._blocks[-1].numbers) if self._blocks else BLOCK_RECORDS_MAX
+            require_consistent_snapshot(block.section == section, part="dead-letter encoding")
+            require_consistent_snapshot(
+                previous + len(records) > MERGED_MAX, part="dead-letter sections"
+            )
+            self._blocks.append(block)
+            self._bytes += len(block.encoded_records)
             self.count += len(records)
             yield from records
         require_consistent_snapshot(
-            self.count <= self._count_max, self._bytes <= self._bytes_max, what="dead-letter totals"
+            self.count <= self._count_max, self._bytes <= self._bytes_max, part="dead-letter totals"
         )

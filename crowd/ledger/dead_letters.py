@@ -18,19 +18,19 @@ There is at most one dead letter per consumer and position, and that position is
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
-from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from collections.abc import Callable, Mapping
+from itertools import chain, takewhile
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 import msgspec
 
 from crowd.ledger.dead_letter_records import DeadLetterRecord, DeadLetterRecords
 from crowd.ledger.ranges import RangeSet
-from crowd.ledger.snapshot_header import decode_ranges, require_consistent_snapshot
+from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.message import ConsumerId, Position
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.snapshot_header import SnapshotHeader
@@ -49,11 +49,18 @@ class DeadLetterEntry(DeadLetterRecord, frozen=True):
     target: ConsumerId
 
 
+PayloadChanges: TypeAlias = tuple[list[tuple[int, bytes]], list[int]]
+"""The added (dead-letter number, message bytes) pairs, and the removed numbers."""
+
+ExpiryCheck: TypeAlias = Callable[[DeadLetterEntry], bool]
+"""Function that returns whether a dead letter is older than its consumer's retention period."""
+
+
 class DeadLetterCounters(msgspec.Struct):
     """Cumulative counts of one consumer's messages that entered and left the dead-letter queue.
 
-    ``dead`` and ``parked`` (still retried) count by initial state. ``failed_again`` counts parked
-    or replayed messages whose delivery was then given up.
+    A message enters as ``dead`` if delivery was given up, or as ``parked`` if it is still retried
+    but would block log compaction. ``failed_again`` counts queued messages that were then given up.
     """
 
     dead: int = 0
@@ -70,35 +77,35 @@ class DeadLetterCounters(msgspec.Struct):
 
 
 class _ConsumerDeadLetters:
-    """In-memory indexes and counters for one consumer's dead letters.
+    """In-memory indexes and counters for one consumer's dead letters."""
 
-    They map positions to dead-letter numbers, group the numbers by state and target consumer, and
-    total their bytes.
-    """
-
-    __slots__ = ("counters", "numbers", "sets", "size")
+    __slots__ = ("counters", "number_by_position", "numbers_by_state", "size_bytes")
 
     def __init__(self) -> None:
-        self.numbers: dict[Position, int] = {}
-        self.sets: dict[tuple[State, ConsumerId], RangeSet] = {}
-        self.size = 0
+        self.number_by_position: dict[Position, int] = {}
+        self.numbers_by_state: dict[tuple[State, ConsumerId], RangeSet] = {}
+        """Dead-letter numbers by state and by the consumer to deliver them to."""
+        self.size_bytes = 0
         self.counters = DeadLetterCounters()
 
-    def delivery_state_and_target(self, number: int) -> tuple[State, ConsumerId]:
-        for key, numbers in self.sets.items():
+    def state_and_recipient(self, number: int) -> tuple[State, ConsumerId]:
+        for key, numbers in self.numbers_by_state.items():
             if number in numbers:
                 return key
         raise AssertionError(f"dead letter {number} has no state")
 
-    def add_dead_letter_in_state(self, number: int, state: State, target: ConsumerId) -> None:
-        self.sets.setdefault((state, target), RangeSet()).add(number, number)
+    def set_state(self, number: int, state: State, recipient: ConsumerId) -> None:
+        """Record the state of a dead letter that is new, or whose state has been cleared."""
+        self.numbers_by_state.setdefault((state, recipient), RangeSet()).add(number, number)
 
-    def remove_dead_letter_from_state(self, number: int) -> None:
-        key = self.delivery_state_and_target(number)
-        numbers = self.sets[key]
-        numbers.discard(number, number)
+    def clear_state(self, entry: DeadLetterEntry) -> None:
+        numbers = self.numbers_by_state[entry.state, entry.target]
+        numbers.discard(entry.number, entry.number)
         if not numbers:
-            del self.sets[key]
+            del self.numbers_by_state[entry.state, entry.target]
+
+
+_NO_DEAD_LETTERS: Final = _ConsumerDeadLetters()  # never modified
 
 
 class DeadLetterTable(Mapping[int, DeadLetterEntry]):
@@ -119,9 +126,10 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
     ) -> None:
         """Move a consumer's pending messages to the dead-letter queue.
 
-        A parked or replaying message that the command's target gives up on becomes dead, with a new
-        number. Only this case applies to a removed consumer (`consumer` is None). Other messages,
-        and those that exceed the limits, are ignored.
+        A message that is already queued, and was being delivered to the command's ``target``, has
+        failed again: it becomes dead, with a new number. Only this case applies to a removed
+        consumer (`consumer` is None). Other messages, and those that exceed the limits, are
+        ignored.
         """
         if consumer is None and command.consumer not in self._by_consumer:
             return
@@ -134,115 +142,97 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
             detail_bytes += len(payload.detail.encode())
             if not self._records.has_capacity(len(created) + 1, detail_bytes):
                 break
-            older = table.numbers.get(payload.position)
+            older = table.number_by_position.get(payload.position)
             if older is None:
                 if consumer is None or consumer.is_settled(payload.position):
                     continue
-            elif payload.state == "parked" or table.delivery_state_and_target(older)[1] != target:
+            elif payload.state == "parked" or table.state_and_recipient(older)[1] != target:
                 continue
             else:
                 replaced.append(older)
             self.last += 1
             record = _build_dead_letter_record(self.last, command.consumer, payload, log_time_us)
             created.append((payload, record))
-        self._remove_records(list(self._records_for_existing_numbers(sorted(replaced))))
-        self._add_records(table, created)
+        self._remove_entries(self._existing_entries(sorted(replaced)))
         table.counters.dead -= len(replaced)
         table.counters.failed_again += len(replaced)
-        if consumer is not None:
-            consumer.settle(_merge_into_ranges(record.position for _, record in created))
-
-    def _add_records(
-        self,
-        table: _ConsumerDeadLetters,
-        created: Sequence[tuple[DeadLetterPayload, DeadLetterRecord]],
-    ) -> None:
         self._records.add([record for _, record in created])
+        positions = RangeSet()
         for payload, record in created:
-            table.numbers[record.position] = record.number
-            table.size += record.size
+            positions.add(record.position, record.position)
+            table.number_by_position[record.position] = record.number
+            table.size_bytes += record.size
             if payload.state == "dead":
                 table.counters.dead += 1
-                table.add_dead_letter_in_state(record.number, "dead", NO_CONSUMER)
+                table.set_state(record.number, "dead", NO_CONSUMER)
             else:
                 table.counters.parked += 1
-                table.add_dead_letter_in_state(record.number, "parked", record.consumer)
+                table.set_state(record.number, "parked", record.consumer)
             self._added.append((record.number, payload.message))
+        if consumer is not None:
+            consumer.settle(positions)
 
-    def _remove_records(self, records: Sequence[DeadLetterRecord]) -> None:
-        for record in records:
-            table = self._by_consumer[record.consumer]
-            table.remove_dead_letter_from_state(record.number)
-            table.size -= record.size
-            del table.numbers[record.position]
-        numbers = [record.number for record in records]
+    def _remove_entries(self, entries: Iterable[DeadLetterEntry]) -> list[DeadLetterEntry]:
+        """Remove dead letters, given in ascending order, and return them."""
+        removed = list(entries)
+        for entry in removed:
+            table = self._by_consumer[entry.consumer]
+            table.clear_state(entry)
+            table.size_bytes -= entry.size
+            del table.number_by_position[entry.position]
+        numbers = [entry.number for entry in removed]
         self._records.remove(numbers)
         self._removed.extend(numbers)
+        return removed
 
-    def remove_delivered(self, target: ConsumerId, numbers: Iterable[int]) -> None:
-        """Remove the dead letters in `numbers` that were queued for, and delivered to, `target`.
+    def remove_delivered(self, recipient: ConsumerId, numbers: Iterable[int]) -> None:
+        """Remove the dead letters in `numbers` that were queued for, and delivered to, `recipient`.
 
         One that was redirected to another consumer in the meantime stays. If it was then redirected
-        back it is removed, because its current target has received it.
+        back it is removed, because its current recipient has received it.
         """
-        removed = [
-            record
-            for record in self._records_for_existing_numbers(numbers)
-            if self._target_consumer_id(record) == target
-        ]
-        self._remove_records(removed)
-        for record in removed:
-            self._by_consumer[record.consumer].counters.delivered += 1
+        delivered = (each for each in self._existing_entries(numbers) if each.target == recipient)
+        for entry in self._remove_entries(delivered):
+            self._by_consumer[entry.consumer].counters.delivered += 1
 
-    def queue_for_replay(self, target: ConsumerId, numbers: Iterable[int]) -> None:
-        """Queue dead letters for delivery to `target`. Parked messages are ignored."""
-        for record in self._records_for_existing_numbers(numbers):
-            if self._dead_letter_state(record) != "parked":
-                table = self._by_consumer[record.consumer]
-                table.remove_dead_letter_from_state(record.number)
-                table.add_dead_letter_in_state(record.number, "replay", target)
+    def queue_for_replay(self, recipient: ConsumerId, numbers: Iterable[int]) -> None:
+        """Queue dead letters for redelivery, except those that are still retried ("parked")."""
+        for entry in self._existing_entries(numbers):
+            if entry.state != "parked":
+                table = self._by_consumer[entry.consumer]
+                table.clear_state(entry)
+                table.set_state(entry.number, "replay", recipient)
 
     def purge(self, numbers: Iterable[int]) -> None:
-        removed = list(self._records_for_existing_numbers(numbers))
-        self._remove_records(removed)
-        for record in removed:
-            self._by_consumer[record.consumer].counters.purged += 1
+        for entry in self._remove_entries(self._existing_entries(numbers)):
+            self._by_consumer[entry.consumer].counters.purged += 1
 
     def purge_by_position(self, positions: Iterable[Position]) -> None:
         found = {
-            table.numbers[position]
+            table.number_by_position[position]
             for position in positions
             for table in self._by_consumer.values()
-            if position in table.numbers
+            if position in table.number_by_position
         }
         self.purge(sorted(found))
 
-    def remove_expired(self, numbers: Iterable[int], until_us: Callable[[ConsumerId], int]) -> None:
-        """Delete the entries in `numbers` that are dead and past their retention period.
-
-        `until_us` returns a consumer's cutoff: entries created up to that log time have expired.
-        """
-        removed = [
-            record
-            for record in self._records_for_existing_numbers(numbers)
-            if record.created_us <= until_us(record.consumer)
-            and self._dead_letter_state(record) == "dead"
-        ]
-        self._remove_records(removed)
-        for record in removed:
-            self._by_consumer[record.consumer].counters.expired += 1
+    def remove_expired(self, numbers: Iterable[int], is_expired: ExpiryCheck) -> None:
+        """Delete the entries in `numbers` that are dead and past their retention period."""
+        dead = (each for each in self._existing_entries(numbers) if each.state == "dead")
+        for entry in self._remove_entries(filter(is_expired, dead)):
+            self._by_consumer[entry.consumer].counters.expired += 1
 
     def on_consumer_removed(self, consumer: ConsumerId) -> None:
-        """Mark the parked and replaying messages queued for a removed consumer as dead."""
+        """Stop delivering dead letters to a removed consumer, by changing their state to dead."""
         for table in self._by_consumer.values():
-            for key in [key for key in table.sets if key[1] == consumer]:
-                table.sets.setdefault(("dead", NO_CONSUMER), RangeSet()).union_update(
-                    table.sets.pop(key)
+            for key in [key for key in table.numbers_by_state if key[1] == consumer]:
+                table.numbers_by_state.setdefault(("dead", NO_CONSUMER), RangeSet()).union_update(
+                    table.numbers_by_state.pop(key)
                 )
 
     def drop_consumer_counters(self, consumer: ConsumerId) -> None:
         table = self._by_consumer.pop(consumer, None)
-        assert table is None or not table.numbers
+        assert table is None or not table.number_by_position
 
     # --- Queries ----------------------------------------------------------------------------------
 
@@ -260,15 +250,15 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         record = self._records.get(number)
         if record is None:
             raise KeyError(number)
-        status = self._by_consumer[record.consumer].delivery_state_and_target(number)
+        status = self._by_consumer[record.consumer].state_and_recipient(number)
         return DeadLetterEntry(*msgspec.structs.astuple(record) + status)
 
-    def has_capacity(self, count: int, detail_bytes: int) -> bool:
-        """Return whether `count` more dead letters with `detail_bytes` of error text would fit.
+    def has_capacity(self, count: int, error_text_bytes: int) -> bool:
+        """Return whether `count` more dead letters with `error_text_bytes` of error text would fit.
 
         The limits are cluster-wide. A message that does not fit stays pending.
         """
-        return self._records.has_capacity(count, detail_bytes)
+        return self._records.has_capacity(count, error_text_bytes)
 
     def numbers_after(self, number: int, limit: int) -> list[int]:
         """Return up to `limit` ascending dead-letter numbers above `number`, of any consumer."""
@@ -276,72 +266,57 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
 
     def find_dead_letter_number(self, consumer: ConsumerId, position: Position) -> int | None:
         """Return the dead-letter number of a consumer's message, or None if it has none."""
-        table = self._by_consumer.get(consumer)
-        return None if table is None else table.numbers.get(position)
+        return self._by_consumer.get(consumer, _NO_DEAD_LETTERS).number_by_position.get(position)
 
     def has_message(self, consumer: ConsumerId, position: Position) -> bool:
         return self.find_dead_letter_number(consumer, position) is not None
 
-    def numbers_to_deliver(self, target: ConsumerId, after: int, limit: int) -> list[int]:
-        """Return up to `limit` ascending numbers of dead letters to be delivered to `target`."""
+    def numbers_to_deliver(self, recipient: ConsumerId, after_number: int, limit: int) -> list[int]:
+        """Return up to `limit` ascending numbers of dead letters to be delivered to `recipient`."""
         found: list[int] = []
         for table in self._by_consumer.values():
-            for (_, target_id), numbers in table.sets.items():
-                if target_id == target:
-                    found.extend(numbers.values_after(after, limit))
+            for (_, target_id), numbers in table.numbers_by_state.items():
+                if target_id == recipient:
+                    found.extend(numbers.values_after(after_number, limit))
         return sorted(found)[:limit]
 
     def dead_letter_numbers_of(self, consumer: ConsumerId, after: int, limit: int) -> list[int]:
         """Return up to `limit` ascending numbers of a consumer's dead letters, in any state."""
-        table = self._by_consumer.get(consumer)
-        found: list[int] = []
-        for numbers in () if table is None else table.sets.values():
-            found.extend(numbers.values_after(after, limit))
-        return sorted(found)[:limit]
+        sets = self._by_consumer.get(consumer, _NO_DEAD_LETTERS).numbers_by_state.values()
+        return sorted(chain.from_iterable(each.values_after(after, limit) for each in sets))[:limit]
 
     def dead_letter_numbers_by_position(self, consumers: Collection[ConsumerId]) -> list[int]:
         """Sort these consumers' dead-letter numbers by message position. Takes up to 10 ms."""
-        items = [
-            self._by_consumer[consumer].numbers.items()
-            for consumer in consumers
-            if consumer in self._by_consumer
-        ]
-        return [number for _, number in sorted(chain.from_iterable(items))]
+        tables = (self._by_consumer.get(consumer, _NO_DEAD_LETTERS) for consumer in consumers)
+        items = chain.from_iterable(table.number_by_position.items() for table in tables)
+        return [number for _, number in sorted(items)]
 
-    def expired_dead_letter_numbers(
-        self, until_us: Callable[[ConsumerId], int], limit: int
-    ) -> list[int]:
+    def expired_dead_letter_numbers(self, is_expired: ExpiryCheck, limit: int) -> list[int]:
         found: list[int] = []
-        for consumer, table in self._by_consumer.items():
-            dead = table.sets.get(("dead", NO_CONSUMER))
-            if dead is None:
-                continue
-            # Numbers ascend with creation time, so stop at the first unexpired entry.
-            for record in self._records_for_existing_numbers(dead.values_after(0, limit)):
-                if record.created_us > until_us(consumer):
-                    break
-                found.append(record.number)
+        for table in self._by_consumer.values():
+            if dead := table.numbers_by_state.get(("dead", NO_CONSUMER)):
+                # Numbers ascend with creation time, so stop at the first unexpired entry.
+                entries = self._existing_entries(dead.values_after(0, limit))
+                found.extend(entry.number for entry in takewhile(is_expired, entries))
         return sorted(found)[:limit]
 
     def stored_bytes(self, consumer: ConsumerId) -> int:
         """Return the total payload size of a consumer's dead letters, in any state."""
-        table = self._by_consumer.get(consumer)
-        return 0 if table is None else table.size
+        return self._by_consumer.get(consumer, _NO_DEAD_LETTERS).size_bytes
 
     def consumer_counters(self, consumer: ConsumerId) -> DeadLetterCounters:
         """Return a copy of the dead-letter counters of a current or removed consumer."""
-        table = self._by_consumer.get(consumer)
-        return DeadLetterCounters() if table is None else msgspec.structs.replace(table.counters)
+        return msgspec.structs.replace(self._by_consumer.get(consumer, _NO_DEAD_LETTERS).counters)
 
     def counts_by_state(self, consumer: ConsumerId) -> dict[State, int]:
         counts: dict[State, int] = {"dead": 0, "parked": 0, "replay": 0}
-        table = self._by_consumer.get(consumer)
-        for (state, _), numbers in () if table is None else table.sets.items():
+        table = self._by_consumer.get(consumer, _NO_DEAD_LETTERS)
+        for (state, _), numbers in table.numbers_by_state.items():
             counts[state] += numbers.value_count()
         return counts
 
-    def pop_added_and_removed_payloads(self) -> tuple[list[tuple[int, bytes]], list[int]]:
-        """Return and clear the added (dead-letter number, message bytes) and the removed numbers.
+    def pop_added_and_removed_payloads(self) -> PayloadChanges:
+        """Return and clear the changes that this node's payload store has yet to make.
 
         A number in both lists was added and then removed. The lists are not replicated and are
         empty after a restore, so the payload store must then reconcile with this table. Call this
@@ -351,24 +326,15 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         self._added, self._removed = [], []
         return changes
 
-    def _records_for_existing_numbers(self, numbers: Iterable[int]) -> Iterator[DeadLetterRecord]:
-        for number in numbers:
-            record = self._records.get(number)
-            if record is not None:
-                yield record
-
-    def _dead_letter_state(self, record: DeadLetterRecord) -> State:
-        return self._by_consumer[record.consumer].delivery_state_and_target(record.number)[0]
-
-    def _target_consumer_id(self, record: DeadLetterRecord) -> ConsumerId:
-        return self._by_consumer[record.consumer].delivery_state_and_target(record.number)[1]
+    def _existing_entries(self, numbers: Iterable[int]) -> Iterator[DeadLetterEntry]:
+        return filter(None, map(self.get, numbers))
 
     # --- Snapshots --------------------------------------------------------------------------------
 
     def snapshot_sections(self) -> list[bytes]:
         return self._records.snapshot_sections()
 
-    def snapshot_state(self) -> list[Any]:
+    def snapshot_state(self) -> SnapshotFields:
         """Return the dead-letter queue as CBOR values, with a hash in place of its records."""
         tables = sorted(self._by_consumer.items())
         return [
@@ -383,7 +349,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
             [
                 [consumer, state, target, numbers.to_bytes()]
                 for consumer, one in tables
-                for (state, target), numbers in sorted(one.sets.items())
+                for (state, target), numbers in sorted(one.numbers_by_state.items())
             ],
         ]
 
@@ -395,47 +361,47 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         self.last = header.dead_letters.last
         known = {*consumers, *removed}
         for consumer, *counters in header.dead_letters.counters:
-            require_consistent_snapshot(consumer in known, what="dead-letter counters")
-            self._by_consumer.setdefault(
-                consumer, _ConsumerDeadLetters()
-            ).counters = DeadLetterCounters(*counters)
+            require_consistent_snapshot(consumer in known, part="dead-letter counters")
+            self._by_consumer[consumer] = _ConsumerDeadLetters()
+            self._by_consumer[consumer].counters = DeadLetterCounters(*counters)
         for consumer, state, target, ranges in header.dead_letters.sets:
             require_consistent_snapshot(
                 consumer in self._by_consumer,
                 (target == NO_CONSUMER) if state == "dead" else target in consumers,
                 bool(ranges),
                 state != "parked" or target == consumer,
-                what="dead-letter states",
+                part="dead-letter states",
             )
-            self._by_consumer[consumer].sets[state, target] = decode_ranges(ranges, "dead letters")
+            self._by_consumer[consumer].numbers_by_state[state, target] = decode_ranges(
+                ranges, "dead letters"
+            )
         before_us = 0
         for record in self._records.restore(sections):
-            table = self._by_consumer.get(record.consumer)
             owner = consumers.get(record.consumer)
             require_consistent_snapshot(
-                table is not None,
+                record.consumer in self._by_consumer,
                 before_us <= record.created_us <= header.applied.log_time_us,
                 record.number <= self.last,
                 record.position <= header.accepted.last_position,
-                owner is None or owner.is_in_settled_range(record.position),
-                what="dead letters",
+                owner is None or owner.is_marked_settled(record.position),
+                part="dead letters",
             )
-            assert table is not None
+            table = self._by_consumer[record.consumer]
             before_us = record.created_us
             require_consistent_snapshot(
-                record.position not in table.numbers, what="dead-letter positions"
+                record.position not in table.number_by_position, part="dead-letter positions"
             )
-            table.numbers[record.position] = record.number
-            table.size += record.size
+            table.number_by_position[record.position] = record.number
+            table.size_bytes += record.size
             require_consistent_snapshot(
-                sum(record.number in numbers for numbers in table.sets.values()) == 1,
-                what="dead-letter states",
+                sum(record.number in numbers for numbers in table.numbers_by_state.values()) == 1,
+                part="dead-letter states",
             )
         for table in self._by_consumer.values():
-            count = sum(numbers.value_count() for numbers in table.sets.values())
+            count = sum(numbers.value_count() for numbers in table.numbers_by_state.values())
             require_consistent_snapshot(
-                count == len(table.numbers) == table.counters.queued_message_count,
-                what="dead letters",
+                count == len(table.number_by_position) == table.counters.queued_message_count,
+                part="dead letters",
             )
 
 
@@ -447,13 +413,3 @@ def _build_dead_letter_record(
         payload.attempts, payload.first_us, payload.last_us, log_time_us, len(payload.message),
         hashlib.sha256(payload.message).digest(),
     )  # fmt: skip
-
-
-def _merge_into_ranges(positions: Iterable[Position]) -> list[tuple[Position, Position]]:
-    ranges: list[tuple[Position, Position]] = []
-    for position in positions:
-        if ranges and ranges[-1][1] == position - 1:
-            ranges[-1] = (ranges[-1][0], position)
-        else:
-            ranges.append((position, position))
-    return ranges

@@ -23,7 +23,12 @@ from crowd.config.replays import is_replay_text_filter_erased
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import decode_ranges
 from crowd.model.command import ApplyConfig, OperatorRequest
-from crowd.model.idempotency import MISMATCH, BulkRequestResult, unpack_duplicate_spans
+from crowd.model.idempotency import (
+    MISMATCH,
+    BulkRequestResult,
+    PackedDuplicates,
+    unpack_duplicate_spans,
+)
 from crowd.model.message import Position
 from crowd.model.tombstone import is_tombstone
 
@@ -32,7 +37,7 @@ if TYPE_CHECKING:
 
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.position_index import PositionIndex
-    from crowd.ledger.sessions import Session
+    from crowd.ledger.sessions import ProposalSession
     from crowd.model.command import AcceptMessages, Command, DeadLetterPayload, Index
 
 ERASED_RANGES_MAX: Final = 65_536
@@ -40,11 +45,14 @@ ERASED_RANGES_MAX: Final = 65_536
 
 
 class ErasureTask(msgspec.Struct, frozen=True):
-    """A task to erase messages in the local log, in entries ``first_index``-``last_index``.
+    """A task to overwrite data in this node's log, in entries ``first_index``-``last_index``.
 
-    ``offsets`` maps entry indexes to zero-based message offsets; other entries may contain copies.
-    If a message is no longer indexed its entry is unknown, and everything below ``released_below``
-    is erased. With ``only_search_texts``, only the search texts of finished replays are erased.
+    - ``positions`` are the erased messages, whose dead letters and other copies may be in any
+      entry.
+    - ``offsets`` maps a log index to the zero-based offsets of the messages to erase in that entry.
+    - If a message's entry is no longer known, every message below log index ``released_below`` is
+      erased.
+    - With ``only_search_texts``, only the text filters of finished replays are erased.
     """
 
     first_index: int
@@ -55,11 +63,10 @@ class ErasureTask(msgspec.Struct, frozen=True):
     only_search_texts: bool = False
 
 
-def batch_positions(first: Position, count: int, duplicates: bytes) -> list[int]:
-    """Return the position of each of the `count` messages of an accepted batch.
+def _positions_of_batch(first: Position, count: int, duplicates: PackedDuplicates) -> list[int]:
+    """Return the position of each of a batch's `count` messages, which start at `first`.
 
-    A deduplicated message gets the position of the original, or 0 if the key was reused for a
-    different request.
+    A duplicate gets the position of the original, or 0 if it reused another request's key.
     """
     spans = tuple(unpack_duplicate_spans(duplicates))
     positions = BulkRequestResult(first, count, spans).positions()
@@ -77,36 +84,41 @@ class ErasureTracker:
 
     def __init__(self, position_index: PositionIndex) -> None:
         self._index = position_index
-        self._positions = RangeSet()
+        self.positions = RangeSet()
+        """The erased messages that a new consumer could still start before."""
         # The attributes below are not replicated.
-        self._has_hashed_tombstones = False
+        self.has_hashed_tombstones = False
+        """Whether the message hash chain includes a message that was already erased in the log."""
         self._erased_dead_letters: set[int] = set()
         self._tasks: list[ErasureTask] = []
         self._search_text_entries: dict[str, list[int]] = {}  # log indexes by replay name
         self._replays_with_erased_text: set[str] = set()
 
     @property
-    def are_all_erase_commands_applied(self) -> bool:
-        """Whether an erase command was applied for all data that was found already erased."""
+    def is_state_digest_comparable(self) -> bool:
+        """False from applying an already overwritten log entry until applying what erased it."""
         return not (
-            self._has_hashed_tombstones
+            self.has_hashed_tombstones
             or self._erased_dead_letters
             or self._replays_with_erased_text
         )
 
     @property
-    def has_capacity(self) -> bool:
-        return len(self._positions) < ERASED_RANGES_MAX
+    def can_record_more_erasures(self) -> bool:
+        return len(self.positions) < ERASED_RANGES_MAX
 
     def record_erasure(
-        self, positions: Sequence[Position], index: Index, released_position: Position
+        self, positions: Sequence[Position], index: Index, compactable_through: Position
     ) -> None:
-        """Record the messages that the entry at `index` erases, and queue their local erasure."""
+        """Record the messages that the log entry at `index` erases, and queue their overwriting.
+
+        Those up to position `compactable_through` are overwritten, but not remembered.
+        """
         offsets: dict[int, set[int]] = {}
         released_below = 0
         for position in positions:
-            if position > released_position:
-                self._positions.add(position, position)
+            if position > compactable_through:
+                self.positions.add(position, position)
             if position >= self._index.first:
                 location = self._index.locate(position)
                 offsets.setdefault(location.index, set()).add(location.offset)
@@ -116,28 +128,24 @@ class ErasureTracker:
         self._tasks.append(
             ErasureTask(first_index, index, frozenset(positions), offsets, released_below)
         )
-        self._has_hashed_tombstones = False  # the hash chain restarts
+        self.has_hashed_tombstones = False  # the hash chain restarts
         self._erased_dead_letters.difference_update(positions)
 
-    def discard_through(self, through: Position) -> None:
+    def forget_erasures_through(self, through: Position) -> None:
         """Forget erased positions up to `through`: no new consumer can start that early."""
-        self._positions.discard_through(through)
-
-    def mark_digest_incomparable_until_erase(self) -> None:
-        """Note that a message was already erased when hashed, so digests differ until `EraseMessages`."""
-        self._has_hashed_tombstones = True
+        self.positions.discard_through(through)
 
     def erase_duplicates_of_erased_messages(
-        self, index: Index, batch: AcceptMessages, session: Session
+        self, index: Index, batch: AcceptMessages, session: ProposalSession
     ) -> None:
-        """Queue the erasure of any messages in `batch` that repeat an already erased one."""
+        """Queue the overwriting of the retries of erased messages in log entry `index`."""
         first = session.accepted.get(batch.number)
-        if first is None or not self._positions:
+        if first is None or not self.positions:
             return
         duplicates = session.duplicates.get(batch.number, b"")
-        positions = batch_positions(first, len(batch.messages), duplicates)
+        positions = _positions_of_batch(first, len(batch.messages), duplicates)
         offsets = {
-            offset for offset, position in enumerate(positions) if position in self._positions
+            offset for offset, position in enumerate(positions) if position in self.positions
         }
         if offsets:
             self._tasks.append(ErasureTask(index, index, frozenset(), {index: offsets}))
@@ -146,42 +154,42 @@ class ErasureTracker:
         self,
         index: Index,
         payloads: Sequence[DeadLetterPayload],
-        is_kept: Callable[[Position], bool],
+        is_dead_letter: Callable[[Position], bool],
     ) -> None:
-        """Queue the erasure of new dead letters whose messages were erased in the meantime.
+        """Queue the overwriting of the dead letters in entry `index` whose messages are erased.
 
-        Also record the payloads that are already erased, if `is_kept` is true for their position.
+        Also note the new dead letters that were read from the log already overwritten.
         """
-        erased = frozenset(each.position for each in payloads if each.position in self._positions)
+        erased = frozenset(each.position for each in payloads if each.position in self.positions)
         if erased:
             self._tasks.append(ErasureTask(index, index, erased, {}))
         self._erased_dead_letters.update(
             each.position
             for each in payloads
-            if is_tombstone(each.message) and is_kept(each.position)
+            if is_tombstone(each.message) and is_dead_letter(each.position)
         )
 
-    def track_replay_search_text(
-        self, index: Index, command: Command, consumers: Container[str]
+    def record_entry_with_replay_text(
+        self, index: Index, command: Command, consumer_names: Container[str]
     ) -> None:
-        """Record which log entries contain a replay's search text, for later erasure.
+        """Remember entry `index` if it has a replay's text filter, to erase that when it ends.
 
-        `consumers` are the names that exist after `command`. A request can be logged twice, even
-        after its replay has ended, or have no effect.
+        `consumer_names` exist after `command`. If the replay is not among them, the command had no
+        effect or is a late duplicate, and the text is erased now.
         """
         inner = command.command if isinstance(command, OperatorRequest) else command
         for each in inner.consumers if isinstance(inner, ApplyConfig) else ():
             if options.REPLAY_TEXT.value_in(each) is None:
                 continue
-            if each.name not in consumers:
-                self._queue_search_text_erasure(index, index)
+            if each.name not in consumer_names:
+                self._queue_replay_text_erasure(index, index)
                 continue
             self._search_text_entries.setdefault(each.name, []).append(index)
             if is_replay_text_filter_erased(each):
                 self._replays_with_erased_text.add(each.name)
 
     def on_consumer_removed(self, index: Index, consumer: Consumer) -> None:
-        """Queue the erasure of a replay's search text when the entry at `index` ends the replay."""
+        """If `consumer` is a replay with a text filter, queue the erasure of that private text."""
         name = consumer.definition.name
         self._replays_with_erased_text.discard(name)
         logged = self._search_text_entries.pop(name, [])
@@ -189,31 +197,31 @@ class ErasureTracker:
             # The defining entry is unknown, but it follows the replay's last message.
             last = options.REPLAY_THROUGH.value_in(consumer.definition) or 0
             is_known = self._index.first <= last <= self._index.last
-            self._queue_search_text_erasure(
+            self._queue_replay_text_erasure(
                 self._index.locate(Position(last)).index if is_known else 1, index
             )
         else:
             for each in logged:
-                self._queue_search_text_erasure(each, each)
+                self._queue_replay_text_erasure(each, each)
 
-    def _queue_search_text_erasure(self, first_index: int, last_index: int) -> None:
+    def _queue_replay_text_erasure(self, first_index: int, last_index: int) -> None:
         self._tasks.append(
             ErasureTask(first_index, last_index, frozenset(), {}, only_search_texts=True)
         )
 
     def erase_relocated_copies(
-        self, index: Index, positions: Sequence[Position], adopted: Container[Position],
-        released_position: Position,
+        self, index: Index, positions: Sequence[Position], copies_in_use: Container[Position],
+        compactable_through: Position,
     ) -> None:  # fmt: skip
-        """Erase the copies in a `RelocateMessages` entry whose messages were erased while it was in flight.
+        """Queue the overwriting of erased messages that entry `index` copied to the end of the log.
 
-        Erasures up to `released_position` are not recorded, so every unused copy there is erased.
+        Erasures up to `compactable_through` are not recorded, so every unused copy there is erased.
         """
         offsets = {
             offset
             for offset, position in enumerate(positions)
-            if position not in adopted
-            and (position <= released_position or position in self._positions)
+            if position not in copies_in_use
+            and (position <= compactable_through or position in self.positions)
         }
         if offsets:
             self._tasks.append(ErasureTask(index, index, frozenset(), {index: offsets}))
@@ -222,7 +230,7 @@ class ErasureTracker:
         """Queue the erasures up to `index` again: an entry repaired from a peer may lack them."""
         offsets: dict[int, set[int]] = {}
         positions: set[int] = set()
-        for first, last in self._positions:
+        for first, last in self.positions:
             for position in range(first, last + 1):
                 location = self._index.locate(Position(position))
                 if location.index <= index:
@@ -233,17 +241,14 @@ class ErasureTracker:
 
     def is_erased(self, position: Position) -> bool:
         """Return whether a message was erased. Messages in compacted entries are not tracked."""
-        return position in self._positions
-
-    def erased_ranges(self) -> RangeSet:
-        return self._positions
+        return position in self.positions
 
     def pop_erasure_tasks(self) -> list[ErasureTask]:
         tasks, self._tasks = self._tasks, []
         return tasks
 
     def snapshot_state(self) -> bytes:
-        return self._positions.to_bytes()
+        return self.positions.to_bytes()
 
     def restore(self, state: bytes) -> None:
-        self._positions = decode_ranges(state, "erased positions")
+        self.positions = decode_ranges(state, "erased positions")

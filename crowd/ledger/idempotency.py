@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import chain
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -40,6 +40,8 @@ from crowd.ledger.idempotency_partition import (
 from crowd.ledger.snapshot_header import (
     KEY_PARTITIONS_MAX,
     KEY_SEGMENTS_MAX,
+    IdempotencyCounters,
+    SnapshotFields,
     require_consistent_snapshot,
 )
 from crowd.model.definition import IdempotencyKeyLimits
@@ -50,6 +52,8 @@ from crowd.model.idempotency import (
     KEY_RECORD_BYTES,
     MISMATCH,
     PRODUCER_TAGS_SINCE,
+    PackedDuplicates,
+    PackedKeys,
     pack_duplicate_spans,
     unpack_key_records,
 )
@@ -84,25 +88,12 @@ _PRODUCER_TAGS: Final = Struct(
 )
 
 
-class IdempotencyCounters(msgspec.Struct, frozen=True, gc=False):
-    """Replicated counters of idempotency key outcomes since the cluster was created.
-
-    ``replays`` and ``mismatches`` count messages that were not stored. ``evicted`` counts keys
-    dropped before the end of the window. ``evicted_us`` is the log time of the last eviction, or 0.
-    """
-
-    replays: int = 0
-    mismatches: int = 0
-    evicted: int = 0
-    evicted_us: int = 0
-
-
 class IdempotencyTable:
     """The idempotency keys of the cluster. Only the ledger may modify them."""
 
     def __init__(self) -> None:
         self.limits = IdempotencyKeyLimits()
-        self.counters = IdempotencyCounters()
+        self.counters = IdempotencyCounters(0, 0, 0, 0)
         self.due_us = INTEGER_MAX
         """Log time at which `seal_segments_and_expire_keys` next has work to do."""
         self._is_partitioned = False
@@ -147,22 +138,24 @@ class IdempotencyTable:
         self._expire_and_evict_keys(log_time_us)
         self._schedule_next_key_expiry()
 
-    def deduplicate_batch(self, packed: bytes, first: int, log_time_us: int) -> bytes:
-        """Store a batch's new idempotency keys; return its duplicate messages as packed spans.
+    def deduplicate_batch(
+        self, keys: PackedKeys, first_position: int, log_time_us: int
+    ) -> PackedDuplicates:
+        """Store a batch's new idempotency keys, and return which of its messages are duplicates.
 
-        Stored messages get consecutive positions from `first`. A key that covers several messages
-        records only the first position: the others follow it, and a request with different messages
-        has a different digest. Takes a few microseconds per key.
+        The others get consecutive positions from `first_position`. A key that covers several
+        messages records only the first position: the others follow it, and a request with different
+        messages has a different digest. Takes a few microseconds per key.
         """
         if not self.limits.count_max:
             return b""
-        self._drop_budget = DROP_BUDGET_KEYS + len(packed) // KEY_RECORD_BYTES
+        self._drop_budget = DROP_BUDGET_KEYS + len(keys) // KEY_RECORD_BYTES
         duplicates: list[tuple[int, int, int]] = []
         omitted = mismatches = 0
-        for offset, count, key, request in unpack_key_records(packed):
+        for offset, count, key, request in unpack_key_records(keys):
             record = self._index.find_record(key[:KEY_ID_BYTES])
             if record is None:
-                self._insert_key(key, request, first + offset - omitted, log_time_us)
+                self._insert_key(key, request, first_position + offset - omitted, log_time_us)
                 continue
             omitted += count
             position = _original_position_or_mismatch(record, request)
@@ -184,8 +177,8 @@ class IdempotencyTable:
         for partition in self._partitions.values():
             partition.free_key_of_message(position)
 
-    def find_duplicates(self, packed: bytes, log_time_us: int) -> bytes:
-        """Return the originals' positions as packed spans if every key is known, else empty bytes.
+    def find_duplicates(self, keys: PackedKeys, log_time_us: int) -> PackedDuplicates:
+        """Return the original messages of `keys` if every key is known, otherwise empty bytes.
 
         Changes nothing. A key that has expired by `log_time_us` counts as absent, even though it
         stays stored until the next batch.
@@ -195,16 +188,18 @@ class IdempotencyTable:
             partition.last_expired_position(since_us) for partition in self._partitions.values()
         )
         spans: list[tuple[int, int, int]] = []
-        for offset, count, key, request in unpack_key_records(packed):
+        for offset, count, key, request in unpack_key_records(keys):
             record = self._index.find_record(key[:KEY_ID_BYTES]) if self.limits.count_max else None
             if record is None or position_in_key_record(record) <= expired_through:
                 return b""
             spans.append((offset, count, _original_position_or_mismatch(record, request)))
         return pack_duplicate_spans(spans)
 
-    def _insert_key(self, key: bytes, request: bytes, position: int, log_time_us: int) -> None:
-        partition = self._partition_for_producer(key[KEY_ID_BYTES:])
-        partition.append_key(key, request, position, log_time_us)
+    def _insert_key(
+        self, key_digest: bytes, request_digest: bytes, position: int, log_time_us: int
+    ) -> None:
+        partition = self._partition_for_producer(key_digest[KEY_ID_BYTES:])
+        partition.append_key(key_digest, request_digest, position, log_time_us)
         self._open_keys += 1
         if partition.unsealed_key_count >= self._segment_keys_max:
             self._seal_open_segment(partition)
@@ -219,7 +214,7 @@ class IdempotencyTable:
         if own is not None:
             return own
         if (
-            self._shared_counts[producer] < self._min_keys_for_own_partition
+            self._shared_counts[producer] < self._small_producer_keys_max
             or len(self._partitions) >= KEY_PARTITIONS_MAX
         ):
             self._shared_counts[producer] += 1
@@ -236,14 +231,14 @@ class IdempotencyTable:
         partition.seal_open_segment()
 
     def _expire_and_evict_keys(self, log_time_us: int) -> None:
-        """Drop expired keys, then the oldest while over the limit, within this entry's budget."""
+        """Drop expired keys, then the oldest while there are too many; limited per log entry."""
         while self._drop_budget > 0:
-            producer = self._find_expired_partition(log_time_us)
+            producer = self._producer_with_expired_keys(log_time_us)
             is_eviction = producer is None
             if producer is None:
                 if not self.key_count or not self._exceeds_key_or_segment_limit():
                     break
-                producer = self._partition_to_evict()
+                producer = self._producer_to_evict_from()
             count = self._drop_oldest_segment(producer)
             self._drop_budget -= count
             if is_eviction:
@@ -252,27 +247,27 @@ class IdempotencyTable:
                     self.counters, evicted=evicted, evicted_us=log_time_us
                 )
 
-    def _find_expired_partition(self, log_time_us: int) -> bytes | None:
+    def _producer_with_expired_keys(self, log_time_us: int) -> bytes | None:
         window_us = self.limits.window_us
         for producer, partition in self._partitions.items():
             if partition.oldest_segment_expiry_us(window_us) <= log_time_us:
                 return producer
         return None
 
-    def _partition_to_evict(self) -> bytes:
-        """Return the producer with the most keys, or the shared partition if all others are small."""
+    def _producer_to_evict_from(self) -> bytes:
+        """Return the producer with the most keys, or `SHARED_PARTITION` if all have few."""
         partitions = self._partitions
         producer = max(
             (one for one in partitions if one != SHARED_PARTITION),
             key=lambda one: partitions[one].key_count,
         )
         shared, count = partitions.get(SHARED_PARTITION), partitions[producer].key_count
-        if shared is None or count > self._min_keys_for_own_partition or count >= shared.key_count:
+        if shared is None or count > self._small_producer_keys_max or count >= shared.key_count:
             return producer
         return SHARED_PARTITION
 
     def _drop_oldest_segment(self, producer: bytes) -> int:
-        """Delete a producer's oldest segment of keys, even if it is open; return how many it held."""
+        """Delete a producer's oldest block of keys, full or not; return how many keys it held."""
         partition = self._partitions[producer]
         if not partition.sealed:
             self._seal_open_segment(partition)
@@ -280,7 +275,7 @@ class IdempotencyTable:
         self._sealed_keys -= oldest.key_count
         self._segments -= 1
         if producer == SHARED_PARTITION:
-            for one, count in Counter(_producer_tags_in_records(oldest.section)).items():
+            for one, count in Counter(_producer_of_each_key(oldest.section)).items():
                 self._shared_counts[one] -= count
                 if not self._shared_counts[one]:
                     del self._shared_counts[one]
@@ -300,7 +295,7 @@ class IdempotencyTable:
         return max(1, min(SEGMENT_KEYS_MAX, self.limits.count_max // parts))
 
     @property
-    def _min_keys_for_own_partition(self) -> int:
+    def _small_producer_keys_max(self) -> int:
         return max(1, self.limits.count_max // OWN_PARTITION_DIVISOR)
 
     @property
@@ -308,18 +303,14 @@ class IdempotencyTable:
         return max(1, self.limits.window_us // SEGMENTS_PER_WINDOW)
 
     def _schedule_next_key_expiry(self) -> None:
-        """Set `due_us` to the log time when keys next expire or a segment closes; 0 if overfull."""
-        partitions, span_us, window_us = (
-            self._partitions.values(),
-            self._segment_duration_us,
-            self.limits.window_us,
-        )
+        """Set `due_us` to when a block of keys next expires or closes; 0 if eviction is due."""
+        max_age_us, retention_us = self._segment_duration_us, self.limits.window_us
         self.due_us = min(
             min(
-                partition.open_segment_close_time_us(span_us),
-                partition.oldest_segment_expiry_us(window_us),
+                partition.open_segment_close_time_us(max_age_us),
+                partition.oldest_segment_expiry_us(retention_us),
             )
-            for partition in partitions
+            for partition in self._partitions.values()
         )
         if self.key_count and self._exceeds_key_or_segment_limit():
             self.due_us = 0
@@ -327,42 +318,38 @@ class IdempotencyTable:
     # --- Snapshots --------------------------------------------------------------------------------
 
     def snapshot_sections(self) -> Iterator[bytes]:
-        """Yield the completed blocks of idempotency keys as snapshot sections, already encoded."""
+        """Yield each full block of idempotency keys as bytes, to follow a snapshot's header."""
         return (
             segment.section
             for partition in self._partitions.values()
             for segment in partition.sealed
         )
 
-    def snapshot_state(self) -> list[Any]:
-        """Return the key table as CBOR values, with hashes in place of its completed segments."""
-        limits, counters = (
-            msgspec.structs.astuple(self.limits),
-            msgspec.structs.astuple(self.counters),
-        )
-        (_, earlier), *others = self._partitions.items()
+    def snapshot_state(self) -> SnapshotFields:
+        """Return the key table for a snapshot's header, with a hash for each full block of keys."""
+        (_, legacy), *others = self._partitions.items()
         named = [[producer, *partition.snapshot_state()] for producer, partition in others]
         return [
-            list(limits),
-            list(counters),
-            *earlier.snapshot_state(),
+            msgspec.structs.astuple(self.limits),
+            msgspec.structs.astuple(self.counters),
+            *legacy.snapshot_state(),
             *([named] if named else []),
         ]
 
     def restore(self, header: SnapshotHeader, sections: Sequence[bytes]) -> None:
         """Load the keys from a snapshot, at about 2 µs each. The caller verifies their hashes."""
-        part, known, remaining = header.keys, set[bytes](), iter(sections)
-        self.limits, self._is_partitioned = part.limits, header.format >= PRODUCER_TAGS_SINCE
+        snapshot, known, remaining = header.keys, set[bytes](), iter(sections)
+        self.limits, self._is_partitioned = snapshot.limits, header.format >= PRODUCER_TAGS_SINCE
         self._segment_keys_max = self._keys_per_segment()
-        self.counters = IdempotencyCounters(*msgspec.structs.astuple(part.counters))
+        self.counters = snapshot.counters
         require_consistent_snapshot(
             self.counters.evicted_us <= header.applied.log_time_us,
-            self._is_partitioned or not part.partitions,
-            what="idempotency keys",
+            self._is_partitioned or not snapshot.partitions,
+            part="idempotency keys",
         )
         for producer, segments, opened in (
-            (LEGACY_PARTITION, part.segments, part.open),
-            *part.partitions,
+            (LEGACY_PARTITION, snapshot.segments, snapshot.open),
+            *snapshot.partitions,
         ):
             partition = self._partitions[producer] = IdempotencyKeyPartition(self._index)
             last, last_us = partition.restore(segments, opened, remaining, known)
@@ -371,23 +358,23 @@ class IdempotencyTable:
                 partition.unsealed_key_count < self._segment_keys_max,
                 last <= header.accepted.last_position,
                 last_us <= header.applied.log_time_us,
-                what="idempotency keys",
+                part="idempotency keys",
             )
             self._sealed_keys += partition.sealed_count
             self._open_keys += partition.unsealed_key_count
             self._segments += len(partition.sealed)
         if SHARED_PARTITION in self._partitions:
             for records in self._partitions[SHARED_PARTITION].segment_records():
-                self._shared_counts.update(_producer_tags_in_records(records))
+                self._shared_counts.update(_producer_of_each_key(records))
         self._schedule_next_key_expiry()
 
 
-def _producer_tags_in_records(records: bytes | bytearray) -> Iterator[bytes]:
+def _producer_of_each_key(records: bytes | bytearray) -> Iterator[bytes]:
     return chain.from_iterable(_PRODUCER_TAGS.iter_unpack(records))
 
 
-def _original_position_or_mismatch(record: bytes | bytearray, request: bytes) -> int:
-    """Return the original message's position, or `MISMATCH` if the key had another request."""
-    if record[DIGEST_BYTES:DIGESTS_BYTES] == request:
+def _original_position_or_mismatch(record: bytes | bytearray, request_digest: bytes) -> int:
+    """Return the position in a key's record, or `MISMATCH` if it is for a different request."""
+    if record[DIGEST_BYTES:DIGESTS_BYTES] == request_digest:
         return position_in_key_record(record)
     return MISMATCH

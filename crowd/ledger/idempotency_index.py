@@ -10,6 +10,7 @@ expire first are found at the front.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from itertools import chain
 from struct import Struct
 from typing import TYPE_CHECKING, Final
@@ -28,8 +29,7 @@ BUCKETS: Final = 4_096
 _BUCKET_BITS: Final = 12
 _FINGERPRINT_MASK: Final = 0xFFFF_FFFF
 _ENTRY: Final = Struct("<IHH")  # fingerprint, segment number, slot
-_LOCATION: Final = Struct("<HH")
-_LOCATION_OFFSET: Final = 4
+_FINGERPRINT: Final = Struct("<I")
 _KEY_IDS: Final = Struct(f"{KEY_ID_BYTES}s{RECORD_BYTES - KEY_ID_BYTES}x")
 
 SEGMENT_NUMBERS: Final = 1 << 16
@@ -41,7 +41,7 @@ class IdempotencyKeyIndex:
 
     def __init__(self) -> None:
         self.segments: dict[int, bytes | bytearray] = {}
-        self._buckets: list[bytearray] = []
+        self._buckets = defaultdict[int, bytearray](bytearray)
         self._next = 0
 
     def register_segment(self, records: bytes | bytearray) -> int:
@@ -51,54 +51,47 @@ class IdempotencyKeyIndex:
         self.segments[self._next] = records
         return self._next
 
-    def add_key(self, key_id: bytes, segment: int, slot: int) -> None:
-        if not self._buckets:
-            self._allocate_hash_buckets()
+    def add_key(self, key_id: bytes, segment_number: int, record_index: int) -> None:
         hashed = hash(key_id)
         bucket = self._buckets[hashed % BUCKETS]
-        bucket += _ENTRY.pack(hashed >> _BUCKET_BITS & _FINGERPRINT_MASK, segment, slot)
+        bucket += _ENTRY.pack(
+            hashed >> _BUCKET_BITS & _FINGERPRINT_MASK, segment_number, record_index
+        )
 
     def register_and_index_segment(self, records: bytes | bytearray) -> int:
         """Register a block of key records, index them (about 1 µs each) and return its number."""
         segment = self.register_segment(records)
-        if not self._buckets:
-            self._allocate_hash_buckets()
         buckets, entry = self._buckets, _ENTRY.pack
         for slot, hashed in enumerate(map(hash, key_ids_in_records(records))):
             bucket = buckets[hashed % BUCKETS]
             bucket += entry(hashed >> _BUCKET_BITS & _FINGERPRINT_MASK, segment, slot)
         return segment
 
-    def _allocate_hash_buckets(self) -> None:
-        self._buckets = [bytearray() for _ in range(BUCKETS)]
-
     def find_record(self, key_id: bytes) -> bytes | bytearray | None:
-        if not self._buckets:
-            return None
         hashed = hash(key_id)
         bucket = self._buckets[hashed % BUCKETS]
-        fingerprint = (hashed >> _BUCKET_BITS & _FINGERPRINT_MASK).to_bytes(
-            _LOCATION_OFFSET, "little"
-        )
+        fingerprint = _FINGERPRINT.pack(hashed >> _BUCKET_BITS & _FINGERPRINT_MASK)
         at = bucket.find(fingerprint)
         while at >= 0:
             if at % _ENTRY.size == 0:
-                segment, slot = _LOCATION.unpack_from(bucket, at + _LOCATION_OFFSET)
+                _, segment, slot = _ENTRY.unpack_from(bucket, at)
                 records, start = self.segments[segment], slot * RECORD_BYTES
                 if records[start : start + KEY_ID_BYTES] == key_id:
                     return records[start : start + RECORD_BYTES]
             at = bucket.find(fingerprint, at + 1)
         return None
 
-    def remove_segment(self, segment: int) -> None:
+    def remove_segment(self, segment_number: int) -> None:
         """Remove a block of idempotency keys from the index. Takes about 1 µs per key."""
-        for slot, key_id in enumerate(key_ids_in_records(self.segments.pop(segment))):
-            self.remove_key(key_id, segment, slot)
+        for slot, key_id in enumerate(key_ids_in_records(self.segments.pop(segment_number))):
+            self.remove_key(key_id, segment_number, slot)
 
-    def remove_key(self, key_id: bytes, segment: int, slot: int) -> None:
+    def remove_key(self, key_id: bytes, segment_number: int, record_index: int) -> None:
         hashed = hash(key_id)
         bucket = self._buckets[hashed % BUCKETS]
-        entry = _ENTRY.pack(hashed >> _BUCKET_BITS & _FINGERPRINT_MASK, segment, slot)
+        entry = _ENTRY.pack(
+            hashed >> _BUCKET_BITS & _FINGERPRINT_MASK, segment_number, record_index
+        )
         at = bucket.index(entry)
         while at % _ENTRY.size:
             at = bucket.index(entry, at + 1)

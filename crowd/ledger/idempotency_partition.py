@@ -13,12 +13,12 @@ from bisect import bisect_left
 from collections import deque
 from itertools import chain, pairwise
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from crowd.ledger.idempotency_index import RECORD_BYTES, key_ids_in_records
-from crowd.ledger.snapshot_header import require_consistent_snapshot
+from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 from crowd.model.idempotency import DIGESTS_BYTES, KEY_ID_BYTES
 from crowd.model.struct import INTEGER_MAX
 
@@ -37,7 +37,7 @@ _POSITIONS: Final = Struct(f">{DIGESTS_BYTES}xQ")
 
 
 class IdempotencyKeySegment(msgspec.Struct, frozen=True, gc=False):
-    """An immutable block of idempotency key records; ``last_us`` is its newest key's log time."""
+    """An immutable block of idempotency key records; the newest was stored at time ``last_us``."""
 
     number: int
     last_us: int
@@ -52,7 +52,8 @@ class IdempotencyKeySegment(msgspec.Struct, frozen=True, gc=False):
 class IdempotencyKeyPartition:
     """The idempotency keys of one producer, or of several that share the partition.
 
-    It is a queue of immutable segments and one open segment. All partitions share `index`.
+    Keys are appended to an open block of records, a *segment*. A full or old segment is sealed, and
+    later dropped as a whole. Lookups go through `index`, which all partitions share.
     """
 
     def __init__(self, index: IdempotencyKeyIndex) -> None:
@@ -72,16 +73,20 @@ class IdempotencyKeyPartition:
     def key_count(self) -> int:
         return self.sealed_count + self.unsealed_key_count
 
-    def append_key(self, key: bytes, request: bytes, position: int, log_time_us: int) -> None:
+    def append_key(
+        self, key_digest: bytes, request_digest: bytes, position: int, log_time_us: int
+    ) -> None:
         """Store the digests of a new idempotency key and its request, for the newest message."""
         open_segment = self._open
         if not open_segment:
             self._since_us = log_time_us
             self._number = self._index.register_segment(open_segment)
         self._last_us = log_time_us
-        self._index.add_key(key[:KEY_ID_BYTES], self._number, len(open_segment) // RECORD_BYTES)
-        open_segment += key
-        open_segment += request
+        self._index.add_key(
+            key_digest[:KEY_ID_BYTES], self._number, len(open_segment) // RECORD_BYTES
+        )
+        open_segment += key_digest
+        open_segment += request_digest
         open_segment += position.to_bytes(8, "big")
 
     def seal_open_segment(self) -> None:
@@ -90,10 +95,14 @@ class IdempotencyKeyPartition:
         self._since_us = self._last_us = 0
 
     def _append_sealed_segment(self, number: int, last_us: int, section: bytes) -> None:
-        segment = IdempotencyKeySegment(number, last_us, section, hashlib.sha256(section).digest())
-        self.sealed.append(segment)
-        self.sealed_count += segment.key_count
+        self.sealed.append(self._build_immutable_segment(number, last_us, section))
+        self.sealed_count += self.sealed[-1].key_count
+
+    def _build_immutable_segment(
+        self, number: int, last_us: int, section: bytes
+    ) -> IdempotencyKeySegment:
         self._index.segments[number] = section
+        return IdempotencyKeySegment(number, last_us, section, hashlib.sha256(section).digest())
 
     def drop_oldest_segment(self) -> IdempotencyKeySegment:
         oldest = self.sealed.popleft()
@@ -121,35 +130,33 @@ class IdempotencyKeyPartition:
         if (slot := _find_key_record_by_position(segment.section, position)) is not None:
             records = bytearray(segment.section)
             self._overwrite_with_tombstone(records, segment.number, slot, position)
-            section = self._index.segments[segment.number] = bytes(records)
-            digest = hashlib.sha256(section).digest()
-            self.sealed[number] = IdempotencyKeySegment(
-                segment.number, segment.last_us, section, digest
+            self.sealed[number] = self._build_immutable_segment(
+                segment.number, segment.last_us, bytes(records)
             )
 
     def _overwrite_with_tombstone(
-        self, records: bytearray, segment: int, slot: int, position: int
+        self, records: bytearray, segment_number: int, record_index: int, position: int
     ) -> None:
-        name = slice(slot * RECORD_BYTES, slot * RECORD_BYTES + KEY_ID_BYTES)
-        self._index.remove_key(bytes(records[name]), segment, slot)
+        name = slice(record_index * RECORD_BYTES, record_index * RECORD_BYTES + KEY_ID_BYTES)
+        self._index.remove_key(bytes(records[name]), segment_number, record_index)
         records[name] = tombstone = position.to_bytes(KEY_ID_BYTES, "big")  # unique, never a digest
-        self._index.add_key(tombstone, segment, slot)
+        self._index.add_key(tombstone, segment_number, record_index)
 
-    def open_segment_close_time_us(self, span_us: int) -> int:
-        """Return the log time at which the segment being filled is `span_us` old and must close."""
-        return self._since_us + span_us if self._open else INTEGER_MAX
+    def open_segment_close_time_us(self, max_age_us: int) -> int:
+        """Return when the block of keys being filled is `max_age_us` old and must be closed."""
+        return self._since_us + max_age_us if self._open else INTEGER_MAX
 
     def oldest_segment_expiry_us(self, window_us: int) -> int:
         return self.sealed[0].last_us + window_us if self.sealed else INTEGER_MAX
 
-    def last_expired_position(self, since_us: int) -> int:
-        """Return the last message position in key segments wholly expired by `since_us`, or 0."""
+    def last_expired_position(self, cutoff_us: int) -> int:
+        """Return the last message in the blocks that have no key newer than `cutoff_us`, or 0."""
         through = 0
         for segment in self.sealed:
-            if segment.last_us > since_us:
+            if segment.last_us > cutoff_us:
                 return through
             through = position_in_key_record(segment.section[-RECORD_BYTES:])
-        if self._open and self._last_us <= since_us:
+        if self._open and self._last_us <= cutoff_us:
             through = position_in_key_record(self._open[-RECORD_BYTES:])
         return through
 
@@ -158,8 +165,8 @@ class IdempotencyKeyPartition:
         yield from (segment.section for segment in self.sealed)
         yield self._open
 
-    def snapshot_state(self) -> list[Any]:
-        """Return each full key segment's time and hash, and the keys of the one being filled."""
+    def snapshot_state(self) -> SnapshotFields:
+        """Return the time and hash of each full block of keys, and the keys of the unfilled one."""
         return [
             [[segment.last_us, segment.sha256] for segment in self.sealed],
             [self._since_us, self._last_us, bytes(self._open)],
@@ -171,32 +178,29 @@ class IdempotencyKeyPartition:
     ) -> tuple[int, int]:  # fmt: skip
         """Load the keys from a snapshot; return the newest key's message position and log time.
 
-        Reads the sealed segments from `sections` and adds the key ids to `seen_keys`.
+        `segments` lists the full blocks of keys, whose records are read from `sections`, and
+        `open_segment` is the unfilled one. Every key id is added to `seen_keys`.
         """
         before, before_us = 0, 0
         for last_us, _ in segments:
             section = next(sections)
             require_consistent_snapshot(
-                section != b"", before_us <= last_us, what="idempotency key segments"
+                section != b"", before_us <= last_us, part="idempotency key segments"
             )
             before, before_us = _validate_segment(section, before, seen_keys), last_us
             self._append_sealed_segment(
                 self._index.register_and_index_segment(section), last_us, section
             )
         before = _validate_segment(open_segment.records, before, seen_keys)
+        times_us = open_segment.since_us, open_segment.last_us
+        require_consistent_snapshot(
+            before_us <= times_us[0] <= times_us[1] if open_segment.records else not any(times_us),
+            part="open idempotency key segment",
+        )
         if open_segment.records:
-            require_consistent_snapshot(
-                before_us <= open_segment.since_us <= open_segment.last_us,
-                what="open idempotency key segment",
-            )
             self._open = bytearray(open_segment.records)
             self._number = self._index.register_and_index_segment(self._open)
-        else:
-            require_consistent_snapshot(
-                open_segment.since_us == open_segment.last_us == 0,
-                what="open idempotency key segment",
-            )
-        self._since_us, self._last_us = open_segment.since_us, open_segment.last_us
+        self._since_us, self._last_us = times_us
         return before, max(before_us, open_segment.last_us)
 
 
@@ -214,21 +218,24 @@ def _find_key_record_by_position(records: bytes | bytearray, position: int) -> i
     return slot if slot < count and position_at(slot) == position else None
 
 
-def _validate_segment(records: bytes, before: int, seen_keys: set[bytes]) -> int:
-    """Validate a segment, add its keys to `seen_keys`, and return its last position or `before`.
+def _validate_segment(records: bytes, previous_position: int, seen_keys: set[bytes]) -> int:
+    """Validate a segment, add its keys to `seen_keys`, and return its last position or `previous_position`.
 
-    Raises MalformedError if a key is a duplicate or the positions do not ascend from `before`.
+    Raises MalformedError if a key is a duplicate or the positions do not ascend from `previous_position`.
     """
     count, rest = divmod(len(records), RECORD_BYTES)
     require_consistent_snapshot(
-        rest == 0, count <= SEGMENT_KEYS_MAX, what="idempotency key segment"
+        rest == 0, count <= SEGMENT_KEYS_MAX, part="idempotency key segment"
     )
-    positions: list[int] = [before, *chain.from_iterable(_POSITIONS.iter_unpack(records))]
+    positions: list[int] = [
+        previous_position,
+        *chain.from_iterable(_POSITIONS.iter_unpack(records)),
+    ]
     expected = len(seen_keys) + count
     seen_keys.update(key_ids_in_records(records))
     require_consistent_snapshot(
         all(one < other for one, other in pairwise(positions)),
         len(seen_keys) == expected,
-        what="idempotency keys",
+        part="idempotency keys",
     )
     return positions[-1]

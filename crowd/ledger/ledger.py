@@ -21,7 +21,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 import msgspec
 
@@ -32,6 +32,7 @@ from crowd.ledger.snapshot_header import (
     DIGESTS_KEPT,
     PREDECESSORS_MAX,
     REMOVED_CONSUMERS_MAX,
+    SnapshotFields,
     SnapshotHeader,
     parse_snapshot_header,
     require_consistent_snapshot,
@@ -72,7 +73,7 @@ from crowd.model.command import (
     UpgradeLogFormat,
 )
 from crowd.model.errors import MalformedError, UnsupportedFormatError
-from crowd.model.idempotency import PRODUCER_TAGS_SINCE, duplicate_offsets
+from crowd.model.idempotency import PRODUCER_TAGS_SINCE, PackedDuplicates, duplicate_offsets
 from crowd.model.message import MessageIds, Position, PredecessorCluster
 from crowd.model.tombstone import TOMBSTONE_UPPER_BOUND
 
@@ -107,7 +108,8 @@ class Ledger(LedgerQueries):
         every `DIGEST_EVERY` entries, take up to a few milliseconds.
         """
         self._check_entry_is_in_sequence(index, term)
-        self._check_format_supported(command)
+        if isinstance(command, (BootstrapCluster, UpgradeLogFormat)):
+            _require_supported_format(command)
         self.applied_index, self.applied_term = index, term
         self.log_time_us = max(self.log_time_us, log_time_us)
         if isinstance(command, AcceptMessages):  # checked first as the most common
@@ -115,13 +117,15 @@ class Ledger(LedgerQueries):
         elif isinstance(command, SettleMessages):
             self._apply_consumer_command(command)
         elif isinstance(command, RecordRejectedWrites):
-            self._record_consumer_rejections(command)
+            self._record_rejected_writes(command)
         else:
             if not isinstance(command, OperatorRequest):
-                self._apply_infrequent_command(command)
+                self._apply_control_command(command)
             elif self.tag is not None and self._applied_requests.record_request_if_new(command):
-                self._apply_infrequent_command(command.command)
-            self.erasures.track_replay_search_text(index, command, self._definitions.consumer_ids)
+                self._apply_control_command(command.command)
+            self.erasures.record_entry_with_replay_text(
+                index, command, self._definitions.consumer_ids
+            )
             for consumer in self.consumers.values():  # rare enough to notify every consumer
                 consumer.change_count += 1
         self._record_state_digest_if_due()
@@ -133,10 +137,11 @@ class Ledger(LedgerQueries):
         self._record_state_digest_if_due()
 
     def compact_position_index(self, below: Index) -> None:
-        """Stop indexing the entries before `below`, which the local log no longer contains.
+        """Stop indexing the messages in log entries before `below`, which this node has deleted.
 
-        This is not replicated, since each node compacts its log independently. A present or future
-        consumer may need any entry above `released_index`. A chunk that straddles `below` is kept.
+        This is not replicated, since each node compacts its log independently. `below` must be
+        within what the leader has allowed. The index shrinks in chunks, so some older entries may
+        stay.
         """
         assert below <= self.released_index + 1, (below, self.released_index)
         self.position_index.drop_chunks_below(below)
@@ -148,20 +153,8 @@ class Ledger(LedgerQueries):
                 f"{self.applied_index} (term {self.applied_term})"
             )
 
-    def _check_format_supported(self, command: Command) -> None:
-        version = 0
-        if isinstance(command, BootstrapCluster):
-            version = command.format
-        elif isinstance(command, UpgradeLogFormat):
-            version = command.version
-        if version > FORMAT:
-            raise UnsupportedFormatError(
-                f"the log requires format {version}, but this version of crowd supports formats "
-                f"1-{FORMAT}; upgrade this node"
-            )
-
-    def _apply_infrequent_command(self, command: Command) -> None:
-        """Apply a rare command, such as a configuration change; a no-op before the cluster exists."""
+    def _apply_control_command(self, command: Command) -> None:
+        """Apply a command that is not on the per-message path; a no-op before bootstrap."""
         if isinstance(command, BootstrapCluster):
             self._bootstrap_cluster(command)
         elif self.tag is None:
@@ -181,29 +174,29 @@ class Ledger(LedgerQueries):
             self._apply_relocation(command)
         elif isinstance(command, UpgradeLogFormat):
             self.format = max(self.format, command.version)
-            self._enable_key_partitions_if_supported()
+            self._partition_idempotency_keys_if_supported()
         elif isinstance(command, SettleDeadLetters | PurgeDeadLetters | EraseMessages):
             self._apply_deletion_command(command)
         elif not isinstance(command, AcceptMessages | OperatorRequest | RecordRejectedWrites):
             self._apply_consumer_command(command)
 
-    def _apply_config(self, file: ApplyConfig) -> None:
-        if file.node not in self.members:
+    def _apply_config(self, config: ApplyConfig) -> None:
+        if config.node not in self.members:
             return
         last_consumer = self._definitions.last_consumer
-        if not self._definitions.merge_config(
-            file, self._start_position_resolver, self.format, self.members
+        if not self._definitions.try_merge_config(
+            config, self.format, self.released_position, self.members, self.resolve_start_position
         ):
             return
-        if file.keys:
-            self.idempotency.set_limits(file.keys, self.log_time_us)
+        if config.keys:
+            self.idempotency.set_limits(config.keys, self.log_time_us)
         for consumer in self.consumers.values():  # a new consumer may start before erased messages
-            consumer.skip_ranges(self.erasures.erased_ranges())
+            consumer.skip_ranges(self.erasures.positions)
             if consumer.id > last_consumer:
                 consumer.settle(self._rejections.ranges_after(consumer.watermark))
-                self.relocations.resume_copying_from_position(consumer.watermark)
+                self.relocations.rewind_pass_to(consumer.watermark)
 
-    def _record_consumer_rejections(self, command: RecordRejectedWrites) -> None:
+    def _record_rejected_writes(self, command: RecordRejectedWrites) -> None:
         """Record that a consumer rejected these messages, so that they are never replayed.
 
         Messages that it has already settled are ignored, unless they are its dead letters.
@@ -234,7 +227,7 @@ class Ledger(LedgerQueries):
         if consumer is None:
             return
         if isinstance(command, SettleFilteredMessages):
-            consumer.mark_ranges_filtered(command.ranges)
+            consumer.settle_as_filtered_out(command.ranges)
         elif isinstance(command, SettleMessages):
             consumer.settle(command.ranges)
         elif isinstance(command, StoreRetryStates):
@@ -256,12 +249,12 @@ class Ledger(LedgerQueries):
         self.dead_letters.add_dead_letters(command, consumer, self.log_time_us)
         self.erasures.erase_dead_letter_copies(
             self.applied_index, command.letters,
-            is_kept=partial(self.dead_letters.has_message, command.consumer),
+            is_dead_letter=partial(self.dead_letters.has_message, command.consumer),
         )  # fmt: skip
 
     def _erase_messages(self, positions: Sequence[Position]) -> None:
         """Queue the erasure of these messages, purge their dead letters and stop their delivery."""
-        if not (positions and self.erasures.has_capacity):
+        if not (positions and self.erasures.can_record_more_erasures):
             return
         self.erasures.record_erasure(positions, self.applied_index, self.released_position)
         self.dead_letters.purge_by_position(positions)
@@ -280,7 +273,7 @@ class Ledger(LedgerQueries):
             self.dead_letters.remove_delivered(command.consumer, command.letters)
         elif command.reason == "age":
             self.dead_letters.remove_expired(
-                command.letters, self._dead_letter_expiry_cutoff_us(self.log_time_us)
+                command.letters, partial(self._is_dead_letter_expired, self.log_time_us)
             )
         else:
             self.dead_letters.purge(command.letters)
@@ -313,9 +306,9 @@ class Ledger(LedgerQueries):
             self.cluster, self.tag, self.format = command.cluster, command.tag, command.format
             self.ids = MessageIds(command.tag)
             self._members.bootstrap(command.members, self.applied_index)
-            self._enable_key_partitions_if_supported()
+            self._partition_idempotency_keys_if_supported()
 
-    def _enable_key_partitions_if_supported(self) -> None:
+    def _partition_idempotency_keys_if_supported(self) -> None:
         if self.format >= PRODUCER_TAGS_SINCE:
             self.idempotency.enable_per_producer_partitions(self.log_time_us)
 
@@ -323,15 +316,15 @@ class Ledger(LedgerQueries):
         self, command: AddMember | PromoteLearner | DemoteVoter | RemoveMember | ForkCluster
     ) -> None:
         if isinstance(command, ForkCluster):
-            self._fork_cluster(command)
+            self._assume_new_cluster_identity(command)
             return
-        changed = self._members.apply_change(command, self.applied_index)
+        changed = self._members.try_apply_change(command, self.applied_index)
         if changed and isinstance(command, RemoveMember):
             self.sessions.remove_node_sessions(command.name)
             self._definitions.remove_node_config(command.name)
 
-    def _fork_cluster(self, command: ForkCluster) -> None:
-        """Give the state a new cluster identity and membership, keeping its data."""
+    def _assume_new_cluster_identity(self, command: ForkCluster) -> None:
+        """Replace the cluster's name, message id prefix and members after a restore or recovery."""
         for name in self.members:
             self.sessions.remove_node_sessions(name)
             self._definitions.remove_node_config(name)
@@ -345,38 +338,42 @@ class Ledger(LedgerQueries):
         self.cluster, self.tag = command.cluster, command.tag
         self._members.bootstrap([command.founder], self.applied_index, command.learners)
 
-    def _advance_compaction_index(self, floor: Index) -> None:
-        """Allow compaction up to log index `floor`, if those entries are applied and not needed.
+    def _advance_compaction_index(self, log_index: Index) -> None:
+        """Allow compaction up to `log_index`, if no consumer needs the entries up to it.
 
-        Only entries above `released_index` are looked up, since some nodes have compacted the rest.
+        Entries that were already compactable are never looked up, since some nodes have deleted
+        them.
         """
-        if not self.released_index < floor <= self.applied_index or not self.consumers:
+        if not self.released_index < log_index <= self.applied_index or not self.consumers:
             return
-        through = self.position_index.last_message_position_at_log_index(floor)
+        through = self.position_index.last_message_position_at_log_index(log_index)
         if through <= self.lowest_watermark or self.relocations.are_pending_messages_copied_through(
-            floor, through
+            log_index, through
         ):
-            self.released_index, self.released_position = floor, through
-            self.relocations.discard_through(self.lowest_watermark)
+            self.released_index, self.released_position = log_index, through
+            self.relocations.forget_copies_through(self.lowest_watermark)
             self._time_index.discard_through(through)
-            self.erasures.discard_through(through)
+            self.erasures.forget_erasures_through(through)
             self._rejections.discard_through(through)
 
     def _apply_relocation(self, command: RelocateMessages) -> None:
-        adopted = self._record_relocated_copies(command)
+        adopted = self._record_copy_locations(command)
         self.erasures.erase_relocated_copies(
             self.applied_index, command.positions, adopted, self.released_position
         )
 
-    def _record_relocated_copies(self, command: RelocateMessages) -> Container[Position]:
+    def _record_copy_locations(self, command: RelocateMessages) -> Container[Position]:
         """Record the new log locations of the messages `command` copies; return their positions.
 
-        The entry has no effect unless it starts or continues a pass and has a copy of every pending
-        message in its range. Copies of messages that were settled in the meantime are ignored.
+        The entry has no effect unless it starts from the oldest message or where the previous one
+        ended, and has a copy of every pending message in its range. Copies of messages that are no
+        longer pending are ignored.
         """
-        after, through, runs = command.after, command.through, self.position_index
+        after, through, positions = command.after, command.through, self.position_index
         count = len(command.positions)
-        if through > runs.last or not self.relocations.can_record_relocation(after, through, count):
+        if through > positions.last or not self.relocations.can_record_relocation(
+            after, through, count
+        ):
             return ()
         copied, pending = set(command.positions), set[Position]()
         for consumer in self.consumers.values():
@@ -389,11 +386,11 @@ class Ledger(LedgerQueries):
         index, records = self.applied_index, []
         for offset, position in enumerate(command.positions):
             if position in pending:
-                route, end = runs.locate(position).route, runs.cumulative_bytes(position)
-                size = end - runs.cumulative_bytes(position - 1)
+                route, end = positions.locate(position).route, positions.cumulative_bytes(position)
+                size = end - positions.cumulative_bytes(position - 1)
                 time_us = command.accepted_us[offset]
                 records.append(RelocatedMessage(position, index, offset, route, end, size, time_us))
-        self.relocations.record_copied_messages(index, after, through, records)
+        self.relocations.record_relocation(index, after, through, records)
         return pending
 
     def _accept_batch(self, batch: AcceptMessages) -> None:
@@ -429,7 +426,7 @@ class Ledger(LedgerQueries):
             if self.format >= ERASE_SINCE:
                 messages = _omit_items_at_offsets(messages, duplicate_offsets(duplicates))
         if messages and min(messages) < TOMBSTONE_UPPER_BOUND:
-            self.erasures.mark_digest_incomparable_until_erase()
+            self.erasures.has_hashed_tombstones = True
         # Hash the messages too, so that equal digests imply equal messages.
         header = pack(
             [self.applied_index, batch.session, batch.number, batch.routes, sizes, duplicates]
@@ -443,12 +440,12 @@ class Ledger(LedgerQueries):
         self,
         routes: Sequence[RouteId],
         sizes: Sequence[int],
-        counts: Mapping[RouteId, int],
-        duplicates: bytes,
+        count_by_route: Mapping[RouteId, int],
+        duplicates: PackedDuplicates,
     ) -> None:
         """Give a batch's messages their positions and add them to the consumers' backlogs.
 
-        The packed `duplicates` get none. `counts` is the messages per route, including duplicates.
+        The `duplicates` get no position, although `count_by_route` includes them.
         """
         before, omitted = self.last_position, duplicate_offsets(duplicates)
         if len(omitted) == len(routes):
@@ -457,24 +454,21 @@ class Ledger(LedgerQueries):
             self._time_index.add_sample(self.log_time_us, before)
         self.position_index.append_batch(self.applied_index, routes, sizes, omitted)
         if omitted:
-            routes, sizes = (
-                _omit_items_at_offsets(routes, omitted),
-                _omit_items_at_offsets(sizes, omitted),
-            )
-            counts = Counter(routes)
-        for route, count in counts.items():
+            routes = _omit_items_at_offsets(routes, omitted)
+            sizes = _omit_items_at_offsets(sizes, omitted)
+            count_by_route = Counter(routes)
+        for route, count in count_by_route.items():
             self._definitions.accepted[route] += count
-        totals = _count_and_bytes_by_route(routes, sizes, counts)
+        totals = _count_and_bytes_by_route(routes, sizes, count_by_route)
         for consumer in self.consumers.values():
             consumer.add_batch_to_backlog(totals, before)
 
     # --- State digest -----------------------------------------------------------------------------
 
-    def snapshot_state(self) -> list[Any]:
+    def snapshot_state(self) -> SnapshotFields:
         """Return the replicated state as CBOR-encodable values that are equal in every process.
 
-        The position index is represented by a hash chain over each accepted batch's session,
-        number, routes, sizes and messages.
+        A hash chain over all accepted batches stands in for the messages and their log locations.
         """
         return [
             self.format,
@@ -499,8 +493,8 @@ class Ledger(LedgerQueries):
             self.idempotency.snapshot_state(),
         ]
 
-    def _optional_snapshot_header_fields(self) -> list[Any]:
-        """Return the snapshot fields added after log format 1, omitting trailing empty ones."""
+    def _optional_snapshot_header_fields(self) -> SnapshotFields:
+        """Return the erasures, predecessor clusters and rejections, without trailing empty ones."""
         origins = list(map(msgspec.structs.astuple, self.ids.origins))
         parts = [self.erasures.snapshot_state(), origins, self._rejections.snapshot_state()]
         while parts and not parts[-1]:
@@ -552,7 +546,7 @@ class Ledger(LedgerQueries):
         ledger._load_snapshot(header, sections[1:])
         # The header has one canonical encoding, so this also detects duplicates and wrong order.
         require_consistent_snapshot(
-            ledger._encode_snapshot_header() == sections[0], what="header encoding"
+            ledger._encode_snapshot_header() == sections[0], part="header encoding"
         )
         vars(self).update(vars(ledger))
 
@@ -561,10 +555,8 @@ class Ledger(LedgerQueries):
         self.applied_index, self.applied_term = header.applied.index, header.applied.term
         self.log_time_us = header.applied.log_time_us
         self._batch_hash, self.refused = header.accepted.batch_hash, header.accepted.refused
-        self.released_index, self.released_position = (
-            header.released.index,
-            header.released.position,
-        )
+        self.released_index = header.released.index
+        self.released_position = header.released.position
         self.digests = dict(header.digests)
         self._members.restore(header.members, is_bootstrapped=self.tag is not None)
         self.sessions.restore(header)
@@ -572,7 +564,7 @@ class Ledger(LedgerQueries):
         retry_states = len(sections) - len(header.retry_states)
         letters = retry_states - header.dead_letters.sections
         keys = letters - header.keys.section_count
-        require_consistent_snapshot(keys >= 0, what="number of sections")
+        require_consistent_snapshot(keys >= 0, part="number of sections")
         self.position_index.restore(header, sections[:keys])
         self.idempotency.restore(header, sections[keys:letters])
         consumers = self.consumers
@@ -585,6 +577,15 @@ class Ledger(LedgerQueries):
         self.erasures.restore(header.accepted.erased)
         self._rejections.restore(header)
         self.ids = MessageIds(header.tag or "", header.accepted.predecessors)
+
+
+def _require_supported_format(command: BootstrapCluster | UpgradeLogFormat) -> None:
+    version = command.format if isinstance(command, BootstrapCluster) else command.version
+    if version > FORMAT:
+        raise UnsupportedFormatError(
+            f"the log requires format {version}, but this version of crowd supports formats "
+            f"1-{FORMAT}; upgrade this node"
+        )
 
 
 def _omit_items_at_offsets(values: Sequence[T], offsets: Sequence[int]) -> list[T]:

@@ -12,11 +12,12 @@ Invariant: after bootstrap there is at least one voter, and at most `MEMBERS_MAX
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
-from crowd.ledger.snapshot_header import require_consistent_snapshot
+from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 from crowd.model.command import (
     MEMBERS_MAX,
     AddMember,
@@ -63,7 +64,7 @@ class MemberState(msgspec.Struct, frozen=True, gc=False):
         return bool(self.journal_id)
 
 
-class Members:
+class MemberTable:
     """The replicated cluster membership: voters and learners by name.
 
     ``index`` is the log index of the last change, initially the bootstrap entry.
@@ -84,7 +85,7 @@ class Members:
             self.states.setdefault(name, MemberState(address, b"", index))
         self.index = index
 
-    def apply_change(
+    def try_apply_change(
         self, command: AddMember | PromoteLearner | DemoteVoter | RemoveMember, index: Index
     ) -> bool:
         """Apply the membership change at `index` and return whether it had an effect."""
@@ -96,7 +97,7 @@ class Members:
                 return False
             del self.states[command.name]
         else:
-            changed = self._member_after_change(command, known, index)
+            changed = self._member_after_change(command, index)
             if changed is None or changed == known:
                 return False
             self.states[command.name] = changed
@@ -104,27 +105,22 @@ class Members:
         return True
 
     def _member_after_change(
-        self,
-        command: AddMember | PromoteLearner | DemoteVoter,
-        current: MemberState | None,
-        index: Index,
+        self, command: AddMember | PromoteLearner | DemoteVoter, index: Index
     ) -> MemberState | None:
-        replace = msgspec.structs.replace
-        if isinstance(command, AddMember) and not self._change_fits_membership_limit(command):
-            return None
-        if current is None:
-            return (
-                MemberState(command.address, b"", index) if isinstance(command, AddMember) else None
-            )
+        """Return a member's new state, or None if `command` is not allowed."""
+        current = self.states.get(command.name)
         if isinstance(command, AddMember):
-            return replace(current, address=command.address)
+            if not self._fits_size_limits(command):
+                return None
+            return replace(current or MemberState("", b"", index), address=command.address)
+        if current is None:
+            return None
         if isinstance(command, PromoteLearner):
-            if current.is_voter:
-                return None  # replacing a voter's journal would be two changes in one
-            return replace(current, journal_id=command.journal_id)
+            # Replacing a voter's journal would be two changes in one.
+            return None if current.is_voter else replace(current, journal_id=command.journal_id)
         return None if self._is_last_voter(command.name) else replace(current, journal_id=b"")
 
-    def _change_fits_membership_limit(self, command: AddMember) -> bool:
+    def _fits_size_limits(self, command: AddMember) -> bool:
         addresses = {name: state.address for name, state in self.states.items()}
         addresses[command.name] = command.address
         return (
@@ -135,20 +131,22 @@ class Members:
     def _is_last_voter(self, name: str) -> bool:
         return [n for n, state in self.states.items() if state.is_voter] == [name]
 
-    def snapshot_state(self) -> list[Any]:
+    def snapshot_state(self) -> SnapshotFields:
         members = sorted(self.states.items())
         return [
             self.index,
             [[name, one.address, one.journal_id, one.since] for name, one in members],
         ]
 
-    def restore(self, part: MembershipSnapshot, *, is_bootstrapped: bool) -> None:
-        self.index = part.index
-        self.states = {m.name: MemberState(m.address, m.journal_id, m.since) for m in part.members}
+    def restore(self, snapshot: MembershipSnapshot, *, is_bootstrapped: bool) -> None:
+        self.index = snapshot.index
+        self.states = {
+            m.name: MemberState(m.address, m.journal_id, m.since) for m in snapshot.members
+        }
         voters = [state for state in self.states.values() if state.is_voter]
         require_consistent_snapshot(
             all(len(voter.journal_id) == 16 for voter in voters),
-            all(0 < member.since <= part.index for member in self.states.values()),
-            bool(voters) == bool(self.states) == (part.index > 0) == is_bootstrapped,
-            what="members",
+            all(0 < member.since <= snapshot.index for member in self.states.values()),
+            bool(voters) == bool(self.states) == (snapshot.index > 0) == is_bootstrapped,
+            part="members",
         )

@@ -1,6 +1,6 @@
 """Delivery status of one message, per consumer and overall.
 
-It is derived from the settled ranges, the dead letters and the retry state last saved by a leader.
+It is derived from the consumers' progress, the dead letters and the last replicated retry state.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ class PerConsumerStatus(msgspec.Struct, frozen=True):
 class MessageStatus(msgspec.Struct, frozen=True):
     """A message's delivery status for each consumer, and the worst of them as ``state``.
 
-    That is ``settled`` without consumers, and ``filtered`` only if every filter excluded it.
+    ``state`` is ``filtered`` only if every consumer's filter excluded the message. It is
+    ``settled`` (not pending, outcome unknown) if the message has no consumer.
     """
 
     position: Position

@@ -8,19 +8,19 @@ compressed columns. See docs/internals/ledger.md.
 
 from __future__ import annotations
 
-import sys
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right
+from functools import partial
 from itertools import accumulate, chain, compress, pairwise
 from operator import sub
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import msgspec
-from msgspec import Meta
+from msgspec import Meta, field
 
-from crowd.ledger.byte_order import convert_byte_order
-from crowd.ledger.snapshot_header import require_consistent_snapshot
+from crowd.ledger.byte_order import array_from_bytes, array_to_bytes, columns_from_bytes
+from crowd.ledger.snapshot_header import decode_snapshot_fields, require_consistent_snapshot
 from crowd.model.codec import pack, unpack
 from crowd.model.command import MESSAGES_MAX
 from crowd.model.definition import ROUTE_IDS_MAX
@@ -49,7 +49,7 @@ _ROW_BYTES: Final = 8 + 2 + 2 + 4 + 2
 """Uncompressed size of a sealed run: index delta, message count, route, bytes, gap."""
 
 
-class UncompressedIndexChunk:
+class UncompressedIndexChunk(msgspec.Struct):
     """An uncompressed chunk of the position index, stored as one array per field.
 
     Each row is a run: consecutive messages of one route in one log entry. ``sizes`` is the total
@@ -57,79 +57,81 @@ class UncompressedIndexChunk:
     deduplicated messages, which have no position, since the entry's previous run.
     """
 
-    __slots__ = ("firsts", "gaps", "indexes", "routes", "sizes", "through")
+    last: int
+    """Position of the last message."""
+    bytes_before: int
+    """Bytes of all messages before the chunk."""
+    route_mask: int = 0
+    indexes: array[int] = field(default_factory=partial(array, "Q"))
+    firsts: array[int] = field(default_factory=partial(array, "Q"))
+    routes: array[int] = field(default_factory=partial(array, "H"))
+    sizes: array[int] = field(default_factory=partial(array, "I"))
+    gaps: array[int] = field(default_factory=partial(array, "H"))
+    through: array[int] = field(default_factory=partial(array, "Q"))
 
-    def __init__(self) -> None:
-        self.indexes = array("Q")
-        self.firsts = array("Q")
-        self.routes = array("H")
-        self.sizes = array("I")
-        self.gaps = array("H")
-        self.through = array("Q")
+    def last_position_of_row(self, row: int) -> int:
+        return self.firsts[row + 1] - 1 if row + 1 < len(self.firsts) else self.last
 
     def offset_in_batch(self, row: int) -> int:
         """Return the offset, within its log entry's batch, of the first message of row `row`."""
         start = bisect_left(self.indexes, self.indexes[row])
         return self.firsts[row] - self.firsts[start] + sum(self.gaps[start : row + 1])
 
-    def count_and_bytes(self, first: int, last: int, end: int, routes: int) -> tuple[int, int]:
-        """Return the number and bytes of messages `first` to `last` on the routes in mask `routes`.
+    def count_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
+        """Return the number and bytes of messages `first` to `last` on the routes in `route_mask`.
 
-        The columns must not be empty. `end` is their last position, and `last` must not exceed it.
-        Positions below the first run are ignored. Partial runs are prorated.
+        The chunk must contain `last`; `first` may precede it. Bytes are estimated within a batch.
         """
         firsts = self.firsts
         first = max(first, firsts[0])
         start, stop = bisect_right(firsts, first) - 1, bisect_right(firsts, last)
         values = self.routes[start:stop]
-        matching = {route for route in set(values) if routes >> route & 1}
+        matching = {route for route in set(values) if route_mask >> route & 1}
         chosen = list(map(matching.__contains__, values))
         starts = firsts[start:stop]
         starts[0] = first
         count = sum(compress(map(sub, chain(starts[1:], (last + 1,)), starts), chosen))
         size = sum(compress(self.sizes[start:stop], chosen))
         if chosen[0]:
-            size -= self.estimate_bytes_up_to_position(start, first - 1, end)
+            size -= self.estimate_bytes_up_to_position(start, first - 1)
         if chosen[-1]:
-            size -= self.sizes[stop - 1] - self.estimate_bytes_up_to_position(stop - 1, last, end)
+            size -= self.sizes[stop - 1] - self.estimate_bytes_up_to_position(stop - 1, last)
         return count, size
 
-    def estimate_bytes_up_to_position(self, row: int, position: int, end: int) -> int:
-        """Estimate the bytes of row `row`'s messages up to `position`, assuming equal sizes.
+    def estimate_bytes_up_to_position(self, row: int, position: int) -> int:
+        """Estimate the bytes of the messages in one index row up to `position`, as if equal in size.
 
-        `end` is the chunk's last position. Rounding down makes the parts add up to the row's size.
+        Rounding down makes the parts add up to the row's size.
         """
-        start = self.firsts[row]
-        following = self.firsts[row + 1] if row + 1 < len(self.firsts) else end + 1
-        return self.sizes[row] * (position - start + 1) // (following - start)
+        before = self.firsts[row] - 1
+        return self.sizes[row] * (position - before) // (self.last_position_of_row(row) - before)
 
     def snapshot_state(self) -> list[bytes]:
-        """Return the columns as little-endian integers of 8, 8, 2, 4 and 2 bytes."""
+        """Return the log indexes, first positions, routes, sizes and gaps, each little-endian."""
         columns = (self.indexes, self.firsts, self.routes, self.sizes, self.gaps)
-        return [convert_byte_order(column, "little").tobytes() for column in columns]
+        return [array_to_bytes(column, "little") for column in columns]
 
-    def restore(self, part: PositionIndexSnapshot, last: int) -> None:
-        """Load the columns from a snapshot whose last run ends at position `last`."""
-        given = (part.indexes, part.firsts, part.routes, part.sizes, part.gaps)
+    def restore(self, snapshot: PositionIndexSnapshot) -> None:
+        """Load the rows of the newest, unfilled chunk from a snapshot."""
+        given = (snapshot.indexes, snapshot.firsts, snapshot.routes, snapshot.sizes, snapshot.gaps)
         columns = (self.indexes, self.firsts, self.routes, self.sizes, self.gaps)
         for column, data in zip(columns, given, strict=True):
-            require_consistent_snapshot(len(data) % column.itemsize == 0, what="open index chunk")
-            column.frombytes(data)
-            if sys.byteorder == "big":
-                column.byteswap()
+            require_consistent_snapshot(len(data) % column.itemsize == 0, part="open index chunk")
+            column.extend(array_from_bytes(column.typecode, data, "little"))
+        self.route_mask = sum(1 << route for route in set(self.routes))
         self.through.extend(accumulate(self.sizes))
         rows = len(self.firsts)
         require_consistent_snapshot(
-            all(len(column) == rows for column in columns), rows < ROWS_MAX, what="open index chunk"
+            all(len(column) == rows for column in columns), rows < ROWS_MAX, part="open index chunk"
         )
         if rows:
-            counts = [b - a for a, b in pairwise((*self.firsts, last + 1))]
+            counts = [b - a for a, b in pairwise((*self.firsts, self.last + 1))]
             require_consistent_snapshot(
                 0 < min(counts) <= max(counts) <= MESSAGES_MAX,
                 min(self.routes) > 0,
                 all(a <= b for a, b in pairwise(self.indexes)),
                 _log_entries_fit_message_limit(self.indexes, counts, self.gaps),
-                what="open index chunk",
+                part="open index chunk",
             )
 
 
@@ -137,14 +139,14 @@ class SealedIndexChunk(msgspec.Struct, frozen=True, gc=False):
     """An immutable, compressed chunk of the position index, with a summary for searches.
 
     The chunk covers positions ``first``-``last`` and entries ``first_index``-``last_index``.
-    ``routes`` is a bit mask. ``columns_at`` is the offset of the compressed columns in the section.
+    ``columns_at`` is the offset of the compressed columns in the section.
     ``counts`` and ``sizes`` are message and byte totals per route, in route id order. They cost 12
     bytes per route and let a new consumer's backlog be counted without decompressing the chunk.
     """
 
     first: int
     last: int
-    routes: int
+    route_mask: int
     first_index: int
     last_index: int
     bytes_before: int
@@ -154,28 +156,26 @@ class SealedIndexChunk(msgspec.Struct, frozen=True, gc=False):
     counts: array[int]
     sizes: array[int]
 
-    def count_and_bytes(self, routes: int) -> tuple[int, int]:
-        if not self.routes & ~routes:
+    def count_and_bytes(self, route_mask: int) -> tuple[int, int]:
+        if not self.route_mask & ~route_mask:
             return self.last - self.first + 1, sum(self.sizes)
-        left, count, size = self.routes & routes, 0, 0
+        left, count, size = self.route_mask & route_mask, 0, 0
         while left:
             bit = left & -left
-            slot = (self.routes & (bit - 1)).bit_count()
+            slot = (self.route_mask & (bit - 1)).bit_count()
             count += self.counts[slot]
             size += self.sizes[slot]
             left ^= bit
         return count, size
 
     def decompress(self) -> UncompressedIndexChunk:
-        steps, counts, routes, sizes, gaps = _decompress_columns(
-            self.section, self.columns_at, self.rows
-        )
-        columns = UncompressedIndexChunk()
-        columns.routes, columns.sizes, columns.gaps = routes, sizes, gaps
-        columns.indexes = array("Q", accumulate(steps[1:], initial=self.first_index))
-        columns.firsts = array("Q", accumulate(counts[:-1], initial=self.first))
-        columns.through = array("Q", accumulate(sizes))
-        return columns
+        stored = _decompress_columns(memoryview(self.section)[self.columns_at :], self.rows)
+        indexes = array("Q", accumulate(stored.index_deltas[1:], initial=self.first_index))
+        firsts = array("Q", accumulate(stored.counts[:-1], initial=self.first))
+        return UncompressedIndexChunk(
+            self.last, self.bytes_before, self.route_mask, indexes, firsts,
+            stored.routes, stored.sizes, stored.gaps, array("Q", accumulate(stored.sizes)),
+        )  # fmt: skip
 
 
 class _SerializedChunk(CborStruct, frozen=True):
@@ -191,81 +191,74 @@ class _SerializedChunk(CborStruct, frozen=True):
     columns: bytes
 
 
-def compress_index_chunk(
-    columns: UncompressedIndexChunk, last: int, routes: int, bytes_before: int
-) -> SealedIndexChunk:
-    """Compress non-empty `columns`, which end at position `last`, into a chunk."""
-    indexes, firsts = columns.indexes, columns.firsts
-    steps = array("Q", (0, *map(sub, indexes[1:], indexes)))
-    counts = array("H", (*map(sub, firsts[1:], firsts), last + 1 - firsts[-1]))
-    packed = zlib.compress(
-        b"".join(
-            convert_byte_order(column, "little").tobytes()
-            for column in (steps, counts, columns.routes, columns.sizes, columns.gaps)
-        ),
-        _COMPRESSION_LEVEL,
-    )
-    mask = routes.to_bytes((routes.bit_length() + 7) // 8, "big")
-    section = pack(
-        [firsts[0], last, mask, indexes[0], indexes[-1], bytes_before, len(firsts), packed]
-    )
-    return SealedIndexChunk(
-        firsts[0], last, routes, indexes[0], indexes[-1], bytes_before, len(firsts),
-        section, len(section) - len(packed),
-        *_count_and_bytes_by_route(counts, columns.routes, columns.sizes),
+class _StoredColumns(NamedTuple):
+    """The columns of a position index chunk as they are compressed, with one item per row."""
+
+    index_deltas: array[int]
+    counts: array[int]
+    routes: array[int]
+    sizes: array[int]
+    gaps: array[int]
+
+
+def compress_index_chunk(chunk: UncompressedIndexChunk) -> SealedIndexChunk:
+    indexes, firsts = chunk.indexes, chunk.firsts
+    deltas = array("Q", (0, *map(sub, indexes[1:], indexes)))
+    counts = array("H", (*map(sub, firsts[1:], firsts), chunk.last + 1 - firsts[-1]))
+    stored = _StoredColumns(deltas, counts, chunk.routes, chunk.sizes, chunk.gaps)
+    data = b"".join(array_to_bytes(column, "little") for column in stored)
+    mask = chunk.route_mask.to_bytes((chunk.route_mask.bit_length() + 7) // 8, "big")
+    fields = _SerializedChunk(
+        firsts[0], chunk.last, mask, indexes[0], indexes[-1], chunk.bytes_before, len(firsts),
+        zlib.compress(data, _COMPRESSION_LEVEL),
     )  # fmt: skip
+    return _build_sealed_chunk(pack(msgspec.structs.astuple(fields)), fields, stored)
 
 
-def parse_chunk(section: bytes) -> tuple[SealedIndexChunk, int]:
-    """Decode and validate an index chunk (0.5 ms); return it and its messages' total bytes."""
-    try:
-        header = msgspec.convert(unpack(section), _SerializedChunk)
-    except msgspec.ValidationError as error:
-        raise MalformedError(
-            f"invalid checkpoint: cannot decode an index chunk: {error}"
-        ) from error
-    columns_at = len(section) - len(header.columns)
-    steps, counts, routes, sizes, gaps = _decompress_columns(section, columns_at, header.rows)
-    mask = int.from_bytes(header.routes, "big")
+def parse_index_chunk(encoded: bytes) -> SealedIndexChunk:
+    """Decode and validate a chunk of the position index from a snapshot. Takes 0.5 ms."""
+    fields = decode_snapshot_fields(unpack(encoded), _SerializedChunk, "an index chunk")
+    stored = _decompress_columns(fields.columns, fields.rows)
     require_consistent_snapshot(
-        steps[0] == 0,
-        sum(steps) == header.last_index - header.first_index,
-        min(counts) > 0,
-        sum(counts) == header.last - header.first + 1,
-        min(routes) > 0,
-        sum(1 << route for route in set(routes)) == mask,
-        _log_entries_fit_message_limit(accumulate(steps), counts, gaps),
-        what="index chunk",
+        stored.index_deltas[0] == 0,
+        sum(stored.index_deltas) == fields.last_index - fields.first_index,
+        min(stored.counts) > 0,
+        sum(stored.counts) == fields.last - fields.first + 1,
+        min(stored.routes) > 0,
+        sum(1 << route for route in set(stored.routes)) == int.from_bytes(fields.routes, "big"),
+        _log_entries_fit_message_limit(accumulate(stored.index_deltas), stored.counts, stored.gaps),
+        part="index chunk",
     )
-    chunk = SealedIndexChunk(
-        header.first, header.last, mask, header.first_index, header.last_index, header.bytes_before,
-        header.rows, section, columns_at, *_count_and_bytes_by_route(counts, routes, sizes),
+    return _build_sealed_chunk(encoded, fields, stored)
+
+
+def _build_sealed_chunk(
+    encoded: bytes, fields: _SerializedChunk, stored: _StoredColumns
+) -> SealedIndexChunk:
+    return SealedIndexChunk(
+        fields.first, fields.last, int.from_bytes(fields.routes, "big"), fields.first_index,
+        fields.last_index, fields.bytes_before, fields.rows, encoded,
+        len(encoded) - len(fields.columns), *_count_and_bytes_by_route(stored),
     )  # fmt: skip
-    return chunk, sum(sizes)
 
 
 def _log_entries_fit_message_limit(
-    indexes: Iterable[int], counts: Sequence[int], gaps: array[int]
+    log_indexes: Iterable[int], stored_counts: Sequence[int], duplicate_counts: array[int]
 ) -> bool:
     """Return whether no log entry has over `MESSAGES_MAX` messages, duplicates included."""
-    if not any(gaps):
+    if not any(duplicate_counts):
         return True  # without gaps, the message counts were limited on append
     lengths: dict[int, int] = {}
-    for index, count, gap in zip(indexes, counts, gaps, strict=True):
+    for index, count, gap in zip(log_indexes, stored_counts, duplicate_counts, strict=True):
         lengths[index] = lengths.get(index, 0) + count + gap
     return max(lengths.values()) <= MESSAGES_MAX
 
 
-def _count_and_bytes_by_route(
-    counts: array[int], routes: array[int], sizes: array[int]
-) -> tuple[array[int], array[int]]:
+def _count_and_bytes_by_route(stored: _StoredColumns) -> tuple[array[int], array[int]]:
+    _, counts, routes, sizes, _ = stored
     route_ids = sorted(set(routes))
-    chosen = (
-        [list(map(route.__eq__, routes)) for route in route_ids]
-        if len(route_ids) <= _FEW_ROUTES_MAX
-        else []
-    )
-    if chosen:  # avoids a Python loop over the runs
+    if len(route_ids) <= _FEW_ROUTES_MAX:  # avoids a Python loop over the runs
+        chosen = [list(map(route.__eq__, routes)) for route in route_ids]
         return (
             array("I", (sum(compress(counts, rows)) for rows in chosen)),
             array("Q", (sum(compress(sizes, rows)) for rows in chosen)),
@@ -277,27 +270,16 @@ def _count_and_bytes_by_route(
     return array("I", messages.values()), array("Q", values.values())
 
 
-def _decompress_columns(
-    section: bytes, columns_at: int, rows: int
-) -> tuple[array[int], array[int], array[int], array[int], array[int]]:
-    """Return a chunk's columns: log index deltas, message counts, routes, bytes, duplicate counts."""
+def _decompress_columns(compressed: bytes | memoryview, rows: int) -> _StoredColumns:
     size = rows * _ROW_BYTES
     inflater = zlib.decompressobj()
     try:
-        packed = inflater.decompress(memoryview(section)[columns_at:], size + 1)
+        packed = inflater.decompress(compressed, size + 1)
     except zlib.error as error:
         raise MalformedError(
             f"invalid checkpoint: cannot decode an index chunk: {error}"
         ) from error
     require_consistent_snapshot(
-        len(packed) == size, inflater.eof, not inflater.unused_data, what="index chunk"
+        len(packed) == size, inflater.eof, not inflater.unused_data, part="index chunk"
     )
-    columns = array("Q"), array("H"), array("H"), array("I"), array("H")
-    start = 0
-    for column in columns:
-        stop = start + rows * column.itemsize
-        column.frombytes(packed[start:stop])
-        if sys.byteorder == "big":
-            column.byteswap()
-        start = stop
-    return columns
+    return _StoredColumns(*columns_from_bytes("QHHIH", packed, rows))

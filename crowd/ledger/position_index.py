@@ -15,12 +15,11 @@ runs of an entry are in the same chunk.
 
 from __future__ import annotations
 
-from array import array
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -28,10 +27,10 @@ from crowd.ledger.position_chunk import (
     CHUNK_ROWS,
     UncompressedIndexChunk,
     compress_index_chunk,
-    parse_chunk,
+    parse_index_chunk,
 )
 from crowd.ledger.relocations import RelocationIndex
-from crowd.ledger.snapshot_header import require_consistent_snapshot
+from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 from crowd.model.command import Index
 from crowd.model.message import Position, RouteId
 
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from crowd.ledger.position_chunk import SealedIndexChunk
-    from crowd.ledger.snapshot_header import PositionIndexSnapshot, SnapshotHeader
+    from crowd.ledger.snapshot_header import SnapshotHeader
 
 _DECOMPRESSED_MAX: Final = 8
 """Size of the LRU cache of decompressed chunks: about 1 MiB at 30 bytes per run. Consumers read
@@ -66,7 +65,7 @@ class MessageRun(msgspec.Struct, frozen=True, gc=False):
 
 
 class PositionIndex:
-    """Maps the positions of all retained messages to log entries. Ranges are inclusive."""
+    """Map from each stored message's sequence number to its log entry. Ranges are inclusive."""
 
     def __init__(self, *, chunk_rows: int = CHUNK_ROWS) -> None:
         self._chunk_rows = chunk_rows
@@ -77,107 +76,82 @@ class PositionIndex:
         """Bytes of all messages ever appended, including compacted ones."""
         self.relocations = RelocationIndex()
         self._chunks: list[SealedIndexChunk] = []
-        self._starts = array("Q")  # each chunk's first position, for bisection
-        self._open = UncompressedIndexChunk()
-        self._open_routes = 0
-        self._open_bytes_before = 0
-        self._sealed_rows = 0
-        self._decompressed: OrderedDict[int, UncompressedIndexChunk] = (
-            OrderedDict()
-        )  # by first position
+        self._open = UncompressedIndexChunk(last=0, bytes_before=0)
+        self._decompressed = OrderedDict[int, UncompressedIndexChunk]()  # by first position
 
     def append_batch(
         self,
         index: Index,
         routes: Sequence[RouteId],
         sizes: Sequence[int],
-        omitted: Sequence[int] = (),
+        omitted_offsets: Sequence[int] = (),
     ) -> Position:
-        """Append one entry's messages and return the first position assigned.
+        """Append one log entry's messages and return the first position assigned.
 
         `sizes` are in bytes. `index` must exceed all earlier indexes, and route ids must be below
-        65,536. The ascending, zero-based offsets in `omitted` get no position. If that is all of
-        them, the next unused position is returned. The cost is linear in the number of runs.
+        65,536. The messages at the ascending, zero-based `omitted_offsets` get no position. If that
+        is all of them, the next unused position is returned.
         """
         first = Position(self.last + 1)
-        if omitted:
-            self._append_skipping_duplicates(index, routes, sizes, omitted)
-        elif routes.count(routes[0]) == len(routes):
-            self._append_index_row(index, first, routes[0], sum(sizes))
+        if not omitted_offsets and routes.count(routes[0]) == len(routes):
+            self._append_row(index, first, routes[0], sum(sizes))
         else:
-            self._append_runs_by_route(index, first, routes, sizes)
-        self.last = Position(self.last + len(routes) - len(omitted))
+            self._append_mixed_batch(index, routes, sizes, omitted_offsets)
+        self._open.last = self.last = Position(self.last + len(routes) - len(omitted_offsets))
         if len(self._open.firsts) >= self._chunk_rows:
-            self._seal_open_chunk()
+            self._chunks.append(compress_index_chunk(self._open))
+            self._open = UncompressedIndexChunk(self.last, self.bytes_total)
         return first
 
-    def _append_skipping_duplicates(
-        self, index: Index, routes: Sequence[RouteId], sizes: Sequence[int], omitted: Sequence[int]
-    ) -> None:
-        first, start, gap = self.last + 1, 0, 0
-        for stop in (*omitted, len(routes)):
-            if start < stop:
-                self._append_runs_by_route(index, first, routes[start:stop], sizes[start:stop], gap)
-                first, gap = first + stop - start, 0
-            start, gap = stop + 1, gap + 1
-
-    def _append_runs_by_route(
+    def _append_mixed_batch(
         self,
         index: Index,
-        first: int,
         routes: Sequence[RouteId],
         sizes: Sequence[int],
-        gap: int = 0,
+        omitted_offsets: Sequence[int],
     ) -> None:
-        start = 0
-        for route, run in groupby(routes):
-            stop = start + sum(1 for _ in run)
-            self._append_index_row(index, first + start, route, sum(sizes[start:stop]), gap)
-            start, gap = stop, 0
+        """Append a row for each sequence of messages with one route and no duplicate in between."""
+        position, start, duplicates = self.last + 1, 0, 0
+        for stop in (*omitted_offsets, len(routes)):
+            for route, run in groupby(routes[start:stop]):
+                end = start + sum(1 for _ in run)
+                self._append_row(index, position, route, sum(sizes[start:end]), duplicates)
+                position, start, duplicates = position + end - start, end, 0
+            start, duplicates = stop + 1, duplicates + 1
 
-    def _append_index_row(
-        self, index: int, first: int, route: int, size: int, gap: int = 0
+    def _append_row(
+        self, index: Index, first_position: int, route: int, size: int, duplicates_before: int = 0
     ) -> None:
-        columns = self._open
-        columns.indexes.append(index)
-        columns.firsts.append(first)
-        columns.routes.append(route)
-        columns.sizes.append(size)
-        columns.gaps.append(gap)
+        chunk = self._open
+        chunk.indexes.append(index)
+        chunk.firsts.append(first_position)
+        chunk.routes.append(route)
+        chunk.sizes.append(size)
+        chunk.gaps.append(duplicates_before)
         self.bytes_total += size
-        columns.through.append(self.bytes_total - self._open_bytes_before)
-        self._open_routes |= 1 << route
+        chunk.through.append(self.bytes_total - chunk.bytes_before)
+        chunk.route_mask |= 1 << route
 
-    def _seal_open_chunk(self) -> None:
-        chunk = compress_index_chunk(
-            self._open, self.last, self._open_routes, self._open_bytes_before
-        )
-        self._chunks.append(chunk)
-        self._starts.append(chunk.first)
-        self._sealed_rows += chunk.rows
-        self._open = UncompressedIndexChunk()
-        self._open_routes = 0
-        self._open_bytes_before = self.bytes_total
+    def _chunk_summary(self, chunk_number: int) -> SealedIndexChunk | UncompressedIndexChunk:
+        return self._chunks[chunk_number] if chunk_number < len(self._chunks) else self._open
 
-    def _load_chunk_columns(self, chunk: int) -> UncompressedIndexChunk:
-        """Return chunk number `chunk` decompressed and cached; past the last, the unfilled one."""
-        if chunk == len(self._chunks):
+    def _decompressed_chunk(self, chunk_number: int) -> UncompressedIndexChunk:
+        """Return the rows of one chunk of the index, through an LRU cache. Numbers start at 0."""
+        if chunk_number == len(self._chunks):
             return self._open
-        sealed = self._chunks[chunk]
-        columns = self._decompressed.get(sealed.first)
-        if columns is not None:
+        sealed = self._chunks[chunk_number]
+        if sealed.first in self._decompressed:
             self._decompressed.move_to_end(sealed.first)
-            return columns
-        columns = sealed.decompress()
-        self._decompressed[sealed.first] = columns
-        if len(self._decompressed) > _DECOMPRESSED_MAX:
-            self._decompressed.popitem(last=False)
-        return columns
+        else:
+            self._decompressed[sealed.first] = sealed.decompress()
+            if len(self._decompressed) > _DECOMPRESSED_MAX:
+                self._decompressed.popitem(last=False)
+        return self._decompressed[sealed.first]
 
-    def _chunk_containing(self, position: int) -> int:
+    def _chunk_number_of(self, position: int) -> int:
         if self._open.firsts and position >= self._open.firsts[0]:
             return len(self._chunks)
-        return max(0, bisect_right(self._starts, position) - 1)
+        return max(0, bisect_right(self._chunks, position, key=attrgetter("first")) - 1)
 
     def locate(self, position: Position) -> LogLocation:
         """Return the log location of `position`. Raises LookupError if it is not indexed."""
@@ -186,7 +160,7 @@ class PositionIndex:
 
     @property
     def first_log_index(self) -> Index:
-        """Index of the oldest log entry in the position index, or 0 if it is empty."""
+        """Index of the oldest log entry whose messages can still be located; 0 if none."""
         return self.locate(self.first).index if self.first <= self.last else Index(0)
 
     def message_run_containing(self, position: Position) -> MessageRun:
@@ -196,175 +170,137 @@ class PositionIndex:
         Raises LookupError if `position` is not indexed.
         """
         if not self.first <= position <= self.last:
-            if (copy := self.relocated_copy_location(position)) is not None:
+            if (copy := self.locate_forward_copy(position)) is not None:
                 return copy
             raise LookupError(
                 f"position {position} is outside the indexed range {self.first}-{self.last}"
             )
-        chunk = self._chunk_containing(position)
-        columns = self._load_chunk_columns(chunk)
-        row = bisect_right(columns.firsts, position) - 1
+        chunk = self._decompressed_chunk(self._chunk_number_of(position))
+        row = bisect_right(chunk.firsts, position) - 1
         return MessageRun(
-            Position(columns.firsts[row]),
-            Position(self._last_position_of_row(chunk, columns, row)),
-            Index(columns.indexes[row]),
-            columns.offset_in_batch(row),
-            RouteId(columns.routes[row]),
+            Position(chunk.firsts[row]),
+            Position(chunk.last_position_of_row(row)),
+            Index(chunk.indexes[row]),
+            chunk.offset_in_batch(row),
+            RouteId(chunk.routes[row]),
         )
 
-    def relocated_copy_location(self, position: Position) -> MessageRun | None:
+    def locate_forward_copy(self, position: Position) -> MessageRun | None:
         """Return where a message was last copied to in the log, or None if it never was."""
-        copy = self.relocations.get(position)
-        return (
-            None
-            if copy is None
-            else MessageRun(position, position, copy.entry, copy.offset, copy.route)
-        )
+        if (copy := self.relocations.get(position)) is None:
+            return None
+        return MessageRun(position, position, copy.entry, copy.offset, copy.route)
 
     def position_ranges_on_routes(
-        self, first: int, last: int, routes: int
+        self, first: int, last: int, route_mask: int
     ) -> Iterator[tuple[int, int]]:
-        """Yield ascending (first, last) position ranges whose route is in the bit mask `routes`.
+        """Yield the ascending (first, last) ranges of messages on the routes in `route_mask`.
 
         Nothing may be appended during iteration.
         """
         if first < self.first:
-            for position in self.relocations.positions_on_routes(
-                first, min(last, self.first - 1), routes
-            ):
+            compacted = min(last, self.first - 1)
+            for position in self.relocations.positions_on_routes(first, compacted, route_mask):
                 yield position, position
         first, last = max(first, self.first), min(last, self.last)
         if first > last:
             return
-        for chunk in range(self._chunk_containing(first), len(self._chunks) + 1):
-            if not routes & self._chunk_route_mask(chunk):
+        for number in range(self._chunk_number_of(first), len(self._chunks) + 1):
+            if not route_mask & self._chunk_summary(number).route_mask:
                 continue
-            columns = self._load_chunk_columns(chunk)
-            firsts = columns.firsts
-            row = max(0, bisect_right(firsts, first) - 1)
-            for row_index, route in enumerate(columns.routes[row:], row):
-                if firsts[row_index] > last:
+            chunk = self._decompressed_chunk(number)
+            start = max(0, bisect_right(chunk.firsts, first) - 1)
+            for row, route in enumerate(chunk.routes[start:], start):
+                if chunk.firsts[row] > last:
                     return
-                if routes >> route & 1:
-                    yield (
-                        max(first, firsts[row_index]),
-                        min(last, self._last_position_of_row(chunk, columns, row_index)),
-                    )
+                if route_mask >> route & 1:
+                    yield max(first, chunk.firsts[row]), min(last, chunk.last_position_of_row(row))
 
-    def last_position_on_routes(self, first: int, last: int, routes: int) -> int | None:
-        """Return the highest position in the range whose route is in the mask `routes`, or None."""
-        found = self._last_indexed_position_on_routes(first, last, routes)
-        if found is None and first < self.first:
-            return self.relocations.last_position_on_routes(
-                first, min(last, self.first - 1), routes
-            )
-        return found
-
-    def _last_indexed_position_on_routes(self, first: int, last: int, routes: int) -> int | None:
-        first, last = max(first, self.first), min(last, self.last)
-        if first > last:
-            return None
-        for chunk in range(self._chunk_containing(last), self._chunk_containing(first) - 1, -1):
-            if not routes & self._chunk_route_mask(chunk):
+    def last_position_on_routes(self, first: int, last: int, route_mask: int) -> int | None:
+        """Return the last message in the range that is on a route in `route_mask`, or None."""
+        low, high = max(first, self.first), min(last, self.last)
+        numbers = range(self._chunk_number_of(high), self._chunk_number_of(low) - 1, -1)
+        for number in numbers if low <= high else ():
+            if not route_mask & self._chunk_summary(number).route_mask:
                 continue
-            columns = self._load_chunk_columns(chunk)
-            for row in range(bisect_right(columns.firsts, last) - 1, -1, -1):
-                if routes >> columns.routes[row] & 1:
-                    end = min(last, self._last_position_of_row(chunk, columns, row))
+            chunk = self._decompressed_chunk(number)
+            for row in reversed(range(bisect_right(chunk.firsts, high))):
+                if route_mask >> chunk.routes[row] & 1:
+                    end = min(high, chunk.last_position_of_row(row))
                     return end if end >= first else None
-        return None
+        if first >= self.first:
+            return None
+        compacted = min(last, self.first - 1)
+        return self.relocations.last_position_on_routes(first, compacted, route_mask)
 
-    def route_mask_after_position(self, position: Position) -> int:
-        """Return a bit mask of the routes used by messages after `position` or relocated ones.
+    def routes_in_use_after(self, position: Position) -> int:
+        """Return a bit mask of the routes of messages after `position`, or copied forward past it.
 
         `position` must be at least `first` - 1.
         """
-        routes = self.relocations.route_mask
+        route_mask = self.relocations.route_mask
         if position >= self.last:
-            return routes
-        chunk = self._chunk_containing(position + 1)
-        columns = self._load_chunk_columns(chunk)
-        row = bisect_right(columns.firsts, position + 1) - 1
-        for route in set(columns.routes[row:]):
-            routes |= 1 << route
-        for later in range(chunk + 1, len(self._chunks) + 1):
-            routes |= self._chunk_route_mask(later)
-        return routes
+            return route_mask
+        number = self._chunk_number_of(position + 1)
+        chunk = self._decompressed_chunk(number)
+        for route in set(chunk.routes[bisect_right(chunk.firsts, position + 1) - 1 :]):
+            route_mask |= 1 << route
+        for later in range(number + 1, len(self._chunks) + 1):
+            route_mask |= self._chunk_summary(later).route_mask
+        return route_mask
 
-    def _chunk_route_mask(self, chunk: int) -> int:
-        is_open = chunk == len(self._chunks)
-        return self._open_routes if is_open else self._chunks[chunk].routes
-
-    def _last_position_of_row(self, chunk: int, columns: UncompressedIndexChunk, row: int) -> int:
-        if row + 1 < len(columns.firsts):
-            return columns.firsts[row + 1] - 1
-        return self._chunk_last_position(chunk)
-
-    def _chunk_last_position(self, chunk: int) -> int:
-        return self.last if chunk == len(self._chunks) else self._chunks[chunk].last
-
-    def count_and_bytes(self, first: int, last: int, routes: int) -> tuple[int, int]:
-        """Return the number and bytes of messages `first` to `last` on the routes in mask `routes`.
+    def count_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
+        """Return the number and bytes of messages `first` to `last` on the routes in `route_mask`.
 
         Only the two end chunks are decompressed. The others are counted from their summaries in
-        about 1 µs each. Partial runs are prorated as in `cumulative_bytes`.
+        about 1 µs each. Bytes are estimated within a batch, as in `cumulative_bytes`.
         """
-        count, size = self._indexed_count_and_bytes(first, last, routes)
-        if first >= self.first:
-            return count, size
-        more, more_bytes = self.relocations.count_and_bytes(
-            first, min(last, self.first - 1), routes
-        )
-        return count + more, size + more_bytes
-
-    def _indexed_count_and_bytes(self, first: int, last: int, routes: int) -> tuple[int, int]:
+        totals = [(0, 0)]
+        if first < self.first:
+            compacted = min(last, self.first - 1)
+            totals.append(self.relocations.count_and_bytes(first, compacted, route_mask))
         first, last = max(first, self.first), min(last, self.last)
-        if first > last:
-            return 0, 0
-        low, high = self._chunk_containing(first), self._chunk_containing(last)
-        count, size = self._load_chunk_columns(high).count_and_bytes(
-            first, last, self._chunk_last_position(high), routes
-        )
-        for chunk in self._chunks[low + 1 : high]:
-            more, more_bytes = chunk.count_and_bytes(routes)
-            count += more
-            size += more_bytes
-        if low < high:
-            end = self._chunk_last_position(low)
-            more, more_bytes = self._load_chunk_columns(low).count_and_bytes(
-                first, end, end, routes
-            )
-            count += more
-            size += more_bytes
-        return count, size
+        if first <= last:
+            low, high = self._chunk_number_of(first), self._chunk_number_of(last)
+            totals.append(self._decompressed_chunk(high).count_and_bytes(first, last, route_mask))
+            if low < high:
+                totals += (
+                    each.count_and_bytes(route_mask) for each in self._chunks[low + 1 : high]
+                )
+                oldest = self._decompressed_chunk(low)
+                totals.append(oldest.count_and_bytes(first, oldest.last, route_mask))
+        counts, sizes = zip(*totals, strict=True)
+        return sum(counts), sum(sizes)
 
     def last_message_position_at_log_index(self, index: Index) -> Position:
         """Return the last position in the log entries up to and including `index`.
 
         Later entries must still be indexed. Costs a binary search.
         """
-        chunk = bisect_right(self._chunks, index, key=attrgetter("last_index"))
-        columns = self._load_chunk_columns(chunk)
-        row = bisect_right(columns.indexes, index)
-        return Position(columns.firsts[row] - 1) if row < len(columns.firsts) else self.last
+        number = bisect_right(self._chunks, index, key=attrgetter("last_index"))
+        chunk = self._decompressed_chunk(number)
+        row = bisect_right(chunk.indexes, index)
+        return Position(chunk.firsts[row] - 1) if row < len(chunk.firsts) else self.last
 
-    def first_position_from_log_location(self, index: Index, offset: int) -> Position:
+    def first_position_from_log_location(self, index: Index, offset_in_batch: int) -> Position:
         """Return the first position at or after a log location, or `last` + 1 if there is none.
 
         Rejected and deduplicated messages have no position. Costs two binary searches.
         """
         first = self.last_message_position_at_log_index(Index(index - 1)) + 1
         of_entry = range(first, self.last_message_position_at_log_index(index) + 1)
-        ahead = bisect_left(of_entry, offset, key=lambda each: self.locate(Position(each)).offset)
+        ahead = bisect_left(
+            of_entry, offset_in_batch, key=lambda each: self.locate(Position(each)).offset
+        )
         return Position(first + ahead)
 
-    def is_message_stored_at(self, index: Index, offset: int) -> bool:
-        """Return whether the message at a log location was stored, rather than deduplicated."""
-        position = self.first_position_from_log_location(index, offset)
+    def is_message_stored_at(self, index: Index, offset_in_batch: int) -> bool:
+        """Return whether a message in log entry `index` has a position; duplicates do not."""
+        position = self.first_position_from_log_location(index, offset_in_batch)
         if position > self.last:
             return False
         location = self.locate(position)
-        return (location.index, location.offset) == (index, offset)
+        return (location.index, location.offset) == (index, offset_in_batch)
 
     def bytes_after(self, position: int) -> int:
         return self.bytes_total - self.cumulative_bytes(position)
@@ -375,40 +311,23 @@ class PositionIndex:
             return self.bytes_total
         if position < self.first:
             known = self.relocations.cumulative_bytes(position)
-            return self._bytes_before_chunk(0) if known is None else known
-        chunk = self._chunk_containing(position)
-        columns = self._load_chunk_columns(chunk)
-        row = bisect_right(columns.firsts, position) - 1
-        before = columns.through[row] - columns.sizes[row]
-        part = columns.estimate_bytes_up_to_position(
-            row, position, self._chunk_last_position(chunk)
-        )
-        return self._bytes_before_chunk(chunk) + before + part
-
-    def _bytes_before_chunk(self, chunk: int) -> int:
-        is_open = chunk == len(self._chunks)
-        return self._open_bytes_before if is_open else self._chunks[chunk].bytes_before
+            return self._chunk_summary(0).bytes_before if known is None else known
+        chunk = self._decompressed_chunk(self._chunk_number_of(position))
+        row = bisect_right(chunk.firsts, position) - 1
+        before = chunk.bytes_before + chunk.through[row] - chunk.sizes[row]
+        return before + chunk.estimate_bytes_up_to_position(row, position)
 
     def drop_chunks_below(self, below: Index) -> None:
-        count = 0
-        while count < len(self._chunks) and self._chunks[count].last_index < below:
-            self._decompressed.pop(self._chunks[count].first, None)
-            self._sealed_rows -= self._chunks[count].rows
-            count += 1
-        if count:
-            self.first = Position(self._chunks[count - 1].last + 1)
-            del self._chunks[:count]
-            del self._starts[:count]
-
-    @property
-    def run_count(self) -> int:
-        """Number of index rows in memory: one per run of same-route messages in a log entry."""
-        return self._sealed_rows + len(self._open.firsts)
+        count = bisect_left(self._chunks, below, key=attrgetter("last_index"))
+        for chunk in self._chunks[:count]:
+            self._decompressed.pop(chunk.first, None)
+            self.first = Position(chunk.last + 1)
+        del self._chunks[:count]
 
     def snapshot_sections(self) -> Iterator[bytes]:
         return (chunk.section for chunk in self._chunks)
 
-    def snapshot_state(self) -> list[Any]:
+    def snapshot_state(self) -> SnapshotFields:
         """Return the first position, uncompressed rows and relocations as CBOR values."""
         relocated = [self.relocations.to_bytes()] if self.relocations else []
         return [self.first, *self._open.snapshot_state(), *relocated]
@@ -419,35 +338,30 @@ class PositionIndex:
         self.bytes_total = header.accepted.bytes_total
         following, index, bytes_before = int(self.first), 0, 0
         for section in sections:
-            chunk, size = parse_chunk(section)
+            chunk = parse_index_chunk(section)
             if following == self.first > 1:
                 bytes_before = chunk.bytes_before  # bytes of compacted runs cannot be verified
             require_consistent_snapshot(
                 chunk.first == following,
                 chunk.first_index > index,
                 chunk.bytes_before == bytes_before,
-                chunk.routes >> (header.last_route_id + 1) == 0,
-                what="order of index chunks",
+                chunk.route_mask >> (header.last_route_id + 1) == 0,
+                part="order of index chunks",
             )
             following, index = chunk.last + 1, chunk.last_index
-            bytes_before += size
+            bytes_before += sum(chunk.sizes)
             self._chunks.append(chunk)
-            self._starts.append(chunk.first)
-            self._sealed_rows += chunk.rows
-        self._restore_open_chunk(header.position_index)
-        self.relocations.restore(header)
         opened = self._open
+        opened.last = self.last
+        opened.restore(header.position_index)
+        opened.bytes_before = self.bytes_total - sum(opened.sizes)
+        self.relocations.restore(header)
         require_consistent_snapshot(
             following == (opened.firsts[0] if opened.firsts else self.last + 1),
             not opened.indexes or opened.indexes[0] > index,
             (opened.indexes[-1] if opened.indexes else index) <= header.applied.index,
-            self._open_bytes_before == bytes_before or (not sections and self.first > 1),
-            self._open_bytes_before >= 0,
-            self._open_routes >> (header.last_route_id + 1) == 0,
-            what="open index chunk",
+            opened.bytes_before == bytes_before or (not sections and self.first > 1),
+            opened.bytes_before >= 0,
+            opened.route_mask >> (header.last_route_id + 1) == 0,
+            part="open index chunk",
         )
-
-    def _restore_open_chunk(self, part: PositionIndexSnapshot) -> None:
-        self._open.restore(part, self.last)
-        self._open_bytes_before = self.bytes_total - sum(self._open.sizes)
-        self._open_routes = sum(1 << route for route in set(self._open.routes))

@@ -8,29 +8,30 @@ Invariant: no query changes the replicated state, and caches are never part of t
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from crowd.ledger.dead_letters import DeadLetterTable
-from crowd.ledger.definitions import Definitions, Route, StartPositionResolver
+from crowd.ledger.dead_letters import DeadLetterEntry, DeadLetterTable
+from crowd.ledger.definitions import Route, RoutesAndConsumers
 from crowd.ledger.erasures import ErasureTracker
 from crowd.ledger.idempotency import IdempotencyTable
-from crowd.ledger.members import Members, MemberState
+from crowd.ledger.members import MemberState, MemberTable
 from crowd.ledger.position_chunk import CHUNK_ROWS
 from crowd.ledger.position_index import LogLocation, MessageRun, PositionIndex
-from crowd.ledger.rejections import RejectedWrites
+from crowd.ledger.rejections import UpstreamRejections
 from crowd.ledger.request_dedup import AppliedOperatorRequests
 from crowd.ledger.retry_states import RetryStateTable
-from crowd.ledger.sessions import Sessions
+from crowd.ledger.sessions import ProposalSessionTable
 from crowd.ledger.time_index import TimeIndex
 from crowd.model.command import Index, Term
-from crowd.model.idempotency import duplicate_offsets
+from crowd.model.definition import parse_consumer_start_point
+from crowd.model.idempotency import PackedDuplicates, PackedKeys, duplicate_offsets
 from crowd.model.message import ConsumerId, MessageIds, Position, RouteId
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.relocations import RelocationIndex
     from crowd.ledger.snapshot_header import RemovedConsumer
     from crowd.model.command import ApplyConfig, StoreRetryStates
     from crowd.model.definition import ConsumerDefinition
@@ -40,7 +41,7 @@ FinalOutcome: TypeAlias = Literal["delivered", "rejected", "dead", "filtered", "
 
 
 class LedgerQueries:
-    """Read-only queries on the replicated state. `chunk_rows` is lowered only by tests."""
+    """Read-only queries on the replicated state machine: members, consumers and messages."""
 
     def __init__(self, *, chunk_rows: int = CHUNK_ROWS) -> None:
         self._chunk_rows = chunk_rows
@@ -63,17 +64,22 @@ class LedgerQueries:
         """Last message position in the entries that may be compacted."""
         self.digests: dict[Index, bytes] = {}
         """The last `DIGESTS_KEPT` state digests, by index, taken every `DIGEST_EVERY` entries."""
-        self._members = Members()
-        self.sessions = Sessions()
+        self._members = MemberTable()
+        self.sessions = ProposalSessionTable()
         self.position_index = PositionIndex(chunk_rows=chunk_rows)
-        self._definitions = Definitions(self.position_index)
+        self._definitions = RoutesAndConsumers(self.position_index)
+        self.routes: Mapping[str, Route] = self._definitions.routes
+        self.consumers: Mapping[ConsumerId, Consumer] = self._definitions.consumers
+        self.removed_consumers: Mapping[ConsumerId, RemovedConsumer] = self._definitions.removed
+        self.config_hash_by_node: Mapping[str, bytes] = self._definitions.file_hashes
+        self.relocations = self.position_index.relocations
         self.dead_letters = DeadLetterTable()
         self._retry_states = RetryStateTable()
         self._time_index = TimeIndex()
         self._applied_requests = AppliedOperatorRequests()
         self.idempotency = IdempotencyTable()
         self.erasures = ErasureTracker(self.position_index)
-        self._rejections = RejectedWrites()
+        self._rejections = UpstreamRejections()
         self._batch_hash = bytes(32)  # hash chain over every accepted batch
         self._watermark_bytes = (Position(0), 0)  # cache: a watermark and the bytes up to it
 
@@ -93,42 +99,33 @@ class LedgerQueries:
         """Position of the last accepted message, or 0."""
         return self.position_index.last
 
-    def find_duplicates(self, keys: bytes, messages: int) -> bytes:
-        """Look up a request's idempotency `keys`; return the originals' positions, packed.
+    def find_duplicates(self, keys: PackedKeys, message_count: int) -> PackedDuplicates:
+        """Return the original messages of a request that is a retry, by its idempotency `keys`.
 
-        The result is empty unless all `messages` are duplicates. A non-empty result holds on every
-        node, because the originals are committed; an empty one holds only here. Takes microseconds
-        per key.
+        The result is empty unless all its messages are duplicates. A non-empty result holds on
+        every node, because the originals are committed; an empty one holds only here. Takes
+        microseconds per key.
         """
         spans = self.idempotency.find_duplicates(keys, self.log_time_us)
-        return spans if len(duplicate_offsets(spans)) == messages else b""
+        return spans if len(duplicate_offsets(spans)) == message_count else b""
 
     # --- Routes, consumers and messages -----------------------------------------------------------
 
-    @property
-    def routes(self) -> Mapping[str, Route]:
-        return self._definitions.routes
+    def consumers_without_replays(self) -> list[Consumer]:
+        return [each for each in self.consumers.values() if each.replay_of is None]
 
-    @property
-    def consumers(self) -> Mapping[ConsumerId, Consumer]:
-        return self._definitions.consumers
-
-    @property
-    def config_hash_by_node(self) -> Mapping[str, bytes]:
-        return self._definitions.file_hashes
-
-    def count_routes_and_consumers_after_merge(self, file: ApplyConfig) -> tuple[int, int]:
+    def count_routes_and_consumers_after_merge(self, config: ApplyConfig) -> tuple[int, int]:
         return self._definitions.count_routes_and_consumers_after_merge(
-            file, self.released_position, self.members
+            config, self.released_position, self.members
         )
 
     def route_id(self, path: str) -> RouteId | None:
         route = self._definitions.routes.get(path)
         return None if route is None else route.id
 
-    def route_path(self, number: RouteId) -> str | None:
+    def route_path(self, route_id: RouteId) -> str | None:
         """Return the path of the route with this id, or None if the route has been removed."""
-        return next((path for path, route in self.routes.items() if route.id == number), None)
+        return next((path for path, route in self.routes.items() if route.id == route_id), None)
 
     def consumer_id(self, name: str) -> ConsumerId | None:
         return self._definitions.consumer_ids.get(name)
@@ -145,46 +142,50 @@ class LedgerQueries:
     def last_position_too_old_to_replay(self) -> Position:
         """Highest position that is too old for a new consumer or a replay.
 
-        This is `released_position`, unless the ledger had to drop the oldest rejections.
+        Such a message may be compacted, or it is no longer known whether the upstream rejected it.
         """
         return max(self.released_position, self._rejections.horizon)
 
     @property
     def can_compare_state_digest(self) -> bool:
-        """Whether the state digest must equal that of every other node at this index.
+        """Whether the hash of this node's state must equal that of every other node at this index.
 
-        Temporarily false after applying entries whose contents had already been erased in the log.
+        False between applying a message that is already overwritten in the log, and its erasure.
         """
-        return self.erasures.are_all_erase_commands_applied
+        return self.erasures.is_state_digest_comparable
 
     def message_run_containing(self, position: Position) -> MessageRun:
         """Return the log entry and offset to read a message from, or raise LookupError.
 
-        Unlike `locate_message`, this follows a compactable message to its relocated copy. The
-        result is valid while its index is above `released_index`.
+        Unlike `locate_message`, this prefers the copy of an old message at the end of the log. The
+        result is valid until its entry may be compacted (`released_index`).
         """
-        copy = (
-            self.position_index.relocated_copy_location(position)
-            if position <= self.released_position
-            else None
-        )
+        is_compactable = position <= self.released_position
+        copy = self.position_index.locate_forward_copy(position) if is_compactable else None
         return copy or self.position_index.message_run_containing(position)
 
-    @property
-    def relocations(self) -> RelocationIndex:
-        """Index of the old pending messages copied to the end of the log to allow compaction."""
-        return self.position_index.relocations
+    def resolve_start_position(self, from_setting: str) -> Position:
+        """Return the position after which a new consumer starts, given its ``from`` setting.
 
-    def resolve_start_position(self, text: str) -> Position:
-        """Return the position after which a new consumer starts, given its ``from`` setting."""
-        return self._start_position_resolver.resolve(text, self.last_position)
+        A future time means now. A past time is rounded down, so no later message is missed, but
+        some earlier ones may be included. Messages too old to replay are never included.
+        """
+        start = parse_consumer_start_point(from_setting)
+        if start.at == "now" or (start.at == "time" and start.value > self.log_time_us):
+            return self.last_position
+        is_position = start.at == "position"
+        position = start.value - 1 if is_position else self.position_before_time(start.value)
+        position = max(position, self.last_position_too_old_to_replay)
+        return Position(min(position, self.last_position))
 
     def route_bitmask_for_paths(self, paths: Sequence[str]) -> int:
         return self._definitions.route_bitmask_for_paths(paths)
 
-    def count_retained_messages_through(self, position: Position, routes: int) -> int:
-        """Count the retained messages up to `position` whose route is in the mask `routes`."""
-        return self.position_index.count_and_bytes(self.released_position + 1, position, routes)[0]
+    def count_retained_messages_through(self, position: Position, route_mask: int) -> int:
+        """Count the messages on these routes up to `position`, except compactable ones."""
+        return self.position_index.count_and_bytes(
+            self.released_position + 1, position, route_mask
+        )[0]
 
     def position_before_time(self, time_us: int) -> Position:
         """Return a position that closely precedes all messages accepted from `time_us` on."""
@@ -205,8 +206,8 @@ class LedgerQueries:
     def final_outcome(self, consumer: ConsumerId, position: Position) -> FinalOutcome | None:
         """Return a message's final outcome for a consumer; None if pending or not yet applied.
 
-        The ledger records that a message is settled, but not why. One that is neither a dead letter
-        nor ``filtered`` is ``delivered``, or just ``settled`` if delivery is uncertain:
+        The ledger records that a message is no longer pending, but not why. One that is neither a
+        dead letter nor ``filtered`` is ``delivered``, or just ``settled`` if that is uncertain:
 
         - the consumer has skipped messages, or has had dead letters purged or expired;
         - the consumer is a replay with a text filter;
@@ -227,7 +228,7 @@ class LedgerQueries:
         if position in known.filtered:
             return "filtered"
         known_after = max(
-            known.oldest_known_subscription_position,
+            known.routes_known_after_position,
             self._rejections.horizon,
             known.filtered.horizon,
         )
@@ -258,40 +259,35 @@ class LedgerQueries:
         return self.consumers[consumer].backlog
 
     def build_dry_run_consumer(self, definition: ConsumerDefinition) -> Consumer:
-        """Build a consumer without adding it to the ledger, to preview its start and backlog."""
+        """Build a consumer without adding it, to report where it would start and its backlog."""
         consumer = self._definitions.build_consumer(
-            ConsumerId(0), definition, self._start_position_resolver
+            ConsumerId(0), definition, self.resolve_start_position
         )
-        consumer.skip_ranges(self.erasures.erased_ranges())
+        consumer.skip_ranges(self.erasures.positions)
         consumer.settle(self._rejections.ranges_after(consumer.watermark))
         return consumer
-
-    @property
-    def _start_position_resolver(self) -> StartPositionResolver:
-        return StartPositionResolver(
-            self.released_position, self.log_time_us, self._time_index, self._rejections.horizon
-        )
 
     @property
     def lowest_watermark(self) -> Position:
         """Position up to which, inclusive, no consumer has a pending message.
 
-        Without consumers this is `released_position`, which keeps messages for a future consumer.
+        Without consumers it stays at the last compactable message, to keep the rest for a future
+        one.
         """
         if not self.consumers:
             return self.released_position
         return min(consumer.watermark for consumer in self.consumers.values())
 
     @property
-    def _lowest_non_replay_watermark(self) -> Position:
+    def _position_before_backlog(self) -> Position:
         """Position up to which no consumer has a pending message, not counting replays."""
         known = (each.watermark for each in self.consumers.values() if each.replay_of is None)
         return min(known, default=self.released_position)
 
     @property
     def backlog_bytes(self) -> int:
-        """Bytes of all messages from the oldest pending one on; estimated within a batch."""
-        lowest = self._lowest_non_replay_watermark
+        """Bytes of all messages from the oldest pending one on, assuming equal sizes in a batch."""
+        lowest = self._position_before_backlog
         if self._watermark_bytes[0] != lowest:
             self._watermark_bytes = (lowest, self.position_index.cumulative_bytes(lowest))
         return self.position_index.bytes_total - self._watermark_bytes[1]
@@ -299,11 +295,11 @@ class LedgerQueries:
     @property
     def backlog_messages(self) -> int:
         """Number of messages from the oldest pending one on."""
-        return self.last_position - self._lowest_non_replay_watermark
+        return self.last_position - self._position_before_backlog
 
     @property
     def bytes_drained_from_backlog(self) -> int:
-        """Total bytes of all messages ever accepted before the oldest pending one."""
+        """Total bytes that have left the cluster's backlog, for measuring its drain rate."""
         return self.position_index.bytes_total - self.backlog_bytes
 
     # --- Other delivery state ---------------------------------------------------------------------
@@ -314,17 +310,12 @@ class LedgerQueries:
         They are only deleted when the leader proposes a purge.
         """
         return self.dead_letters.expired_dead_letter_numbers(
-            self._dead_letter_expiry_cutoff_us(log_time_us), limit
+            partial(self._is_dead_letter_expired, log_time_us), limit
         )
 
     def saved_retry_states(self, consumer: ConsumerId) -> StoreRetryStates | None:
         """Decode the retry state last saved by a leader, at a few microseconds per message."""
         return self._retry_states.get(consumer)
-
-    @property
-    def removed_consumers(self) -> Mapping[ConsumerId, RemovedConsumer]:
-        """Records of recently removed consumers, by id, oldest first."""
-        return self._definitions.removed
 
     def has_applied_request(self, request_id: bytes) -> bool:
         return request_id in self._applied_requests
@@ -343,13 +334,7 @@ class LedgerQueries:
                         full.setdefault(route.id, []).append(consumer.definition.name)
         return full
 
-    def _dead_letter_expiry_cutoff_us(self, log_time_us: int) -> Callable[[ConsumerId], int]:
-        """Return a function from consumer to the creation time up to which dead letters expire."""
-
-        def until_us(consumer: ConsumerId) -> int:
-            known = self.consumers.get(consumer)
-            if known is not None:
-                return log_time_us - known.definition.dead.for_us
-            return log_time_us - self._definitions.removed[consumer].dead_for_us
-
-        return until_us
+    def _is_dead_letter_expired(self, log_time_us: int, entry: DeadLetterEntry) -> bool:
+        if (consumer := self.consumers.get(entry.consumer)) is not None:
+            return entry.created_us <= log_time_us - consumer.definition.dead.for_us
+        return entry.created_us <= log_time_us - self.removed_consumers[entry.consumer].dead_for_us

@@ -1,4 +1,4 @@
-"""Set of integers stored as ranges, such as a consumer's settled positions.
+"""Set of integers stored as ranges, such as the sequence numbers of delivered messages.
 
 The set is a sorted array of boundaries, 16 bytes per range, in which each range's first value
 alternates with the value after its last. Positions are dense, so a large set needs few ranges.
@@ -15,7 +15,7 @@ from itertools import chain
 from operator import lt
 from typing import TYPE_CHECKING
 
-from crowd.ledger.byte_order import convert_byte_order
+from crowd.ledger.byte_order import array_from_bytes, array_to_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -71,12 +71,7 @@ class RangeSet:
         bounds[left:right] = new
 
     def discard_through(self, last: int) -> None:
-        bounds = self._bounds
-        slot = bisect_right(bounds, last + 1)
-        if slot % 2 == 0:
-            del bounds[:slot]
-        else:
-            bounds[:slot] = array("Q", (last + 1,))
+        self.discard(0, last)
 
     def discard(self, first: int, last: int) -> None:
         """Remove a range. Costs a binary search and a move of the higher boundaries."""
@@ -126,12 +121,6 @@ class RangeSet:
         slot = bisect_right(self._bounds, value)
         return self._bounds[slot] - 1 if slot % 2 else None
 
-    def next_range_start(self, value: int) -> int | None:
-        """Return the first value of the lowest range that begins above `value`, or None."""
-        slot = bisect_right(self._bounds, value)
-        slot += slot % 2
-        return self._bounds[slot] if slot < len(self._bounds) else None
-
     def previous_range_end(self, value: int) -> int | None:
         """Return the last value of the highest range that ends below `value`, or None."""
         slot = bisect_left(self._bounds, value + 1)
@@ -159,13 +148,13 @@ class RangeSet:
 
     def to_bytes(self) -> bytes:
         """Return the canonical encoding: the boundaries as big-endian 64-bit integers."""
-        return convert_byte_order(self._bounds, "big").tobytes()
+        return array_to_bytes(self._bounds, "big")
 
     @classmethod
     def from_bytes(cls, data: bytes) -> RangeSet:
         """Decode the output of `to_bytes`. Raises ValueError if `data` is invalid."""
         ranges = cls()
-        bounds = ranges._bounds = convert_byte_order(array("Q", data), "big")
+        bounds = ranges._bounds = array_from_bytes("Q", data, "big")
         if len(bounds) % 2 or not all(map(lt, bounds, bounds[1:])):
             raise ValueError("the ranges are not in ascending order")
         return ranges

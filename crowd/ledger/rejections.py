@@ -8,10 +8,10 @@ at or below it, so no consumer or replay may start there, and none is reported a
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.ranges import RangeSet
-from crowd.ledger.snapshot_header import decode_ranges, require_consistent_snapshot
+from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.command import REJECT_SINCE
 from crowd.model.message import Position
 
@@ -27,10 +27,10 @@ DROPPED_AT_ONCE: Final = 64
 """Rejections evicted at a time, since removing from the front of an array moves the rest."""
 
 
-class RejectedWrites:
-    """Size-limited set of the positions of writes that the upstream rejected.
+class UpstreamRejections:
+    """Size-limited set of the messages that a consumer rejected while their client waited.
 
-    Only positions above `horizon` are recorded.
+    ``horizon`` is the position of the newest one that has been forgotten.
     """
 
     def __init__(self, ranges_max: int = RANGES_MAX) -> None:
@@ -42,7 +42,7 @@ class RejectedWrites:
         return position in self._positions
 
     def add(self, position: Position) -> None:
-        """Record that the upstream rejected a message, dropping the oldest records if full."""
+        """Record that a consumer rejected a message. If the set is full, forget the oldest ones."""
         if position <= self.horizon:
             return
         self._positions.add(position, position)
@@ -54,7 +54,7 @@ class RejectedWrites:
         self._positions.discard(position, position)
 
     def discard_through(self, through: Position) -> None:
-        """Forget rejections up to position `through`; `horizon` marks the last one forgotten."""
+        """Forget the rejected messages up to position `through`, and note the last in `horizon`."""
         last = (
             through if through in self._positions else self._positions.previous_range_end(through)
         )
@@ -62,13 +62,11 @@ class RejectedWrites:
             self.horizon = Position(last)
             self._positions.discard_through(last)
 
-    def ranges_after(self, position: Position) -> Iterator[tuple[Position, Position]]:
-        """Yield the (first, last) ranges of rejected messages that end above `position`."""
-        for first, last in self._positions:
-            if last > position:
-                yield Position(first), Position(last)
+    def ranges_after(self, position: Position) -> Iterator[tuple[int, int]]:
+        """Yield the position ranges of writes rejected by the upstream that end after `position`."""
+        return ((first, last) for first, last in self._positions if last > position)
 
-    def snapshot_state(self) -> list[Any]:
+    def snapshot_state(self) -> SnapshotFields:
         """Return the rejected positions as CBOR values; empty until the first rejection."""
         if not (self.horizon or self._positions):
             return []
@@ -83,7 +81,6 @@ class RejectedWrites:
             header.format >= REJECT_SINCE,
             self.horizon <= header.accepted.last_position,
             not self._positions.overlaps(0, self.horizon),
-            self._positions.next_range_start(header.accepted.last_position) is None,
-            header.accepted.last_position + 1 not in self._positions,
-            what="rejections",
+            not self._positions.values_after(header.accepted.last_position, 1),
+            part="rejections",
         )

@@ -7,12 +7,13 @@ compacted. A relocated message keeps its position and stays pending: only its lo
 
 Messages are copied in *passes*, in ascending order. For example:
 
-    entry  10  Accept    position 1, for a consumer that is down
-    ...        Accept    positions 2 to 9000, all delivered; a checkpoint at entry 800 ends at 7000
-    entry 901  Relocate  after 0, through 7000: a copy of position 1. Starts a pass.
-    entry 990  Release   800. Allowed, as 7000 <= cursor and 800 < started_index.
+    entry  10  AcceptMessages    position 1, for a consumer that is down
+    ...        AcceptMessages    positions 2 to 9000, all delivered; entry 800 ends at position 7000
+    entry 901  RelocateMessages  covers positions 1 to 7000 with a copy of 1, and starts a pass
+    entry 990  AllowCompaction   up to 800: the pass has covered 7000, and started after entry 800
 
-Invariant: every pending message at or below `cursor` has a copy at or after `started_index`.
+Invariant: every pending message up to `cursor`, the last position that the pass has covered, has a
+copy at or after `started_index`, the first entry of the pass.
 
 Invariant: every pending message at or below the compaction index has a record here, and every
 record points to an entry above that index.
@@ -24,10 +25,10 @@ import hashlib
 from array import array
 from bisect import bisect_left, bisect_right
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.ledger.byte_order import convert_byte_order
-from crowd.ledger.snapshot_header import require_consistent_snapshot
+from crowd.ledger.byte_order import array_to_bytes, columns_from_bytes
+from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 from crowd.model.command import MESSAGES_MAX, Index
 from crowd.model.message import Position, RouteId
 
@@ -51,8 +52,8 @@ _RECORD_BYTES: Final = sum(array(code).itemsize for code in _TYPE_CODES)
 class RelocatedMessage(NamedTuple):
     """Location of a pending message that was copied to the end of the log, with its route and size.
 
-    ``size_bytes`` and ``cumulative_bytes`` come from `PositionIndex.cumulative_bytes`, so that byte
-    counts are the same on nodes that have compacted the original entry and nodes that have not.
+    ``cumulative_bytes`` is the size of all messages up to this one. It is kept so that byte counts
+    are the same on nodes that have compacted the original entry and nodes that have not.
     """
 
     position: Position
@@ -82,26 +83,29 @@ class RelocationIndex:
         self._digest: bytes | None = None  # cached: hashing all records takes up to 30 ms
 
     def can_record_relocation(self, after: Position, through: Position, count: int) -> bool:
-        """Return whether copying may start or resume after `after`, and `count` more records fit."""
-        replaced = len(self._record_indexes_for_positions(after + 1, through))
+        """Return whether a `RelocateMessages` with `count` messages is in sequence and fits."""
+        replaced = len(self._rows_between(after + 1, through))
         return after in {0, self.cursor} and len(self) - replaced + count <= RECORDS_MAX
 
-    def record_copied_messages(
+    def record_relocation(
         self, index: Index, after: Position, through: Position, records: Sequence[RelocatedMessage]
     ) -> None:
-        """Record the copies of messages `after` + 1 to `through`; `after` = 0 restarts copying."""
+        """Record where log entry `index` put the pending messages from `after` + 1 to `through`.
+
+        `after` = 0 starts a new pass over the old pending messages.
+        """
         if not after:
             self.started_index = index
         self.last_index, self.cursor = index, through
-        self._replace_records(self._record_indexes_for_positions(after + 1, through), records)
+        self._replace_records(self._rows_between(after + 1, through), records)
 
-    def resume_copying_from_position(self, position: Position) -> None:
-        """Make copying resume from `position`, because a new consumer needs the later messages."""
+    def rewind_pass_to(self, position: Position) -> None:
+        """Have the old messages after `position` copied forward again, for a new consumer."""
         self.cursor = min(self.cursor, position)
 
-    def discard_through(self, position: Position) -> None:
-        """Forget the copies of messages up to `position`, which no consumer needs."""
-        self._replace_records(self._record_indexes_for_positions(0, position), ())
+    def forget_copies_through(self, position: Position) -> None:
+        """Forget where messages up to `position` were copied to, as no consumer needs them."""
+        self._replace_records(self._rows_between(0, position), ())
 
     def _replace_records(self, slots: range, records: Sequence[RelocatedMessage]) -> None:
         if slots or records:
@@ -114,41 +118,43 @@ class RelocationIndex:
         return len(self._positions)
 
     def __contains__(self, position: int) -> bool:
-        return bool(self._record_indexes_for_positions(position, position))
+        return bool(self._rows_between(position, position))
 
     def count_copies_through(self, position: Position) -> int:
         return bisect_right(self._positions, position)
 
-    def are_pending_messages_copied_through(self, floor: Index, through: Position) -> bool:
-        """Return whether all pending messages up to `through` have a copy after entry `floor`."""
-        return through <= self.cursor and floor < self.started_index
+    def are_pending_messages_copied_through(self, log_index: Index, through: Position) -> bool:
+        """Return whether each pending message up to `through` is stored again after `log_index`."""
+        return through <= self.cursor and log_index < self.started_index
 
     def get(self, position: int) -> RelocatedMessage | None:
-        slots = self._record_indexes_for_positions(position, position)
+        slots = self._rows_between(position, position)
         return (
             RelocatedMessage._make(column[slots[0]] for column in self._columns) if slots else None
         )
 
-    def positions_on_routes(self, first: int, last: int, routes: int = -1) -> Iterator[Position]:
-        """Yield the ascending relocated positions in the range whose route is in mask `routes`."""
-        for slot in self._record_indexes_for_positions(first, last):
-            if routes >> self._routes[slot] & 1:
+    def positions_on_routes(
+        self, first: int, last: int, route_mask: int = -1
+    ) -> Iterator[Position]:
+        """Yield, ascending, the messages in the range and `route_mask` that were copied forward."""
+        for slot in self._rows_between(first, last):
+            if route_mask >> self._routes[slot] & 1:
                 yield Position(self._positions[slot])
 
-    def last_position_on_routes(self, first: int, last: int, routes: int) -> int | None:
-        for slot in reversed(self._record_indexes_for_positions(first, last)):
-            if routes >> self._routes[slot] & 1:
+    def last_position_on_routes(self, first: int, last: int, route_mask: int) -> int | None:
+        for slot in reversed(self._rows_between(first, last)):
+            if route_mask >> self._routes[slot] & 1:
                 return self._positions[slot]
         return None
 
-    def count_and_bytes(self, first: int, last: int, routes: int) -> tuple[int, int]:
-        """Return the number and bytes of copied messages in the range, on the routes in the mask."""
-        slots = self._record_indexes_for_positions(first, last)
-        sizes = [self._sizes[slot] for slot in slots if routes >> self._routes[slot] & 1]
+    def count_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
+        """Return the number and bytes of the messages that `positions_on_routes` would yield."""
+        slots = self._rows_between(first, last)
+        sizes = [self._sizes[slot] for slot in slots if route_mask >> self._routes[slot] & 1]
         return len(sizes), sum(sizes)
 
     def cumulative_bytes(self, position: int) -> int | None:
-        """Return the bytes of all messages up to `position`; None unless it or the next was copied."""
+        """Return the bytes of all messages up to `position`, or None if no record here tells."""
         if (record := self.get(position)) is not None:
             return record.cumulative_bytes
         if (record := self.get(position + 1)) is not None:
@@ -159,12 +165,12 @@ class RelocationIndex:
     def route_mask(self) -> int:
         return sum(1 << route for route in set(self._routes))
 
-    def _record_indexes_for_positions(self, first: int, last: int) -> range:
+    def _rows_between(self, first: int, last: int) -> range:
         start = bisect_left(self._positions, first)
         return range(start, max(start, bisect_right(self._positions, last)))
 
-    def snapshot_state(self) -> list[Any]:
-        """Return relocation's progress and record hash for a snapshot; empty if it never ran."""
+    def snapshot_state(self) -> SnapshotFields:
+        """Return how far pending messages have been copied forward, and a hash; empty if never."""
         if not self.started_index:
             return []
         if self._digest is None:
@@ -173,23 +179,21 @@ class RelocationIndex:
 
     def to_bytes(self) -> bytes:
         """Serialize the relocated messages' records by column, as little-endian integers."""
-        return b"".join(convert_byte_order(column, "little").tobytes() for column in self._columns)
+        return b"".join(array_to_bytes(column, "little") for column in self._columns)
 
     def restore(self, header: SnapshotHeader) -> None:
-        part, data = header.released.relocation, header.position_index.relocated
+        progress, data = header.released.relocation, header.position_index.relocated
         count, rest = divmod(len(data), _RECORD_BYTES)
         require_consistent_snapshot(
-            not rest, count <= RECORDS_MAX, part is not None or not data, what="relocations"
+            not rest, count <= RECORDS_MAX, progress is not None or not data, part="relocations"
         )
-        if part is None:
+        if progress is None:
             return
-        self.started_index, self.last_index = part.started_index, part.last_index
-        self.cursor = part.cursor
-        start = 0
-        for column in self._columns:
-            stop = start + count * column.itemsize
-            column.extend(convert_byte_order(array(column.typecode, data[start:stop]), "little"))
-            start = stop
+        self.started_index, self.last_index = progress.started_index, progress.last_index
+        self.cursor = progress.cursor
+        stored = columns_from_bytes(_TYPE_CODES, data, count)
+        for column, values in zip(self._columns, stored, strict=True):
+            column.extend(values)
         positions, entries, offsets, routes, *_ = self._columns
         released_position = header.released.position
         require_consistent_snapshot(
@@ -204,5 +208,5 @@ class RelocationIndex:
                 for each in header.consumers
                 if each.watermark < released_position
             ),
-            what="relocations",
+            part="relocations",
         )

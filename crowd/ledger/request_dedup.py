@@ -46,7 +46,7 @@ class AppliedOperatorRequests:
         return b"".join(self._request_ids)
 
     def restore(self, state: bytes) -> None:
-        """Load the request ids from a snapshot. The caller detects duplicates by re-encoding."""
+        """Load the request ids from a snapshot. Repeated ids fail the caller's encoding check."""
         if len(state) % REQUEST_ID_BYTES:
             raise MalformedError("invalid checkpoint: truncated list of operator request ids")
         starts = range(0, len(state), REQUEST_ID_BYTES)

@@ -6,11 +6,11 @@ The state is stored already encoded for snapshots. ``crowd.delivery`` decides wh
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.ledger.snapshot_header import require_consistent_snapshot
+from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 from crowd.model.command import StoreRetryStates, decode_command, encode_command
 from crowd.model.errors import MalformedCommandError
 
@@ -70,7 +70,7 @@ class RetryStateTable:
         """Return each consumer's encoded retry state as a snapshot section, in consumer id order."""
         return [self._packed[consumer] for consumer in sorted(self._packed)]
 
-    def snapshot_state(self) -> list[Any]:
+    def snapshot_state(self) -> SnapshotFields:
         """Return each consumer's id and the SHA-256 of its state, as CBOR-encodable values."""
         return [[consumer, self._hashes[consumer]] for consumer in sorted(self._packed)]
 
@@ -88,7 +88,7 @@ class RetryStateTable:
                 command.consumer == consumer,
                 consumer in consumers,
                 consumer not in self._packed,
-                what="retry states",
+                part="retry states",
             )
             self._store_encoded_retry_state(consumer, section)
-        require_consistent_snapshot(self._bytes <= self._bytes_max, what="retry states")
+        require_consistent_snapshot(self._bytes <= self._bytes_max, part="retry states")

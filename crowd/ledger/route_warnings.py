@@ -53,11 +53,11 @@ def config_warnings(
     ledger: LedgerQueries, routes: Sequence[RouteDefinition]
 ) -> Iterator[ConfigWarning]:
     """Yield the route and consumer mismatches seen by a node configured with `routes`."""
-    consumers = [each.definition for each in ledger.consumers.values() if each.replay_of is None]
+    consumers = [each.definition for each in ledger.consumers_without_replays()]
     if paths := routes_without_consumer(routes, consumers):
         yield _no_consumer_warning(paths)
     served = {route.path for route in routes}
-    if paths := recent_routes_without_consumer(ledger, served):
+    if paths := _routes_with_recent_unconsumed_messages(ledger, served):
         yield ConfigWarning(
             "Recent messages have no consumer",
             f"messages recently arrived on {abbreviate_names(paths)}, to which no consumer subscribes",
@@ -81,21 +81,21 @@ def missing_route_warning(consumers: Sequence[str], paths: Sequence[str]) -> Con
     )
 
 
-def recent_routes_without_consumer(
-    ledger: LedgerQueries, routes_with_consumer: Container[str]
+def _routes_with_recent_unconsumed_messages(
+    ledger: LedgerQueries, ignored_paths: Container[str]
 ) -> list[str]:
     """Return the paths of routes that recently received messages but have no consumer.
 
-    Paths in `routes_with_consumer` are excluded. Messages from before the last subscription change
+    Paths in `ignored_paths` are excluded. Messages from before the last subscription change
     or consumer removal are ignored, because they may have had a consumer. A finished replay counts
     as a removal, which clears the warning.
     """
-    consumers = [each for each in ledger.consumers.values() if each.replay_of is None]
+    consumers = ledger.consumers_without_replays()
     subscribed = reduce(or_, (consumer.route_mask for consumer in consumers), 0)
     masks = {
         path: 1 << route.id
         for path, route in ledger.routes.items()
-        if path not in routes_with_consumer and not subscribed >> route.id & 1
+        if path not in ignored_paths and not subscribed >> route.id & 1
     }
     if not masks:
         return []
@@ -149,15 +149,13 @@ def abbreviate_names(names: Sequence[str]) -> str:
 def count_messages_no_consumer_will_get(
     ledger: LedgerQueries, definition: ConsumerDefinition
 ) -> int:
-    """Count stored messages that a new consumer would start after and no other consumer receives.
+    """Count the stored messages on a new consumer's routes that would go undelivered.
 
-    Takes at most a few milliseconds.
+    They precede its start, and no existing consumer receives them. Takes a few milliseconds at
+    most.
     """
-    start, rest, count = (
-        ledger.resolve_start_position(definition.from_),
-        ledger.route_bitmask_for_paths(definition.routes),
-        0,
-    )
+    start, count = ledger.resolve_start_position(definition.from_), 0
+    rest = ledger.route_bitmask_for_paths(definition.routes)
     for other in sorted(ledger.consumers.values(), key=attrgetter("from_position")):
         if other.from_position < start and (covered := rest & other.route_mask):
             count += ledger.count_retained_messages_through(other.from_position, covered)

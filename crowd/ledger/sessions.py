@@ -16,11 +16,13 @@ because a proposer has only a few batches in flight.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from crowd.ledger.snapshot_header import require_consistent_snapshot
+import msgspec
+
+from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 from crowd.model.command import MESSAGES_MAX, PROPOSALS_MAX
-from crowd.model.idempotency import are_valid_duplicate_spans
+from crowd.model.idempotency import PackedDuplicates, are_valid_duplicate_spans
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
@@ -33,51 +35,49 @@ outlives its proposer by seconds, and a node does not restart eight times that f
 """
 
 
-class Session:
-    """The record of one node's accepted proposals, used to deduplicate retried batches.
+class ProposalSession(msgspec.Struct):
+    """The batches accepted from one run of a node, so that a retried batch is stored only once.
 
-    ``accepted`` maps a proposal number to its batch's first position. ``duplicates`` maps a number
-    to the batch's deduplicated messages, if any, as packed by `crowd.model.idempotency`. The first
-    position of a fully deduplicated batch is that of the next accepted message.
+    The node numbers its proposals, and no longer retries those below ``low``. ``accepted`` maps a
+    number to its batch's first position, which for a batch of only duplicates is that of the next
+    message. ``duplicates`` maps it to the messages with a known idempotency key, if any.
     """
 
-    __slots__ = ("accepted", "duplicates", "id", "is_open", "low", "node", "nonce")
-
-    def __init__(self, session: SessionId, node: str, nonce: bytes) -> None:
-        self.id = session
-        self.node = node
-        self.nonce = nonce
-        self.is_open = True
-        self.low = 1
-        self.accepted: dict[int, Position] = {}
-        self.duplicates: dict[int, bytes] = {}
+    id: SessionId
+    node: str
+    nonce: bytes
+    is_open: bool = True
+    low: int = 1
+    accepted: dict[int, Position] = msgspec.field(default_factory=dict)
+    duplicates: dict[int, PackedDuplicates] = msgspec.field(default_factory=dict)
 
     def can_accept_proposal(self, number: int) -> bool:
         return self.is_open and number >= self.low and number not in self.accepted
 
-    def forget_proposals_below(self, low: int) -> None:
-        """Forget the proposals numbered below `low`, which their node no longer retries."""
-        if low > self.low:
-            self.low = low
-            self.accepted = {n: first for n, first in self.accepted.items() if n >= low}
+    def forget_proposals_below(self, number: int) -> None:
+        """Forget the proposals numbered below `number`, which their node no longer retries."""
+        if number > self.low:
+            self.low = number
+            self.accepted = {n: first for n, first in self.accepted.items() if n >= number}
             if self.duplicates:
-                self.duplicates = {n: packed for n, packed in self.duplicates.items() if n >= low}
+                self.duplicates = {n: each for n, each in self.duplicates.items() if n >= number}
 
-    def snapshot_state(self) -> list[Any]:
+    def snapshot_state(self) -> SnapshotFields:
         numbers = [part for pair in sorted(self.accepted.items()) for part in pair]
         duplicates = sorted(self.duplicates.items())
         return [self.id, self.node, self.nonce, self.is_open, self.low, numbers, duplicates]
 
-    def restore(self, part: SessionSnapshot, last_position: int) -> None:
-        self.is_open, self.low = part.is_open, part.low
-        require_consistent_snapshot(len(part.numbers) % 2 == 0, what="accepted proposals")
-        numbers = part.numbers[::2]
-        firsts = map(Position, part.numbers[1::2])
+    def restore(self, snapshot: SessionSnapshot, last_position: int) -> None:
+        self.is_open, self.low = snapshot.is_open, snapshot.low
+        require_consistent_snapshot(len(snapshot.numbers) % 2 == 0, part="accepted proposals")
+        numbers = snapshot.numbers[::2]
+        firsts = map(Position, snapshot.numbers[1::2])
         require_consistent_snapshot(
-            all(part.low <= n < part.low + PROPOSALS_MAX for n in numbers), what="proposal numbers"
+            all(snapshot.low <= n < snapshot.low + PROPOSALS_MAX for n in numbers),
+            part="proposal numbers",
         )
         self.accepted = dict(zip(numbers, firsts, strict=True))
-        self.duplicates = dict(part.duplicates)
+        self.duplicates = dict(snapshot.duplicates)
         require_consistent_snapshot(
             self.duplicates.keys() <= self.accepted.keys(),
             all(
@@ -88,20 +88,25 @@ class Session:
                 first <= last_position + (n in self.duplicates)
                 for n, first in self.accepted.items()
             ),
-            what="accepted proposals",
+            part="accepted proposals",
         )
 
 
-class Sessions:
+class ProposalSessionTable:
     """Each node's last two proposal sessions, which keep a retried batch from being stored twice."""
 
     def __init__(self) -> None:
-        self._by_id: dict[SessionId, Session] = {}
-        self._by_node: dict[str, list[Session]] = {}  # the previous one, if any, and the newest
+        self._by_id: dict[SessionId, ProposalSession] = {}
+        self._by_node: dict[
+            str, list[ProposalSession]
+        ] = {}  # the previous one, if any, and the newest
         self._nonces: dict[str, list[bytes]] = {}
 
     def open(self, session: SessionId, node: str, nonce: bytes) -> None:
-        """Open a proposal session for `node` and close its last one, unless `nonce` is a repeat."""
+        """Start deduplicating `node`'s proposals in a new session, and close its last one.
+
+        `nonce` is the random id of the node's request. A repeated request has no effect.
+        """
         nonces = self._nonces.setdefault(node, [])
         if nonce in nonces:
             return
@@ -110,7 +115,7 @@ class Sessions:
         sessions = self._by_node.setdefault(node, [])
         if sessions:
             sessions[-1].is_open = False
-        opened = self._by_id[session] = Session(session, node, nonce)
+        opened = self._by_id[session] = ProposalSession(session, node, nonce)
         sessions.append(opened)
         for old in sessions[:-2]:
             del self._by_id[old.id]
@@ -121,7 +126,7 @@ class Sessions:
             del self._by_id[session.id]
         self._nonces.pop(node, None)
 
-    def get(self, session: SessionId) -> Session | None:
+    def get(self, session: SessionId) -> ProposalSession | None:
         return self._by_id.get(session)
 
     def find_open_session(self, node: str, nonce: bytes) -> SessionId | None:
@@ -158,16 +163,15 @@ class Sessions:
         known = self._by_id.get(session)
         return None if known is None else known.accepted.get(number)
 
-    def packed_duplicates_of_proposal(self, session: SessionId, number: int) -> bytes:
-        """Return the messages of an accepted batch that were deduplicated by idempotency key.
+    def packed_duplicates_of_proposal(self, session: SessionId, number: int) -> PackedDuplicates:
+        """Return the messages with a known idempotency key in the batch proposed as `number`.
 
-        Usually empty; decode it with `crowd.model.idempotency.unpack_duplicate_spans`. Available
-        for as long as `first_position_of_proposal` is.
+        Usually empty. Available for as long as `first_position_of_proposal` is.
         """
         known = self._by_id.get(session)
         return b"" if known is None else known.duplicates.get(number, b"")
 
-    def snapshot_state(self) -> list[Any]:
+    def snapshot_state(self) -> SnapshotFields:
         return [
             [self._by_id[session].snapshot_state() for session in sorted(self._by_id)],
             [[node, self._nonces[node]] for node in sorted(self._nonces)],
@@ -177,16 +181,16 @@ class Sessions:
         members = {member.name for member in header.members.members}
         for node, nonces in header.sessions.nonces:
             require_consistent_snapshot(
-                0 < len(nonces) <= NONCES_MAX, node in members, what="session nonces"
+                0 < len(nonces) <= NONCES_MAX, node in members, part="session nonces"
             )
             self._nonces[node] = list(nonces)
-        for part in header.sessions.sessions:
-            session = Session(part.id, part.node, part.nonce)
-            session.restore(part, header.accepted.last_position)
-            self._by_id[part.id] = session
-            self._by_node.setdefault(part.node, []).append(session)
-            require_consistent_snapshot(part.id <= header.applied.index, what="session")
-        require_consistent_snapshot(self._by_node.keys() == self._nonces.keys(), what="sessions")
+        for snapshot in header.sessions.sessions:
+            session = ProposalSession(snapshot.id, snapshot.node, snapshot.nonce)
+            session.restore(snapshot, header.accepted.last_position)
+            self._by_id[snapshot.id] = session
+            self._by_node.setdefault(snapshot.node, []).append(session)
+            require_consistent_snapshot(snapshot.id <= header.applied.index, part="session")
+        require_consistent_snapshot(self._by_node.keys() == self._nonces.keys(), part="sessions")
         for node, sessions in self._by_node.items():
             *closed, newest = sessions
             require_consistent_snapshot(
@@ -194,5 +198,5 @@ class Sessions:
                 newest.is_open,
                 newest.nonce == self._nonces[node][-1],
                 not any(session.is_open for session in closed),
-                what="sessions",
+                part="sessions",
             )

@@ -11,7 +11,7 @@ format.
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -19,7 +19,7 @@ from msgspec import Meta
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.request_dedup import APPLIED_REQUESTS_MAX, REQUEST_ID_BYTES
 from crowd.model.codec import unpack
-from crowd.model.command import FORMAT, MEMBERS_MAX, Index, SessionId, Term
+from crowd.model.command import FORMAT, MEMBERS_MAX, Address, ClusterTag, Index, SessionId, Term
 from crowd.model.definition import (
     CONSUMERS_MAX,
     ROUTE_IDS_MAX,
@@ -55,6 +55,10 @@ DIGEST_EVERY: Final = 4_096
 DIGESTS_KEPT: Final = 4
 """Number of digests kept. Nodes within 12,288 entries of each other have one in common."""
 
+SnapshotFields: TypeAlias = list[Any]
+"""The CBOR-encodable values that one part of the ledger contributes to the header."""
+
+T = TypeVar("T")
 _NON_NEGATIVE: Final = Meta(ge=0, le=INTEGER_MAX)
 _POSITIVE: Final = Meta(ge=1, le=INTEGER_MAX)
 _Index = Annotated[Index, _NON_NEGATIVE]
@@ -65,24 +69,30 @@ _Target = Annotated[ConsumerId, _NON_NEGATIVE]
 _Mask = Annotated[str, Meta(pattern="^(-1|[0-9a-f]+)$", max_length=ROUTE_IDS_MAX // 4 + 1)]
 
 
-def require_consistent_snapshot(*conditions: bool, what: str) -> None:
-    """Raise a MalformedError that names the snapshot part `what` unless all `conditions` hold."""
+def require_consistent_snapshot(*conditions: bool, part: str) -> None:
+    """Raise a MalformedError that names this `part` of a snapshot unless all `conditions` hold."""
     if not all(conditions):
-        raise MalformedError(f"invalid checkpoint: inconsistent {what}")
+        raise MalformedError(f"invalid checkpoint: inconsistent {part}")
 
 
-def decode_ranges(data: bytes, section: str) -> RangeSet:
+def decode_snapshot_fields(fields: Any, schema: type[T], part: str) -> T:
+    """Validate decoded CBOR against `schema`, or raise a MalformedError that names `part`."""
+    try:
+        return msgspec.convert(fields, schema)
+    except msgspec.ValidationError as error:
+        raise MalformedError(f"invalid checkpoint: cannot decode {part}: {error}") from error
+
+
+def decode_ranges(data: bytes, part: str) -> RangeSet:
     try:
         return RangeSet.from_bytes(data)
     except ValueError as error:
-        raise MalformedError(f"invalid checkpoint: cannot decode {section}: {error}") from error
+        raise MalformedError(f"invalid checkpoint: cannot decode {part}: {error}") from error
 
 
 class MemberSnapshot(CborStruct, frozen=True):
-    """Snapshot of one cluster member."""
-
     name: Name
-    address: Annotated[str, Meta(max_length=255)]
+    address: Address
     journal_id: Annotated[bytes, Meta(max_length=16)]
     since: _Index
 
@@ -95,18 +105,16 @@ class MembershipSnapshot(CborStruct, frozen=True):
 
 
 class LastAppliedSnapshot(CborStruct, frozen=True):
-    """Snapshot of the index, term and log time of the last applied log entry."""
-
     index: _Index
     term: Annotated[Term, _NON_NEGATIVE]
     log_time_us: Amount
 
 
-class AcceptedTotalsSnapshot(CborStruct, frozen=True):
+class AcceptedMessagesSnapshot(CborStruct, frozen=True):
     """Snapshot of the running totals over all accepted message batches.
 
     ``erased`` is a serialized `RangeSet`. ``predecessors`` are the clusters that this one was
-    restored from. ``rejected`` is the state of `RejectedWrites`, from format 3 on.
+    restored from. ``rejected`` is the state of `UpstreamRejections`, from format 3 on.
     """
 
     last_position: _Position
@@ -118,10 +126,10 @@ class AcceptedTotalsSnapshot(CborStruct, frozen=True):
     rejected: tuple[_Position, bytes] | None = None
 
 
-class RelocationProgressSnapshot(CborStruct, frozen=True):
-    """Snapshot of the progress in copying old pending messages to the end of the log.
+class MessageCopyProgressSnapshot(CborStruct, frozen=True):
+    """Snapshot of how far undelivered messages have been copied forward to allow log compaction.
 
-    ``digest`` is the hash of the copies' records, `PositionIndexSnapshot.relocated`.
+    The fields are those of `RelocationIndex`. ``digest`` hashes the locations of all the copies.
     """
 
     started_index: _Index
@@ -130,15 +138,15 @@ class RelocationProgressSnapshot(CborStruct, frozen=True):
     digest: Bytes32
 
 
-class CompactionPointSnapshot(CborStruct, frozen=True):
-    """Snapshot of the last log index that may be compacted, and its last message position.
+class CompactableLogPrefixSnapshot(CborStruct, frozen=True):
+    """The log index and message position up to which every node may delete its log.
 
-    ``relocation`` is absent until the first `RelocateMessages` entry, which needs format 3.
+    ``relocation`` is absent until an undelivered message is first copied forward (log format 3).
     """
 
     index: _Index
     position: _Position
-    relocation: RelocationProgressSnapshot | None = None
+    relocation: MessageCopyProgressSnapshot | None = None
 
 
 class SessionSnapshot(CborStruct, frozen=True):
@@ -159,7 +167,7 @@ class SessionSnapshot(CborStruct, frozen=True):
 
 
 class SessionTableSnapshot(CborStruct, frozen=True):
-    """Snapshot of the sessions that deduplicate retried batches, and the nonces that opened them."""
+    """Snapshot of each node's accepted proposals, and of the random ids of its recent starts."""
 
     sessions: Annotated[tuple[SessionSnapshot, ...], Meta(max_length=2 * MEMBERS_MAX)]
     nonces: Annotated[tuple[tuple[Name, tuple[Bytes16, ...]], ...], Meta(max_length=MEMBERS_MAX)]
@@ -174,10 +182,10 @@ class RouteSnapshot(CborStruct, frozen=True):
 
 
 class ConsumerSnapshot(CborStruct, frozen=True):
-    """Snapshot of one consumer's definition and delivery progress.
+    """Snapshot of one consumer's definition and delivery progress, with the fields of `Consumer`.
 
-    ``settled`` is a serialized `RangeSet`; a subscription is (after, routes). ``filtered`` is
-    (count, horizon, positions), and absent until a message has been filtered.
+    ``settled`` is a serialized `RangeSet`. ``subscriptions`` are `_Subscription` values, with masks
+    in hexadecimal. ``filtered`` is the state of `FilteredOutMessages`, absent while that is empty.
     """
 
     id: _Id
@@ -210,7 +218,7 @@ class RemovedConsumer(CborStruct, frozen=True):
 
 
 class RemovedRoutesSnapshot(CborStruct, frozen=True):
-    """Snapshot of the bookkeeping for removing unused routes.
+    """Snapshot of the state needed to decide which routes are unused, and to remove them.
 
     It has the highest route id, the number of messages accepted on removed routes, and the routes
     in each node's configuration file.
@@ -247,8 +255,12 @@ class DeadLetterQueueSnapshot(CborStruct, frozen=True):
     sets: tuple[tuple[_Id, Literal["dead", "parked", "replay"], _Target, bytes], ...]
 
 
-class IdempotencyCountersSnapshot(CborStruct, frozen=True):
-    """Snapshot of the counters of repeated, mismatched and evicted idempotency keys."""
+class IdempotencyCounters(CborStruct, frozen=True):
+    """Replicated counters of idempotency key outcomes since the cluster was created.
+
+    ``replays`` and ``mismatches`` count messages that were not stored. ``evicted`` counts keys
+    dropped before the end of the window. ``evicted_us`` is the log time of the last eviction, or 0.
+    """
 
     replays: Amount
     mismatches: Amount
@@ -271,12 +283,12 @@ _ProducerTag = Annotated[bytes, Meta(min_length=1, max_length=2)]
 class IdempotencyTableSnapshot(CborStruct, frozen=True):
     """Snapshot of the idempotency key table.
 
-    Sealed segments appear only as their last log time and hash. ``partitions`` is absent in log
-    format 1.
+    Each full block of keys has its own snapshot section; ``segments`` lists only its newest key's
+    time and its hash. ``partitions`` holds the same per producer, from log format 2 on.
     """
 
     limits: IdempotencyKeyLimits
-    counters: IdempotencyCountersSnapshot
+    counters: IdempotencyCounters
     segments: _Segments
     open: NewestIdempotencyKeysSnapshot
     partitions: Annotated[
@@ -290,7 +302,10 @@ class IdempotencyTableSnapshot(CborStruct, frozen=True):
 
 
 class PositionIndexSnapshot(CborStruct, frozen=True):
-    """Snapshot of the map from message position to log entry: its start and uncompressed rows."""
+    """Snapshot of the map from message position to log entry, without its compressed chunks.
+
+    ``first`` is the oldest indexed position. Five columns of an `UncompressedIndexChunk` follow.
+    """
 
     first: Annotated[Position, _POSITIVE]
     indexes: bytes
@@ -306,11 +321,11 @@ class SnapshotHeader(CborStruct, frozen=True):
 
     format: Amount
     cluster: Name | None
-    tag: Annotated[str, Meta(pattern="^[0-9a-f]{8}$", max_length=8)] | None
+    tag: ClusterTag | None
     members: MembershipSnapshot
     applied: LastAppliedSnapshot
-    accepted: AcceptedTotalsSnapshot
-    released: CompactionPointSnapshot
+    accepted: AcceptedMessagesSnapshot
+    released: CompactableLogPrefixSnapshot
     sessions: SessionTableSnapshot
     routes: Annotated[tuple[RouteSnapshot, ...], Meta(max_length=ROUTES_MAX)]
     consumers: Annotated[tuple[ConsumerSnapshot, ...], Meta(max_length=CONSUMERS_MAX)]
@@ -343,31 +358,24 @@ def parse_snapshot_header(section: bytes) -> SnapshotHeader:
             f"the checkpoint has format {version}, but this version of crowd supports formats "
             f"1-{FORMAT}; upgrade this node"
         )
-    try:
-        header = msgspec.convert(fields, SnapshotHeader)
-    except msgspec.ValidationError as error:
-        raise MalformedError(f"invalid checkpoint: cannot decode the header: {error}") from error
-    _validate_header(header)
-    return header
-
-
-def _validate_header(header: SnapshotHeader) -> None:
+    header = decode_snapshot_fields(fields, SnapshotHeader, "the header")
     index, released = header.applied.index, header.released
     is_bootstrapped = header.tag is not None
     require_consistent_snapshot(
         is_bootstrapped == (header.cluster is not None) == (header.format > 0),
-        what="cluster identity",
+        part="cluster identity",
     )
-    require_consistent_snapshot(header.members.index <= index, what="members")
+    require_consistent_snapshot(header.members.index <= index, part="members")
     require_consistent_snapshot(
         released.index <= index,
         released.index > 0 or released.position == 0,
         header.position_index.first - 1 <= released.position <= header.accepted.last_position,
-        what="compaction index",
+        part="compaction index",
     )
     indexes = [at for at, _ in header.digests]
     require_consistent_snapshot(
         all(at % DIGEST_EVERY == 0 < at <= index for at in indexes),
         indexes == sorted(indexes),
-        what="state digests",
+        part="state digests",
     )
+    return header

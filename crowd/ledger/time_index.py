@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
-from crowd.ledger.byte_order import convert_byte_order
+from crowd.ledger.byte_order import array_from_bytes, array_to_bytes
 from crowd.ledger.snapshot_header import TIME_SAMPLES_MAX, require_consistent_snapshot
 from crowd.model.message import Position
 
@@ -26,7 +26,7 @@ SAMPLE_EVERY_POSITIONS: Final = 4_096
 
 
 class TimeIndex:
-    """Map from log time to message position: up to `TIME_SAMPLES_MAX` samples, older ones sparser."""
+    """Sparse map from acceptance time to message sequence number, coarser for older times."""
 
     def __init__(self) -> None:
         self._times_us = array("Q")
@@ -36,17 +36,18 @@ class TimeIndex:
         self.due_position = 0
 
     def add_sample(self, log_time_us: int, last_position: int) -> None:
-        """Record that positions above `last_position` are accepted at or after `log_time_us`.
+        """Record that the messages after `last_position` are accepted from `log_time_us` on.
 
-        Call this before accepting a batch when a sample is due. At the limit, every second sample
-        of the older half is dropped, which can only make a consumer start earlier.
+        Call this before accepting a batch, once `due_us` or `due_position` is reached. At
+        `TIME_SAMPLES_MAX`, every second sample of the older half is dropped, which can only make a
+        lookup return an earlier position.
         """
         if len(self._positions) == TIME_SAMPLES_MAX:
             del self._times_us[1 : TIME_SAMPLES_MAX // 2 : 2]
             del self._positions[1 : TIME_SAMPLES_MAX // 2 : 2]
         self._times_us.append(log_time_us)
         self._positions.append(last_position)
-        self._schedule_next_sample()
+        self._update_due_time_and_position()
 
     def position_before(self, time_us: int) -> Position:
         """Return a position that precedes every message accepted at or after `time_us`.
@@ -56,13 +57,13 @@ class TimeIndex:
         slot = bisect_left(self._times_us, time_us)
         return Position(self._positions[slot - 1] if slot else 0)
 
-    def discard_through(self, released_position: Position) -> None:
-        """Drop the samples up to `released_position`, where no new consumer can start."""
-        slot = bisect_right(self._positions, released_position)
+    def discard_through(self, position: Position) -> None:
+        """Forget the acceptance times of messages up to `position`, which may be compacted."""
+        slot = bisect_right(self._positions, position)
         del self._times_us[:slot], self._positions[:slot]
-        self._schedule_next_sample()
+        self._update_due_time_and_position()
 
-    def _schedule_next_sample(self) -> None:
+    def _update_due_time_and_position(self) -> None:
         if self._positions:
             self.due_us = self._times_us[-1] + SAMPLE_EVERY_US
             self.due_position = self._positions[-1] + SAMPLE_EVERY_POSITIONS
@@ -71,11 +72,11 @@ class TimeIndex:
 
     def snapshot_state(self) -> bytes:
         """Serialize the samples: all times, then all positions, as big-endian 8-byte integers."""
-        return convert_byte_order(self._times_us + self._positions, "big").tobytes()
+        return array_to_bytes(self._times_us + self._positions, "big")
 
     def restore(self, header: SnapshotHeader) -> None:
-        require_consistent_snapshot(len(header.time_index) % 16 == 0, what="time index")
-        both = convert_byte_order(array("Q", header.time_index), "big")
+        require_consistent_snapshot(len(header.time_index) % 16 == 0, part="time index")
+        both = array_from_bytes("Q", header.time_index, "big")
         half = len(both) // 2
         self._times_us, self._positions = both[:half], both[half:]
         require_consistent_snapshot(
@@ -84,6 +85,6 @@ class TimeIndex:
             not half or self._times_us[-1] <= header.applied.log_time_us,
             not half or header.released.position <= self._positions[0],
             not half or self._positions[-1] < header.accepted.last_position,
-            what="time index",
+            part="time index",
         )
-        self._schedule_next_sample()
+        self._update_due_time_and_position()

@@ -116,12 +116,16 @@ MEMBERS_MAX: Final = 32
 
 _Index = Annotated[Index, Meta(ge=1, le=INTEGER_MAX)]
 _SessionId = Annotated[SessionId, Meta(ge=1, le=INTEGER_MAX)]
-_Position = Annotated[Position, Meta(ge=1, le=INTEGER_MAX)]
+ValidPosition = Annotated[Position, Meta(ge=1, le=INTEGER_MAX)]
 _RouteId = Annotated[RouteId, Meta(ge=1, le=INTEGER_MAX)]
-_ConsumerId = Annotated[ConsumerId, Meta(ge=1, le=INTEGER_MAX)]
-_Address = Annotated[str, Meta(max_length=255)]
-_Tag = Annotated[str, Meta(pattern="^[0-9a-f]{8}$", max_length=8)]
-_Range = tuple[_Position, _Position]
+ValidConsumerId = Annotated[ConsumerId, Meta(ge=1, le=INTEGER_MAX)]
+Address = Annotated[str, Meta(max_length=255)]
+ClusterTag = Annotated[str, Meta(pattern="^[0-9a-f]{8}$", max_length=8)]
+_Range = tuple[ValidPosition, ValidPosition]
+_DeadLetterNumbers = Annotated[
+    tuple[Counted, ...], Meta(min_length=1, max_length=DEAD_LETTER_BATCH_MAX)
+]
+DeadLetterReason = Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
 
 
 class Member(CborStruct, frozen=True):
@@ -131,7 +135,7 @@ class Member(CborStruct, frozen=True):
     """
 
     name: Name
-    address: _Address
+    address: Address
     journal_id: Bytes16
 
 
@@ -139,7 +143,7 @@ class BootstrapCluster(CborStruct, frozen=True, tag=1):
     """The first log command, which creates the cluster. ``tag`` prefixes every message id."""
 
     cluster: Name
-    tag: _Tag
+    tag: ClusterTag
     members: Annotated[tuple[Member, ...], Meta(min_length=1, max_length=MEMBERS_MAX)]
     format: Counted
 
@@ -177,7 +181,7 @@ class SettleMessages(CborStruct, frozen=True, tag=4):
     Position ranges are inclusive, ascending and disjoint.
     """
 
-    consumer: _ConsumerId
+    consumer: ValidConsumerId
     ranges: Annotated[tuple[_Range, ...], Meta(min_length=1, max_length=RANGES_MAX)]
 
 
@@ -222,7 +226,7 @@ class PromoteLearner(CborStruct, frozen=True, tag=6):
 class PauseOrResumeConsumer(CborStruct, frozen=True, tag=7):
     """Log command that pauses or resumes delivery to a consumer."""
 
-    consumer: _ConsumerId
+    consumer: ValidConsumerId
     action: Literal["pause", "resume"]
 
 
@@ -239,7 +243,7 @@ class AddMember(CborStruct, frozen=True, tag=9):
     """Log command that adds a learner, or changes an existing member's address."""
 
     name: Name
-    address: _Address
+    address: Address
     after: _Index
 
 
@@ -272,9 +276,9 @@ class DeadLetterPayload(CborStruct, frozen=True):
     the first and last attempt, in microseconds since 1970.
     """
 
-    position: _Position
+    position: ValidPosition
     state: Literal["dead", "parked"]
-    reason: Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
+    reason: DeadLetterReason
     status: Annotated[int, Meta(ge=0, le=999)]
     detail: Annotated[str, Meta(max_length=DETAIL_LENGTH_MAX)]
     attempts: Amount
@@ -290,7 +294,7 @@ class CreateDeadLetters(CborStruct, frozen=True, tag=13):
     being delivered to and that now gives up on them; 0 means ``consumer``.
     """
 
-    consumer: _ConsumerId
+    consumer: ValidConsumerId
     letters: Annotated[
         tuple[DeadLetterPayload, ...], Meta(min_length=1, max_length=DEAD_LETTER_BATCH_MAX)
     ]
@@ -304,22 +308,22 @@ class SettleDeadLetters(CborStruct, frozen=True, tag=14):
     stays pending.
     """
 
-    consumer: _ConsumerId
-    letters: Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=DEAD_LETTER_BATCH_MAX)]
+    consumer: ValidConsumerId
+    letters: _DeadLetterNumbers
 
 
 class ReplayDeadLetters(CborStruct, frozen=True, tag=15):
     """Log command that queues dead letters, by ascending number, for redelivery to `consumer`."""
 
-    consumer: _ConsumerId
-    letters: Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=DEAD_LETTER_BATCH_MAX)]
+    consumer: ValidConsumerId
+    letters: _DeadLetterNumbers
 
 
 class PurgeDeadLetters(CborStruct, frozen=True, tag=16):
     """Log command that permanently deletes dead letters, by ascending number."""
 
     reason: Literal["operator", "age"]
-    letters: Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=DEAD_LETTER_BATCH_MAX)]
+    letters: _DeadLetterNumbers
 
 
 class StoredRetryState(CborStruct, frozen=True):
@@ -330,7 +334,7 @@ class StoredRetryState(CborStruct, frozen=True):
     `StoreRetryStates.aged_us` at the first attempt; the message's age is their difference.
     """
 
-    position: _Position
+    position: ValidPosition
     letter: Amount
     attempts: Counted
     first_us: Amount
@@ -347,7 +351,7 @@ class StoreRetryStates(CborStruct, frozen=True, tag=17):
     ``retry_states`` are sorted by position and dead-letter number.
     """
 
-    consumer: _ConsumerId
+    consumer: ValidConsumerId
     opened: Amount
     open_until_us: Amount
     aged_us: Amount
@@ -361,21 +365,21 @@ class RemoveConsumer(CborStruct, frozen=True, tag=18):
     ``"refuse"``.
     """
 
-    consumer: _ConsumerId
+    consumer: ValidConsumerId
     backlog: Literal["drop", "refuse"]
 
 
 class SkipMessages(CborStruct, frozen=True, tag=19):
     """Log command that skips a consumer's pending messages up to position ``through``."""
 
-    consumer: _ConsumerId
-    through: _Position
+    consumer: ValidConsumerId
+    through: ValidPosition
 
 
 class EraseMessages(CborStruct, frozen=True, tag=22):
     """Log command that erases and stops delivering the messages at these ascending positions."""
 
-    positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=ERASE_BATCH_MAX)]
+    positions: Annotated[tuple[ValidPosition, ...], Meta(min_length=1, max_length=ERASE_BATCH_MAX)]
 
 
 class ForkCluster(CborStruct, frozen=True, tag=23):
@@ -387,9 +391,9 @@ class ForkCluster(CborStruct, frozen=True, tag=23):
     """
 
     cluster: Name
-    tag: _Tag
+    tag: ClusterTag
     founder: Member
-    learners: Annotated[tuple[tuple[Name, _Address], ...], Meta(max_length=MEMBERS_MAX - 1)] = ()
+    learners: Annotated[tuple[tuple[Name, Address], ...], Meta(max_length=MEMBERS_MAX - 1)] = ()
 
 
 class RecordRejectedWrites(CborStruct, frozen=True, tag=24):
@@ -400,8 +404,8 @@ class RecordRejectedWrites(CborStruct, frozen=True, tag=24):
     `consumer` instead.
     """
 
-    consumer: _ConsumerId
-    positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=REJECT_BATCH_MAX)]
+    consumer: ValidConsumerId
+    positions: Annotated[tuple[ValidPosition, ...], Meta(min_length=1, max_length=REJECT_BATCH_MAX)]
     as_letters: bool
 
 
@@ -426,7 +430,7 @@ class RelocateMessages(CborStruct, frozen=True, tag=26):
 
     after: Annotated[Position, Meta(ge=0, le=INTEGER_MAX)]
     through: Annotated[Position, Meta(ge=0, le=INTEGER_MAX)]
-    positions: Annotated[tuple[_Position, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
+    positions: Annotated[tuple[ValidPosition, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
     accepted_us: Annotated[tuple[Amount, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
     messages: Annotated[tuple[bytes, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
 

@@ -15,7 +15,7 @@ another's. In format 1 they are two more bytes of the SHA-256.
 from __future__ import annotations
 
 from struct import Struct
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
@@ -23,6 +23,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.model.message import Position
+
+PackedKeys: TypeAlias = bytes
+"""A batch's idempotency keys: for each, its messages' offset and count, and two digests."""
+
+PackedDuplicates: TypeAlias = bytes
+"""The `DuplicateSpan` values of a batch, ascending and disjoint, in 12 bytes each."""
+
+DuplicateSpan: TypeAlias = tuple[int, int, int]
+"""Consecutive duplicates: offset in the batch, count, and first original position or `MISMATCH`."""
 
 DIGEST_BYTES: Final = 16
 

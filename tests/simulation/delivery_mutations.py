@@ -84,8 +84,8 @@ DELIVERY = (
     Mutation(
         "settling is not a change", "a pipeline that waits for a commit resumes after it",
         "crowd/ledger/consumers.py",
-        "        self.change_count += 1\n        for start, end in ranges:\n",
-        "        for start, end in ranges:\n",
+        "        self.change_count += 1\n        for start, end in position_ranges:\n",
+        "        for start, end in position_ranges:\n",
     ),
     Mutation(
         "operator requests are not a change", "an operator's request wakes the consumer's pipeline",
@@ -489,8 +489,8 @@ DELIVERY = (
     Mutation(
         "never retry parked messages", "a parked message is still retried",
         "crowd/ledger/dead_letters.py",
-        '                table.add_dead_letter_in_state(record.number, "parked", record.consumer)\n',
-        '                table.add_dead_letter_in_state(record.number, "dead", NO_CONSUMER)\n',
+        '                table.set_state(record.number, "parked", record.consumer)\n',
+        '                table.set_state(record.number, "dead", NO_CONSUMER)\n',
         profile="straggling",
     ),
     Mutation(
@@ -526,8 +526,8 @@ DELIVERY = (
     Mutation(
         "any consumer settles a letter", "only a letter's current target can settle it",
         "crowd/ledger/dead_letters.py",
-        "            if self._target_consumer_id(record) == target\n",
-        "            if self._target_consumer_id(record)\n",
+        "if each.target == recipient)",
+        "if each.target)",
         test="tests/unit/ledger/test_dead_letters.py::test_previous_target_cannot_settle_a_retargeted_letter",
     ),
     Mutation(
@@ -588,8 +588,8 @@ DELIVERY = (
     Mutation(
         "purge all letters", "a purge removes only the letters that it names",
         "crowd/ledger/dead_letters.py",
-        "        removed = list(self._records_for_existing_numbers(numbers))\n        self._remove_records(removed)\n",
-        "        removed = list(self._records_for_existing_numbers(self))\n        self._remove_records(removed)\n",
+        "self._remove_entries(self._existing_entries(numbers))",
+        "self._remove_entries(self._existing_entries(self))",
         profile="letters",
     ),
     Mutation(
@@ -601,9 +601,7 @@ DELIVERY = (
     Mutation(
         "expire parked and replaying letters", "only letters in the dead state expire",
         "crowd/ledger/dead_letters.py",
-        'if record.created_us <= until_us(record.consumer)\n'
-        '            and self._dead_letter_state(record) == "dead"',
-        "if True",
+        "filter(is_expired, dead)", "self._existing_entries(numbers)",
         profile="letters",
         test="tests/unit/ledger/test_dead_letters.py::test_only_old_dead_letters_expire",
     ),

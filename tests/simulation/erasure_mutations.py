@@ -26,7 +26,7 @@ ERASED = (
         "checkpoint with unexplained tombstones",
         "no checkpoint is taken between a tombstone and its EraseMessages entry",
         "crowd/ledger/erasures.py",
-        "        return not (\n            self._has_hashed_tombstones\n            or self._erased_dead_letters\n            or self._replays_with_erased_text\n        )\n",
+        "        return not (\n            self.has_hashed_tombstones\n            or self._erased_dead_letters\n            or self._replays_with_erased_text\n        )\n",
         "        return True\n",
         profile="erased", seeds=200,
     ),
@@ -46,7 +46,7 @@ ERASED = (
     Mutation(
         "a new consumer gets erased messages", "erased messages are settled for new consumers",
         "crowd/ledger/ledger.py",
-        "            consumer.skip_ranges(self.erasures.erased_ranges())\n", "            pass\n",
+        "            consumer.skip_ranges(self.erasures.positions)\n", "            pass\n",
         profile="erased", seeds=300,
     ),
     Mutation(
@@ -68,7 +68,7 @@ ERASED = (
     Mutation(
         "keep a replay's search text", "the search text is erased when its replay ends",
         "crowd/ledger/erasures.py",
-        "                self._queue_search_text_erasure(each, each)\n", "                pass\n",
+        "                self._queue_replay_text_erasure(each, each)\n", "                pass\n",
         profile="replays", seeds=100,
     ),
 )  # fmt: skip

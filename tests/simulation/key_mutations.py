@@ -95,13 +95,13 @@ KEYED = (
     Mutation(
         "any request is a duplicate", "reusing a key for a different request is rejected",
         KEYS_OF_LEDGER,
-        "if record[DIGEST_BYTES:DIGESTS_BYTES] == request:", "if True:",
+        "if record[DIGEST_BYTES:DIGESTS_BYTES] == request_digest:", "if True:",
         profile="keys",
     ),
     Mutation(
         "key position counts duplicates", "a key records its message's actual position",
         KEYS_OF_LEDGER,
-        "first + offset - omitted, log_time_us", "first + offset, log_time_us",
+        "first_position + offset - omitted, log_time_us", "first_position + offset, log_time_us",
         profile="keys",
     ),
     Mutation(
@@ -166,8 +166,8 @@ KEYED = (
     Mutation(
         "no expiry deadline", "maintenance is due when the oldest key segment expires",
         KEYS_OF_LEDGER,
-        "                partition.oldest_segment_expiry_us(window_us),\n",
-        "                partition.open_segment_close_time_us(span_us),\n",
+        "                partition.oldest_segment_expiry_us(retention_us),\n",
+        "                partition.open_segment_close_time_us(max_age_us),\n",
         profile="keys",
     ),
     Mutation(
@@ -186,14 +186,14 @@ KEYED = (
     ),
     Mutation(
         "evict from small producers", "keys are evicted from the largest partition", KEYS_OF_LEDGER,
-        "        if shared is None or count > self._min_keys_for_own_partition or count >= shared.key_count:\n",
+        "        if shared is None or count > self._small_producer_keys_max or count >= shared.key_count:\n",
         "        if shared is None:\n",
         profile="keys",
     ),
     Mutation(
         "producer counts are not restored", "a restored ledger has the same partitions",
         KEYS_OF_LEDGER,
-        "                self._shared_counts.update(_producer_tags_in_records(records))\n",
+        "                self._shared_counts.update(_producer_of_each_key(records))\n",
         "                pass\n",
         profile="keys",
     ),
@@ -211,14 +211,14 @@ KEYED = (
     Mutation(
         "expiry deadline is not restored",
         "a restored ledger expires keys at the same entry as the others", KEYS_OF_LEDGER,
-        "                self._shared_counts.update(_producer_tags_in_records(records))\n        self._schedule_next_key_expiry()\n",
-        "                self._shared_counts.update(_producer_tags_in_records(records))\n",
+        "                self._shared_counts.update(_producer_of_each_key(records))\n        self._schedule_next_key_expiry()\n",
+        "                self._shared_counts.update(_producer_of_each_key(records))\n",
         profile="keys",
     ),
     Mutation(
         "duplicates are not restored", "a checkpoint records which messages were duplicates",
         SESSIONS,
-        "        self.duplicates = dict(part.duplicates)\n", "",
+        "        self.duplicates = dict(snapshot.duplicates)\n", "",
         profile="keys",
     ),
     # --- Tracking of unstored messages ------------------------------------------------------------
@@ -231,14 +231,14 @@ KEYED = (
     Mutation(
         "duplicates are dropped early", "a batch's duplicates are kept as long as its number",
         SESSIONS,
-        "self.duplicates = {n: packed for n, packed in self.duplicates.items() if n >= low}",
+        "self.duplicates = {n: each for n, each in self.duplicates.items() if n >= number}",
         "self.duplicates = {}",
         profile="keys",
     ),
     Mutation(
         "duplicates count toward backlogs", "a duplicate belongs to no consumer", LEDGER,
-        "        if omitted:\n            routes, sizes",
-        "        if False:\n            routes, sizes",
+        "        if omitted:\n            routes =",
+        "        if False:\n            routes =",
         profile="keys",
     ),
     Mutation(

@@ -10,12 +10,12 @@ ENGINE_TESTS = "tests/unit/replica/test_relocation.py::"
 RELOCATIONS = (
     Mutation(
         "release beyond the pass", "a release waits until the pass has covered its messages", INDEX,
-        "return through <= self.cursor and floor < self.started_index",
-        "return floor < self.started_index", profile="backlog", seeds=100,
+        "return through <= self.cursor and log_index < self.started_index",
+        "return log_index < self.started_index", profile="backlog", seeds=100,
     ),
     Mutation(
         "release the copies", "copies are copied again before their entries are released", INDEX,
-        "return through <= self.cursor and floor < self.started_index",
+        "return through <= self.cursor and log_index < self.started_index",
         "return through <= self.cursor",
         test=LEDGER_TESTS + "test_copies_are_copied_again_before_their_entry_is_released",
     ),
@@ -41,7 +41,7 @@ RELOCATIONS = (
     ),
     Mutation(
         "a new consumer inside the pass", "a new consumer rewinds the pass", "crowd/ledger/ledger.py",
-        "                self.relocations.resume_copying_from_position(consumer.watermark)\n", "                pass\n",
+        "                self.relocations.rewind_pass_to(consumer.watermark)\n", "                pass\n",
         test=LEDGER_TESTS + "test_a_new_consumer_rewinds_the_pass",
     ),
     Mutation(

@@ -48,7 +48,7 @@ REPLAYS = (
         "release a replay's messages", "a replay's pending messages stay in the log",
         "crowd/ledger/queries.py",
         "        return min(consumer.watermark for consumer in self.consumers.values())\n",
-        "        return self._lowest_non_replay_watermark\n",
+        "        return self._position_before_backlog\n",
         profile="replays", seeds=200,
     ),
     Mutation(

@@ -31,7 +31,7 @@ VERSIONED = (
     Mutation(
         "exceed an old node's route limit", "the ledger's limits rise only with the format",
         "crowd/ledger/definitions.py",
-        "return FORMAT_1_LIMITS if version < 2 else", "return",
+        "return FORMAT_1_LIMITS if log_format < 2 else", "return",
         profile="versions",
         also=((FORMATS, "        if version < 2 and (routes", "        if False and (routes"),),
     ),

@@ -53,7 +53,7 @@ class EraseApi:
         ids = self.auth.read_json_body(request, EraseRequest, _EXAMPLE).messages
         positions = sorted({self._parse_message_id(each) for each in ids})
         ledger = self.engine.ledger
-        if not ledger.erasures.has_capacity:
+        if not ledger.erasures.can_record_more_erasures:
             raise ChangeRefusedError(
                 "the log holds too many erased messages; retry after it has been compacted"
             )
@@ -88,7 +88,7 @@ class EraseApi:
             "entries_left": self.engine.eraser.entries_left_to_scan,
             "done": is_applied and not has_pending_erasure(self.engine),
             "unreadable_entries": self.engine.eraser.unreadable_entries,
-            "full": not self.engine.ledger.erasures.has_capacity,
+            "full": not self.engine.ledger.erasures.can_record_more_erasures,
             "empty_members": self._members_that_never_received_data(),
         })  # fmt: skip
 

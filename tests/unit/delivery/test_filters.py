@@ -9,8 +9,9 @@ import pytest
 
 from crowd.config.replays import build_replay_consumer
 from crowd.delivery.view_cache import MessageViewCache
-from crowd.ledger import Ledger, filtered
+from crowd.ledger import Ledger
 from crowd.ledger.backlog import cluster_backlog
+from crowd.ledger.consumers import FILTERED_RANGES_MAX
 from crowd.ledger.message_status import message_status_of
 from crowd.model.command import (
     ApplyConfig,
@@ -188,7 +189,7 @@ def test_message_is_filtered_overall_only_if_no_consumer_got_it():
 
 
 def test_filtered_positions_are_limited_and_survive_a_checkpoint():
-    stage, count = Stage(crm()), filtered.RANGES_MAX + 1
+    stage, count = Stage(crm()), FILTERED_RANGES_MAX + 1
     stage.node.dispatcher.stop_delivering()
     stage.cluster.accept(*[CHARGE] * (2 * count))
     command = SettleFilteredMessages(1, tuple((p, p) for p in range(1, 2 * count, 2)))

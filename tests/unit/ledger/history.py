@@ -71,6 +71,11 @@ def dead_letter_payload(
     return DeadLetterPayload(position, state, "answer", 400, detail, 2, 5, 6, message)
 
 
+def row_count(index) -> int:
+    """Return the number of rows that a position index holds in memory."""
+    return sum(chunk.rows for chunk in index._chunks) + len(index._open.firsts)
+
+
 class History:
     """Applies commands after an encode and decode round trip, as if read from the log."""
 

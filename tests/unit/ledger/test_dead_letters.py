@@ -10,7 +10,7 @@ import pytest
 
 from crowd.ledger import Ledger
 from crowd.ledger.dead_letter_records import (
-    LEAF_MAX,
+    BLOCK_RECORDS_MAX,
     MERGED_MAX,
     RECORDS_BYTES_MAX,
     DeadLetterRecord,
@@ -429,8 +429,8 @@ def test_record_leaves_stay_compact_under_adds_and_removes(seed):
                 records.numbers_after(after, limit)
                 == [n for n in sorted(model) if n > after][:limit]
             )
-        sizes = [len(leaf.numbers) for leaf in records._leaves]
-        assert all(0 < size <= LEAF_MAX for size in sizes)
+        sizes = [len(leaf.numbers) for leaf in records._blocks]
+        assert all(0 < size <= BLOCK_RECORDS_MAX for size in sizes)
         assert all(a + b > MERGED_MAX for a, b in pairwise(sizes))
     assert all(records.get(number) == one for number, one in model.items())
     again = DeadLetterRecords()

@@ -27,7 +27,7 @@ from crowd.model.command import (
     UpgradeLogFormat,
 )
 from crowd.model.errors import MalformedError, UnsupportedFormatError
-from tests.unit.ledger.history import BOOTSTRAP, History, consumer, route
+from tests.unit.ledger.history import BOOTSTRAP, History, consumer, route, row_count
 
 
 def changes_nothing(history: History, *commands: object) -> None:
@@ -590,9 +590,9 @@ def test_compaction_keeps_the_digest_and_all_unreleased_positions():
         history.ledger.compact_position_index(needed.index)
     history.apply(AllowCompaction(needed.index - 1))
     digest = history.ledger.state_digest()
-    assert history.ledger.position_index.run_count == 20
+    assert row_count(history.ledger.position_index) == 20
     history.ledger.compact_position_index(needed.index)
-    assert history.ledger.position_index.run_count == 12  # rows are dropped in chunks of four
+    assert row_count(history.ledger.position_index) == 12  # rows are dropped in chunks of four
     with pytest.raises(AssertionError):
         history.ledger.compact_position_index(needed.index + 1)
     assert history.ledger.state_digest() == digest

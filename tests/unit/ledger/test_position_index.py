@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.ledger.position_index import LogLocation, PositionIndex
+from tests.unit.ledger.history import row_count
 
 MESSAGE = st.tuples(
     st.integers(1, 4), st.integers(0, 9), st.sampled_from([True, True, True, False])
@@ -121,7 +122,7 @@ def test_compaction_drops_only_runs_below_the_index(batches, below):
         with pytest.raises(LookupError):
             rows.locate(rows.first - 1)
     assert rows.cumulative_bytes(rows.first - 1) == complete[rows.first - 1]
-    assert rows.run_count == sum(1 for _ in rows_of(model[rows.first - 1 :]))
+    assert row_count(rows) == sum(1 for _ in rows_of(model[rows.first - 1 :]))
     kept = [
         p for a, b in rows.position_ranges_on_routes(1, len(model), -1) for p in range(a, b + 1)
     ]

@@ -88,7 +88,6 @@ def test_neighbours_of_a_value(steps, value):
     assert ranges.end_of_containing_range(value) == next(
         (b for a, b in stored if a <= value <= b), None
     )
-    assert ranges.next_range_start(value) == next((a for a, _ in stored if a > value), None)
     assert ranges.previous_range_end(value) == next(
         (b for _, b in reversed(stored) if b < value), None
     )

@@ -14,7 +14,7 @@ from crowd.ledger.snapshot_header import DIGEST_EVERY, SnapshotHeader
 from crowd.model.codec import pack, unpack
 from crowd.model.command import FORMAT
 from crowd.model.errors import MalformedError, UnsupportedFormatError
-from tests.unit.ledger.history import History, consumer, route
+from tests.unit.ledger.history import History, consumer, route, row_count
 from tests.unit.ledger.test_model import STEP, check, play, scripted
 
 
@@ -74,7 +74,7 @@ def query_results(ledger: Ledger) -> list[object]:
             ledger.last_membership_change_index,
             ledger.released_index,
             ledger.released_position,
-            ledger.position_index.run_count,
+            row_count(ledger.position_index),
         ),
         (ledger.lowest_watermark, ledger.backlog_bytes, ledger.last_position, ledger.refused),
         (ledger.idempotency.key_count, ledger.idempotency.limits, ledger.idempotency.counters),

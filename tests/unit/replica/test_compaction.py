@@ -17,6 +17,7 @@ from crowd.storage.compaction import (
     CheckpointInterval,
     LogCompactor,
 )
+from tests.unit.ledger.history import row_count
 from tests.unit.replica.cluster import BRISK, Cluster
 
 
@@ -243,7 +244,7 @@ def test_i7_log_and_ledger_size_are_independent_of_message_count(cluster):
         cluster.fill(25).settle().run(1.5)
     for name, engine in cluster.engines.items():
         assert len(engine.journal) < 80
-        assert engine.ledger.position_index.run_count < 5000
+        assert row_count(engine.ledger.position_index) < 5000
         files = cluster.disks[name].list_directory(f"/{name}")
         assert sum(file.endswith(".segment") for file in files) <= 4
         assert sum(file.endswith((".floor", ".checkpoint")) for file in files) <= 3

@@ -388,7 +388,7 @@ class Node(Service):
                 filesystem=self._filesystem,
                 writer=self._writer,
                 background=self._background,
-                letters=lambda: DeadLetterStore(
+                open_dead_letter_store=lambda: DeadLetterStore(
                     SqliteDeadLetterBackend(node.directory), self._letters
                 ),
             ),

@@ -62,7 +62,7 @@ def node_metrics(
         "crowd_journal_mended_total": scrub.repairs,
         "crowd_letters": len(ledger.dead_letters),
         "crowd_letters_lacking": engine.letters.missing_count,
-        "crowd_letters_fetched_total": engine.letters.fetched_count,
+        "crowd_letters_fetched_total": engine.letters.fetched_from_peers_count,
         "crowd_letters_pending_bytes": engine.letters.pending_bytes,
         "crowd_scrub_read_bytes_total": scrub.scrubbed_bytes,
         "crowd_scrub_passes_total": scrub.passes,

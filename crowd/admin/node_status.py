@@ -202,7 +202,7 @@ class NodeStatusView:
     def _describe_dead_letter_store(self) -> str:
         letters = self.engine.letters
         if letters.is_blocked_by_disk:
-            return f"{letters.disk_block_reason}: cannot apply further log entries"
+            return f"{letters.disk_problem}: cannot apply further log entries"
         if letters.missing_count:
             return f"fetching {format_count(letters.missing_count, 'missing payload')} from peers"
         return "all dead letters are stored" if letters.has_all_payloads else "verifying the store"

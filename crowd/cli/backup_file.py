@@ -150,7 +150,7 @@ def read_cluster_ancestors(path: Path, header: BackupHeader) -> ClusterAncestors
         return {}
     ancestors: ClusterAncestors = {}
     tag: str | None = None
-    checkpoint = CheckpointVerifier(str(path), header.cluster, keep=True)
+    checkpoint = CheckpointVerifier(str(path), header.cluster, keep_contents=True)
     for kind, *fields in read_frames(path):
         if kind == "checkpoint":
             checkpoint.feed(fields[1])

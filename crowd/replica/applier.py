@@ -66,7 +66,7 @@ class EntryApplier:
         self._reader.cached_batch = 0, ()
 
     def can_apply_entries(self) -> bool:
-        return not self._replica.letters.is_buffer_full
+        return not self._replica.letters.is_write_buffer_full
 
     def apply_entry(self, index: int, term: int, entry: bytes) -> None:
         """Apply a committed entry to the replicated state machine.

@@ -170,9 +170,9 @@ class Engine(Service):
         )  # fmt: skip
         self.compaction = LogCompactor(
             ledger, journal, store,
-            pace=limits.checkpoints, retention_us=limits.retention_us,
+            interval=limits.checkpoints, retention_us=limits.retention_us,
             retention_bytes=limits.retention_bytes,
-            is_disk_work_done=lambda index: storage.letters.is_durable_through(index) and self.eraser.are_erasures_done_up_to_index(index),
+            are_side_effects_durable=lambda index: storage.letters.is_durable_through(index) and self.eraser.are_erasures_done_up_to_index(index),
         )  # fmt: skip
         self.letter_store = storage.letters
         self.letters = DeadLetterPayloads(
@@ -493,8 +493,7 @@ class Engine(Service):
 
     def on_snapshot_needed(self, peer: str) -> None:
         """Send a lagging follower a snapshot; without one to send, hand leadership to a peer."""
-        if not self.snapshots.start_sending(peer, self.raft.term):
-            self._start_leadership_transfer()
+        self.snapshots.start_sending(peer, self.raft.term, self._start_leadership_transfer)
 
     def on_follower_lost_entries(self, peer: str, last_index: int, acknowledged_index: int) -> None:
         if self.membership.is_voter(peer):

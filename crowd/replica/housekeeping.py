@@ -128,7 +128,7 @@ class PeriodicMaintenance:
             compaction.compact_log()
             compaction.checkpoint_if_due()
             replica.scrubber.scrub_next_chunk(
-                checkpoint_first=replica.snapshots.was_rejected_as_corrupt
+                is_checkpoint_suspect=replica.snapshots.was_rejected_as_corrupt
             )
         self._retry_proposals()
 
@@ -155,7 +155,7 @@ class PeriodicMaintenance:
             lambda name: raft.has_replicated_through(name, raft.commit_index)
         )
         release = (
-            compaction.next_compaction_command() or compaction.next_noop_command_for_compaction()
+            compaction.next_compaction_command() or compaction.next_command_to_force_checkpoint()
         )
         if release is not None and not raft.is_replicated_on_quorum(release.floor):
             # A quorum must first store everything being released, including dead letter payloads.
@@ -168,7 +168,7 @@ class PeriodicMaintenance:
                 replica.propose(command)
         if replica.backpressure.can_accept_proposals:
             relocation = self.relocator.next_command(
-                compaction.compaction_point_blocked_by_backlog()
+                compaction.find_checkpoint_held_back_by_backlog()
             )
             if relocation is not None:
                 replica.propose(relocation)

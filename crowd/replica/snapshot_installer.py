@@ -60,4 +60,4 @@ class SnapshotInstaller:
         snapshot = self.in_progress
         if snapshot is not None and self._replica.journal.durable_index >= snapshot.index:
             self.in_progress = None
-            self._replica.store.mark_checkpoint_installed(snapshot)
+            self._replica.store.adopt_received_checkpoint(snapshot)

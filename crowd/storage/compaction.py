@@ -2,9 +2,9 @@
 
 - A checkpoint holds the ledger as of an applied entry. It becomes valid once that entry and all
   dead letters up to it are durable, and their erasures are complete.
-- The leader permits compaction by proposing a `AllowCompaction` of a checkpoint below which every message
-  is settled by every consumer and past its retention. A node that starts from that checkpoint is
-  then missing nothing.
+- The leader permits compaction by proposing `AllowCompaction` for a checkpoint (it *releases* the
+  log up to there). Every earlier message must be past its retention and *settled*: delivered to,
+  skipped or dead-lettered by every consumer. A node that starts from there is then missing nothing.
 - A few old pending messages do not block a release: ``crowd.replica.relocation`` first copies them
   to the end of the log.
 - Each node's log starts at its base checkpoint, the newest one at or below the released index.
@@ -17,6 +17,7 @@ Reactor thread only.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from twisted.logger import Logger
@@ -24,7 +25,7 @@ from twisted.logger import Logger
 from crowd.model.command import AllowCompaction, Index
 from crowd.model.errors import CorruptEntryError, NoSpaceError
 from crowd.model.message import Position
-from crowd.storage.checkpoints import SnapshotPosition
+from crowd.storage.checkpoints import LastIncludedEntry
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,45 +59,32 @@ class CheckpointInterval(NamedTuple):
     size_bytes: int = 64 << 20
 
 
+@dataclass(eq=False)
 class LogCompactor:
-    """Scheduler of this node's state snapshots (checkpoints) and of deleting the log they cover."""
+    """Scheduler of this node's state snapshots (checkpoints) and of deleting the log they cover.
+
+    A message that no consumer needs is kept for `retention_us`, or until `retention_bytes` follow
+    it, if that is not 0. `are_side_effects_durable` returns whether the dead letters and erasures
+    of all log entries up to an index are on disk.
+    """
+
+    _ledger: Ledger
+    _journal: Journal
+    _store: CheckpointStore
+    interval: CheckpointInterval
+    retention_us: int
+    retention_bytes: int = 0
+    are_side_effects_durable: Callable[[int], bool] = lambda _: True
 
     _log = Logger()
 
-    def __init__(
-        self,
-        ledger: Ledger,
-        journal: Journal,
-        store: CheckpointStore,
-        *,
-        pace: CheckpointInterval,
-        retention_us: int,
-        retention_bytes: int = 0,
-        is_disk_work_done: Callable[[int], bool] = lambda _: True,
-    ) -> None:
-        """Keep finished messages for `retention_us`, or until `retention_bytes` follow them.
-
-        A `retention_bytes` of 0 means no size limit. `is_disk_work_done` returns whether the disk work
-        required by all entries up to an index is complete.
-        """
-        self._ledger = ledger
-        self._journal = journal
-        self._store = store
-        self._interval = pace
-        self._retention_us = retention_us
-        self._retention_bytes = retention_bytes
-        self._is_disk_work_done = is_disk_work_done
-        self._grown_entries = 0
-        self._grown_bytes = 0
-        self._compacted_index = 0
-        self._now_s = self._idle_since_s = 0.0
+    def __post_init__(self) -> None:
+        self._grown_entries = self._grown_bytes = self._compacted_index = self._rounds = 0
+        self._now_s = self._idle_since_s = self._target_set_s = 0.0
         self._idle_release_s = -IDLE_RELEASE_S
         self._last_position = -1
-        self._is_forced = False
-        self._is_out_of_space = False
+        self._is_forced = self._is_out_of_space = False
         self._target_index: int | None = None  # index that forced compaction must reach
-        self._target_set_s = 0.0
-        self._rounds = 0
 
     def on_ledger_restored(self) -> None:
         self._grown_entries = self._grown_bytes = self._compacted_index = 0
@@ -122,8 +110,8 @@ class LogCompactor:
         if newest is not None and self._grown_bytes < SIZE_FACTOR * newest.size_bytes:
             return False
         return (
-            self._grown_entries >= self._interval.entries
-            or self._grown_bytes >= self._interval.size_bytes
+            self._grown_entries >= self.interval.entries
+            or self._grown_bytes >= self.interval.size_bytes
         )
 
     def checkpoint_if_due(self) -> None:
@@ -140,10 +128,11 @@ class LogCompactor:
     ) -> None:
         """Decide whether to force log compaction because disk space is low.
 
-        It is forced while no messages arrive, all messages are settled (or `can_relocate`), and the
-        log still holds them. It continues until the released index passes the entry at which this
-        node's log was compacted, and for a few more rounds, because other nodes' checkpoints are at
-        different and possibly later entries. `now_s` is monotonic.
+        It is forced while no messages arrive and the log still holds messages that no consumer
+        needs. Undelivered messages prevent it, unless `can_relocate`: they can be copied to the end
+        of the log. It continues until the leader allows compaction past the entry at which this
+        node's log was compacted, and for a few more rounds, because other nodes' checkpoints may be
+        at later entries. `now_s` is monotonic.
         """
         ledger = self._ledger
         self._now_s = now_s
@@ -178,13 +167,15 @@ class LogCompactor:
         except CorruptEntryError:
             return  # the next reader triggers a repair; the checkpoint is taken after that
         self._grown_entries = self._grown_bytes = 0
-        position = SnapshotPosition(index, entry[2], ledger.last_position, ledger.log_time_us)
+        last_entry = LastIncludedEntry(index, entry[2], ledger.last_position, ledger.log_time_us)
         self._store.write_checkpoint(
-            position,
+            last_entry,
             entry,
             ledger.take_snapshot(),
-            durable=lambda: journal.durable_index >= index and self._is_disk_work_done(index),
-            done=self._on_checkpoint_done,
+            is_log_durable=lambda: (
+                journal.durable_index >= index and self.are_side_effects_durable(index)
+            ),
+            on_written=self._on_checkpoint_done,
         )
 
     def _on_checkpoint_done(self, result: Checkpoint | NoSpaceError) -> None:
@@ -206,13 +197,16 @@ class LogCompactor:
         for checkpoint in self._checkpoints_eligible_for_compaction():
             if checkpoint.last_position <= lowest and self._is_past_retention(checkpoint):
                 return AllowCompaction(floor=Index(checkpoint.index)) if ledger.consumers else None
-        blocked = self.compaction_point_blocked_by_backlog()
-        if blocked is not None and self._are_pending_messages_copied_past(blocked):
+        blocked = self.find_checkpoint_held_back_by_backlog()
+        if blocked is not None and self._have_undelivered_messages_moved_after(blocked):
             return AllowCompaction(floor=Index(blocked.index))
         return None
 
-    def compaction_point_blocked_by_backlog(self) -> Checkpoint | None:
-        """Return the next checkpoint to compact up to, if only pending messages prevent that."""
+    def find_checkpoint_held_back_by_backlog(self) -> Checkpoint | None:
+        """Return the oldest checkpoint, if only undelivered messages prevent compaction up to it.
+
+        Checkpoints up to which the leader has already allowed compaction are ignored.
+        """
         ledger = self._ledger
         oldest = next(reversed(self._checkpoints_eligible_for_compaction()), None)
         if (
@@ -229,8 +223,8 @@ class LogCompactor:
         usable = reversed(found if self._is_out_of_space else found[:-1])
         return [each for each in usable if each.index > self._ledger.released_index]
 
-    def _are_pending_messages_copied_past(self, checkpoint: Checkpoint) -> bool:
-        """Return whether all undelivered messages before a checkpoint were copied past it.
+    def _have_undelivered_messages_moved_after(self, checkpoint: Checkpoint) -> bool:
+        """Return whether all undelivered messages before a checkpoint have copies later in the log.
 
         A later checkpoint must record the copies, so that `crowd repair` can name the lost messages
         if their entry is corrupt.
@@ -241,7 +235,7 @@ class LogCompactor:
             Index(checkpoint.index), Position(checkpoint.last_position)
         )
 
-    def next_noop_command_for_compaction(self) -> AllowCompaction | None:
+    def next_command_to_force_checkpoint(self) -> AllowCompaction | None:
         """Return a no-op command for the leader to propose if the log is idle and the disk is low.
 
         The new entry triggers a checkpoint, which allows compaction up to the previous one.
@@ -256,12 +250,12 @@ class LogCompactor:
         """Return whether the messages before a checkpoint are past the retention time or size."""
         if checkpoint.log_time_us <= self._retention_cutoff_us:
             return True
-        limit = self._retention_bytes
+        limit = self.retention_bytes
         return 0 < limit <= self._ledger.position_index.bytes_after(checkpoint.last_position)
 
     @property
     def _retention_cutoff_us(self) -> int:
-        return self._ledger.log_time_us - self._retention_us
+        return self._ledger.log_time_us - self.retention_us
 
     def compact_log(self) -> None:
         """Delete a few log segments below the newest checkpoint that the leader allows."""
@@ -273,7 +267,7 @@ class LogCompactor:
             self._journal.deleteEntriesTo(
                 base.index - self._journal.first_index, segments_max=SEGMENTS_PER_STEP
             )
-        # A ledger restored from a snapshot may not have applied that snapshot's `AllowCompaction` yet.
+        # A ledger restored from a snapshot may not have applied its `AllowCompaction` yet.
         compacted_index = min(base.index, self._ledger.released_index)
         if compacted_index > self._compacted_index:
             self._compacted_index = compacted_index

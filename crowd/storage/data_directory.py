@@ -12,16 +12,18 @@ from typing import TYPE_CHECKING, NamedTuple
 from twisted.logger import Logger
 
 from crowd.model.errors import CorruptDataError, FatalError
-from crowd.storage.checkpoints import CHUNK_BYTES, open_checkpoint_store
+from crowd.storage.checkpoints import CHUNK_BYTES, CheckpointStore
 from crowd.storage.journal import open_journal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.storage.checkpoints import Checkpoint, CheckpointContents, CheckpointStore
+    from crowd.storage.checkpoints import Checkpoint, CheckpointContents
     from crowd.storage.dead_letters import DeadLetterStore
     from crowd.storage.journal import Journal
     from crowd.storage.journal.interfaces import FileSystem, IoExecutor
+
+    _LoadedCheckpoint = tuple[Checkpoint, CheckpointContents]
 
 _log = Logger()
 
@@ -32,7 +34,7 @@ class NodeStorage(NamedTuple):
     journal: Journal
     store: CheckpointStore
     letters: DeadLetterStore
-    restored: tuple[Checkpoint, CheckpointContents] | None
+    restored: _LoadedCheckpoint | None
 
 
 def open_storage(
@@ -43,23 +45,22 @@ def open_storage(
     filesystem: FileSystem,
     writer: IoExecutor,
     background: IoExecutor,
-    letters: Callable[[], DeadLetterStore],
+    open_dead_letter_store: Callable[[], DeadLetterStore],
     chunk_bytes: int = CHUNK_BYTES,
-    **sizes: object,
+    **journal_options: object,
 ) -> NodeStorage:
     """Open a node's data directory, creating it if necessary. Blocks.
 
-    `writer` is the log's I/O thread and `background` runs low-priority I/O. `letters` opens the
-    dead-letter store. `sizes` are passed to the journal. A snapshot that was fully received but not
-    installed before the node stopped is installed now.
+    `writer` is the thread that appends to the log, and `background` runs low-priority I/O. A
+    snapshot that was fully received but not installed before the node stopped is installed now.
 
-    Raises the errors of `open_journal` and `letters`, and CorruptDataError if the log ends before
-    its own checkpoint or starts after every intact one.
+    Raises the errors of `open_journal` and `open_dead_letter_store`, and CorruptDataError if the
+    log ends before its own checkpoint or starts after every intact one.
     """
-    opened: list[tuple[CheckpointStore, tuple[Checkpoint, CheckpointContents] | None]] = []
+    opened: list[tuple[CheckpointStore, _LoadedCheckpoint | None]] = []
 
     def open_checkpoints() -> int:
-        store = open_checkpoint_store(
+        store = CheckpointStore(
             directory, cluster=cluster, filesystem=filesystem, background=background,
             chunk_bytes=chunk_bytes,
         )  # fmt: skip
@@ -69,14 +70,15 @@ def open_storage(
 
     journal = open_journal(
         directory, cluster=cluster, node=node, filesystem=filesystem, writer=writer,
-        background=background, checkpoint_index=open_checkpoints, **sizes,  # type: ignore[arg-type]
+        background=background, checkpoint_index=open_checkpoints, **journal_options,  # type: ignore[arg-type]
     )  # fmt: skip
     ((store, restored),) = opened
     if store.received is not None and (restored is None or restored[0] != store.received):
-        store.discard_received_checkpoint()  # obsolete: the log advanced before the snapshot was installed
+        # Obsolete: the log advanced before the snapshot was installed.
+        store.discard_received_checkpoint()
     try:
         _align_log_with_checkpoint(directory, journal, store, restored)
-        dead_letters = letters()
+        dead_letters = open_dead_letter_store()
     except FatalError:
         journal.close()
         raise
@@ -85,7 +87,7 @@ def open_storage(
 
 def _load_newest_intact_checkpoint(
     store: CheckpointStore,
-) -> tuple[Checkpoint, CheckpointContents] | None:
+) -> _LoadedCheckpoint | None:
     received = () if store.received is None else (store.received,)
     for checkpoint in sorted(
         (*store.checkpoints, *received), key=lambda found: found.index, reverse=True
@@ -103,7 +105,7 @@ def _align_log_with_checkpoint(
     directory: str,
     journal: Journal,
     store: CheckpointStore,
-    restored: tuple[Checkpoint, CheckpointContents] | None,
+    restored: _LoadedCheckpoint | None,
 ) -> None:
     """Ensure that the log contains the checkpoint's entry, or raise CorruptDataError."""
     if restored is None:

@@ -5,14 +5,16 @@ re-proposed batch, or a request repeated with the same idempotency key. Duplicat
 and are never read. All of them are overwritten, whichever message they duplicate, because the
 original's entry may be compacted and its key forgotten.
 
-Copies can be anywhere between the message's entry and the `EraseMessages` entry, so a sweep reads that
-entire range in chunks. The ledger itself tracks copies that arrive later. No checkpoint covers an
-`EraseMessages` until its sweep is complete, so a node that stops midway repeats the sweep. A sweep also
-erases the search text of every finished replay whose definition it passes.
+Copies can be anywhere between the message's entry and the `EraseMessages` entry, so one pass reads
+that entire range in chunks. The ledger itself tracks copies that arrive later. No checkpoint covers
+an erasure until its pass is complete, so a node that stops midway repeats it. A pass also erases
+the search text of every finished replay whose definition it reads.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -54,7 +56,9 @@ REPAIR_TIMEOUT_S: Final = 60.0
 """Time to wait for a corrupt entry to be repaired from a peer before skipping it."""
 _TAG_OFFSET: Final = len(REGULAR) + len(encode_log_time(0)) + 1
 _MESSAGE_COMMAND_TAGS: Final = (3, 13, 24)
-"""First CBOR tag byte of `AcceptMessages`, `CreateDeadLetters` and `RelocateMessages` (or any tag above 23)."""
+"""First CBOR tag byte of the commands that hold messages: accepted, dead-lettered or relocated.
+The last also matches any other tag above 23.
+"""
 _OPERATOR_REQUEST_TAG: Final = 20
 """Tag of an operator's request, which may define a replay."""
 
@@ -68,8 +72,11 @@ class _LogErasurePass:
         for erasure in erasures:
             for index, offsets in erasure.offsets.items():
                 self._offsets_by_index.setdefault(index, set()).update(offsets)
-        self.is_of_texts = all(each.only_search_texts for each in erasures)
-        self._tags = (_OPERATOR_REQUEST_TAG, *(() if self.is_of_texts else _MESSAGE_COMMAND_TAGS))
+        self.only_search_texts = all(each.only_search_texts for each in erasures)
+        self._tags = (
+            _OPERATOR_REQUEST_TAG,
+            *(() if self.only_search_texts else _MESSAGE_COMMAND_TAGS),
+        )
         self._released_below = max(each.released_below for each in erasures)
         self.next_index = min(each.first_index for each in erasures)
         if self._released_below:
@@ -84,7 +91,9 @@ class _LogErasurePass:
         log_time_us, body = split_time_and_command(command, len(REGULAR))
         value = decode_logged_command(body)
         if isinstance(value, AcceptMessages):
-            value = erase_messages(value, self._message_offsets_to_erase(value, index, ledger))
+            value = erase_messages(
+                value, self._batch_offsets_of_messages_to_erase(value, index, ledger)
+            )
         elif isinstance(value, RelocateMessages):
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
             value = erase_messages(value, erased | self._offsets_by_index.get(index, set()))
@@ -105,7 +114,7 @@ class _LogErasurePass:
         assert len(redacted) == len(command)
         return None if redacted == command else (redacted, index, term)
 
-    def _message_offsets_to_erase(
+    def _batch_offsets_of_messages_to_erase(
         self, batch: AcceptMessages, index: int, ledger: Ledger
     ) -> set[int]:
         if index < self._released_below:
@@ -121,29 +130,24 @@ class _LogErasurePass:
         return own | duplicates
 
 
+@dataclass(eq=False)
 class LogEraser:
     """Background task that overwrites erased messages in this node's log.
 
-    It calls `on_sweep_done` after each pass.
+    It calls `on_pass_done` after each pass.
     """
+
+    _clock: Clock
+    _journal: Journal
+    _ledger: Ledger
+    _on_corrupt_entry: Callable[[CorruptEntryError], object]
+    _on_pass_done: Callable[[], object]
 
     _log = Logger()
 
-    def __init__(
-        self,
-        clock: Clock,
-        journal: Journal,
-        ledger: Ledger,
-        on_corrupt_entry: Callable[[CorruptEntryError], object],
-        on_sweep_done: Callable[[], object],
-    ) -> None:
-        self._clock = clock
-        self._journal = journal
-        self._ledger = ledger
-        self._on_corrupt_entry = on_corrupt_entry
-        self._on_sweep_done = on_sweep_done
+    def __post_init__(self) -> None:
         self._queue: list[ErasureTask] = []
-        self._sweep: _LogErasurePass | None = None
+        self._pass: _LogErasurePass | None = None
         self._timer: Timer | None = None
         self._is_rewriting = False
         self._corrupt_since_s: float | None = None
@@ -151,8 +155,8 @@ class LogEraser:
 
     @property
     def entries_left_to_scan(self) -> int:
-        sweep = self._sweep
-        left = 0 if sweep is None else sweep.last_index - sweep.next_index + 1
+        log_pass = self._pass
+        left = 0 if log_pass is None else log_pass.last_index - log_pass.next_index + 1
         return left + sum(each.last_index - each.first_index + 1 for each in self._queue)
 
     @property
@@ -162,87 +166,87 @@ class LogEraser:
 
     def are_erasures_done_up_to_index(self, index: int) -> bool:
         """Return whether every erasure requested by entries up to `index` is complete."""
-        sweep = self._sweep
-        is_done = sweep is None or sweep.last_index > index
+        log_pass = self._pass
+        is_done = log_pass is None or log_pass.last_index > index
         return is_done and all(each.last_index > index for each in self._queue)
 
     def enqueue(self, erasures: Sequence[ErasureTask]) -> None:
         if erasures:
             self._queue += erasures
-            self._schedule_step(0.0)
+            self._continue_after(0.0)
 
     def drop_pending_erasures(self) -> None:
         """Cancel all queued and running erasures because a snapshot replaced the log."""
-        self._queue, self._sweep = [], None
+        self._queue, self._pass = [], None
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _schedule_step(self, delay_s: float) -> None:
-        # Each finished overwrite advances the sweep, so two at once would skip an entry.
+    def _continue_after(self, delay_s: float) -> None:
+        # Each finished overwrite advances the pass, so two at once would skip an entry.
         if self._timer is None and not self._is_rewriting:
-            self._timer = self._clock.callLater(delay_s, self._run_step)
+            self._timer = self._clock.callLater(delay_s, self._continue_erasing)
 
-    def _run_step(self) -> None:
+    def _continue_erasing(self) -> None:
         self._timer = None
-        if self._sweep is None:
+        if self._pass is None:
             if not self._queue:
                 return
-            # Search texts get separate sweeps, so that they do not widen the range in which
+            # Search texts get separate passes, so that they do not widen the range in which
             # messages are erased.
             texts = [each for each in self._queue if each.only_search_texts]
             messages = [each for each in self._queue if not each.only_search_texts]
             chosen, self._queue = (messages, texts) if messages else (texts[:1], texts[1:])
-            self._sweep = _LogErasurePass(chosen, self._journal.first_index)
-        if self._erase_in_next_log_chunk(self._sweep):
+            self._pass = _LogErasurePass(chosen, self._journal.first_index)
+        if self._erase_in_next_log_chunk(self._pass):
             return
-        if not self._sweep.is_of_texts:
+        if not self._pass.only_search_texts:
             self._log.info(
                 "finished erasing messages from the log, up to entry {index}",
-                index=self._sweep.last_index,
+                index=self._pass.last_index,
             )
-        self._sweep = None
-        self._on_sweep_done()
-        self._schedule_step(0.0)
+        self._pass = None
+        self._on_pass_done()
+        self._continue_after(0.0)
 
-    def _erase_in_next_log_chunk(self, sweep: _LogErasurePass) -> bool:
-        """Erase messages in the next chunk of the log; return False when the sweep is complete."""
-        sweep.next_index = max(sweep.next_index, self._journal.first_index)
-        if sweep.next_index > sweep.last_index:
+    def _erase_in_next_log_chunk(self, log_pass: _LogErasurePass) -> bool:
+        """Erase messages in the next chunk of the log; return False when the pass is complete."""
+        log_pass.next_index = max(log_pass.next_index, self._journal.first_index)
+        if log_pass.next_index > log_pass.last_index:
             return False
-        if sweep.next_index > self._journal.durable_index:
-            self._schedule_step(RETRY_DELAY_S)
+        if log_pass.next_index > self._journal.durable_index:
+            self._continue_after(RETRY_DELAY_S)
             return True
         try:
-            entries = self._journal.entries(sweep.next_index, CHUNK_BYTES)
+            entries = self._journal.entries(log_pass.next_index, CHUNK_BYTES)
         except CorruptEntryError as error:
-            self._request_repair_or_skip_entry(sweep, error)
+            self._request_repair_or_skip_entry(log_pass, error)
             return True
         self._corrupt_since_s = None
         for entry in entries:
-            if entry[1] > min(sweep.last_index, self._journal.durable_index):
+            if entry[1] > min(log_pass.last_index, self._journal.durable_index):
                 break
             self._unreadable.discard(entry[1])
-            redacted = sweep.redact_entry(entry, self._ledger)
+            redacted = log_pass.redact_entry(entry, self._ledger)
             if redacted is not None:
                 self._is_rewriting = True
                 self._journal.overwrite_entry(
-                    redacted, lambda succeeded: self._on_entry_overwritten(sweep, succeeded)
+                    redacted, partial(self._on_entry_overwritten, log_pass)
                 )
                 return True
-            sweep.next_index = entry[1] + 1
-        self._schedule_step(PAUSE_S)
+            log_pass.next_index = entry[1] + 1
+        self._continue_after(PAUSE_S)
         return True
 
-    def _on_entry_overwritten(self, sweep: _LogErasurePass, succeeded: bool) -> None:  # noqa: FBT001  callback
+    def _on_entry_overwritten(self, log_pass: _LogErasurePass, succeeded: bool) -> None:  # noqa: FBT001  callback
         self._is_rewriting = False
-        sweep.next_index += succeeded  # harmless if a snapshot has replaced the sweep
-        self._schedule_step(0.0 if succeeded else RETRY_DELAY_S)
+        log_pass.next_index += succeeded  # harmless if a snapshot has replaced the pass
+        self._continue_after(0.0 if succeeded else RETRY_DELAY_S)
 
     def _request_repair_or_skip_entry(
-        self, sweep: _LogErasurePass, error: CorruptEntryError
+        self, log_pass: _LogErasurePass, error: CorruptEntryError
     ) -> None:
         """Request repair of a corrupt entry, and skip the entry after `REPAIR_TIMEOUT_S`."""
         self._on_corrupt_entry(error)
@@ -256,5 +260,5 @@ class LogEraser:
             )
             self._corrupt_since_s = None
             self._unreadable.add(error.index)
-            sweep.next_index += 1
-        self._schedule_step(RETRY_DELAY_S)
+            log_pass.next_index += 1
+        self._continue_after(RETRY_DELAY_S)

@@ -9,13 +9,14 @@ chosen by the receiver). Time is passed in as monotonic seconds. Reactor thread 
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
 from crowd.model.errors import MalformedError, NoSpaceError
-from crowd.peers.wire import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotAck, SnapshotChunk
+from crowd.peers.wire import SnapshotAck, SnapshotChunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,6 +35,7 @@ TRANSFER_TIMEOUT_S: Final = 30.0
 _TransferKey = tuple[int, int, int, bytes, int]
 
 
+@dataclass(eq=False)
 class SnapshotSender:
     """Sender of one checkpoint to one follower, for the leader of `term`.
 
@@ -42,21 +44,13 @@ class SnapshotSender:
     leader's own copy may then be corrupt and should be scrubbed.
     """
 
-    def __init__(
-        self,
-        store: CheckpointStore,
-        checkpoint: Checkpoint,
-        term: int,
-        *,
-        chunk_bytes: int = SNAPSHOT_CHUNK_BYTES_MAX,
-    ) -> None:
-        self._store = store
-        self.checkpoint = checkpoint
-        self.term = term
-        self._chunk_bytes = chunk_bytes
-        self.offset = 0
-        self.rejections = 0
-        self._next_offset = 0
+    _store: CheckpointStore
+    checkpoint: Checkpoint
+    term: int
+    chunk_bytes: int
+
+    def __post_init__(self) -> None:
+        self.offset = self._next_offset = self.rejections = 0
         self._pinned = False
         self._has_new_ack = True
         self._sent_s = self._response_s = 0.0
@@ -105,13 +99,11 @@ class SnapshotSender:
         total = self.checkpoint.size_bytes
         if now_s - self._sent_s >= (PROBE_S if self.is_complete else RESEND_S):
             # Resend from the follower's offset, or only the last chunk as a liveness probe.
-            self._next_offset = min(
-                self.offset, (total - 1) // self._chunk_bytes * self._chunk_bytes
-            )
+            self._next_offset = min(self.offset, (total - 1) // self.chunk_bytes * self.chunk_bytes)
         due = []
-        end = min(total, self.offset + CHUNKS_IN_FLIGHT_MAX * self._chunk_bytes)
+        end = min(total, self.offset + CHUNKS_IN_FLIGHT_MAX * self.chunk_bytes)
         while self._next_offset < end:
-            size_bytes = min(self._chunk_bytes, total - self._next_offset)
+            size_bytes = min(self.chunk_bytes, total - self._next_offset)
             due.append((self._next_offset, size_bytes))
             self._next_offset += size_bytes
         if due:
@@ -129,6 +121,7 @@ class SnapshotSender:
         return not self._has_new_ack and now_s - self._response_s >= TRANSFER_TIMEOUT_S
 
 
+@dataclass(eq=False)
 class SnapshotReceiver:
     """Receiver of one snapshot at a time.
 
@@ -138,32 +131,23 @@ class SnapshotReceiver:
     in the same term.
     """
 
+    _store: CheckpointStore
+    _send: Callable[[SnapshotAck], object]
+    _on_complete: Callable[[Checkpoint], object]
+
     _log = Logger()
 
-    def __init__(
-        self,
-        store: CheckpointStore,
-        *,
-        send: Callable[[SnapshotAck], object],
-        on_complete: Callable[[Checkpoint], object],
-    ) -> None:
-        self._store = store
-        self._send = send
-        self._on_complete = on_complete
+    def __post_init__(self) -> None:
         self._incoming: CheckpointReceiver | None = None
-        self._first: SnapshotChunk | None = None  # current transfer's metadata, without data
-        self._finishing = False
+        self._current: _TransferKey | None = None
         self._completed: _TransferKey | None = None
-
-    @property
-    def is_active(self) -> bool:
-        return self._incoming is not None
+        self._finishing = False
 
     def cancel(self) -> None:
         """Abort the transfer and discard the data received so far."""
         if self._incoming is not None:
             self._incoming.cancel()
-        self._incoming = self._first = None
+        self._incoming = self._current = None
         self._finishing = False
 
     def on_chunk(self, message: SnapshotChunk) -> None:
@@ -172,24 +156,25 @@ class SnapshotReceiver:
         A chunk of another checkpoint or a later term aborts the current transfer. A chunk from an
         earlier term is ignored.
         """
-        if self._first is not None:
-            if message.term < self._first.term:
+        key = _snapshot_transfer_id(message)
+        if self._current is not None:
+            if message.term < self._current[0]:
                 return
-            if _snapshot_transfer_id(message) != _snapshot_transfer_id(self._first):
+            if key != self._current:
                 self.cancel()
         if self._incoming is None:
-            if _snapshot_transfer_id(message) == self._completed:
-                self._send_ack(message, message.total)
+            if key == self._completed or message.offset:
+                self._send_ack(message, message.total if key == self._completed else 0)
                 return
-            if message.offset:
-                self._send_ack(message, 0)
+            try:
+                self._incoming = self._store.start_receiving(message.digest, message.total)
+            except MalformedError as error:
+                self._log.warn("rejected a snapshot from the leader: {error}", error=error)
                 return
-            if not self._start_transfer(message):
-                return
+            self._current = key
         incoming = self._incoming
-        assert incoming is not None
         if message.offset != incoming.offset:
-            # Not `incoming.offset`: this response must not be ahead of those sent by `_on_chunk_written`.
+            # Not `incoming.offset`: this must not be ahead of the responses to earlier chunks.
             self._send_ack(message, incoming.written)
             return
         try:
@@ -198,15 +183,6 @@ class SnapshotReceiver:
             )
         except MalformedError as error:
             self._reject_snapshot(message, error)
-
-    def _start_transfer(self, message: SnapshotChunk) -> bool:
-        try:
-            self._incoming = self._store.start_receiving(message.digest, message.total)
-        except MalformedError as error:
-            self._log.warn("rejected a snapshot from the leader: {error}", error=error)
-            return False
-        self._first = SnapshotChunk(*_snapshot_transfer_id(message), 0, b"")
-        return True
 
     def _on_chunk_written(
         self, incoming: CheckpointReceiver, message: SnapshotChunk, result: int | NoSpaceError
@@ -235,12 +211,8 @@ class SnapshotReceiver:
             self._reject_snapshot(message, result)
         elif (result.index, result.term) != (message.index, message.index_term):
             self._store.discard_received_checkpoint()
-            self._reject_snapshot(
-                message,
-                MalformedError(
-                    f"the snapshot's log index ({result.index}) or term differs from what the leader announced"
-                ),
-            )
+            problem = f"the snapshot's log index ({result.index}) or term differs from what the leader announced"
+            self._reject_snapshot(message, MalformedError(problem))
         else:
             self._completed = _snapshot_transfer_id(message)
             self.cancel()

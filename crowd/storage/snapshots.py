@@ -6,6 +6,7 @@ docs/internals/engine-defects.md, D10 and D11). Reactor thread only.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
@@ -25,33 +26,27 @@ INSTALL_TIMEOUT_S: Final = 10.0
 WARN_EVERY_S: Final = 10.0
 
 
+@dataclass(eq=False)
 class SnapshotTransfers:
     """Manager of the snapshots that this node sends to followers or receives from the leader.
 
     `on_received` is called when a received snapshot is complete and durable.
     """
 
+    _clock: Clock
+    _store: CheckpointStore
+    _send: Callable[[str, PeerMessage], bool]
+    _writable: Callable[[str], bool]
+    _on_received: Callable[[Checkpoint], None]
+    chunk_bytes: int
+
     _log = Logger()
 
-    def __init__(
-        self,
-        clock: Clock,
-        store: CheckpointStore,
-        send: Callable[[str, PeerMessage], bool],
-        writable: Callable[[str], bool],
-        on_received: Callable[[Checkpoint], None],
-        *,
-        chunk_bytes: int,
-    ) -> None:
-        self._clock = clock
-        self._store = store
-        self._send = send
-        self._writable = writable
-        self._chunk_bytes = chunk_bytes
+    def __post_init__(self) -> None:
         self._senders: dict[str, SnapshotSender] = {}
         self._complete_s: dict[str, float] = {}
         self._leader = ""
-        self._receiver = SnapshotReceiver(store, send=self._send_ack, on_complete=on_received)
+        self._receiver = SnapshotReceiver(self._store, self._send_ack, self._on_received)
         self._warned_s = float("-inf")
         self.sent_bytes = 0
 
@@ -60,41 +55,44 @@ class SnapshotTransfers:
         """Whether a follower rejected a snapshot as corrupt, so that the local copy is suspect."""
         return any(sender.rejections for sender in self._senders.values())
 
-    def start_sending(self, name: str, term: int) -> bool:
+    def start_sending(self, peer: str, term: int, on_no_snapshot: Callable[[], object]) -> None:
         """Start sending a follower the snapshot at the start of the log, unless already sending.
 
-        Returns False, at most once per `WARN_EVERY_S`, if there is no base checkpoint. A node
-        that has one must then take over as leader.
+        If this node has no such snapshot, one that does must take over as leader: `on_no_snapshot`
+        is then called, at most once per `WARN_EVERY_S`.
         """
         now_s = self._clock.seconds()
-        sender = self._senders.get(name)
+        sender = self._senders.get(peer)
         if sender is not None:
             if (
                 not sender.is_complete
-                or now_s - self._complete_s.setdefault(name, now_s) < INSTALL_TIMEOUT_S
+                or now_s - self._complete_s.setdefault(peer, now_s) < INSTALL_TIMEOUT_S
             ):
-                return True
-            self.on_peer_disconnected(name)
+                return
+            self.on_peer_disconnected(peer)
         base = self._store.base
         if base is None:
             if now_s - self._warned_s < WARN_EVERY_S:
-                return True
+                return
             self._warned_s = now_s
             self._log.warn(
-                "{peer} needs a snapshot, but this node has no usable checkpoint to send", peer=name
+                "{peer} needs a snapshot, but this node has no usable checkpoint to send", peer=peer
             )
-            return False
-        self._log.info("sending a snapshot at index {index} to {peer}", peer=name, index=base.index)
-        sender = self._senders[name] = SnapshotSender(
-            self._store, base, term, chunk_bytes=self._chunk_bytes
+            on_no_snapshot()
+            return
+        self._log.info("sending a snapshot at index {index} to {peer}", peer=peer, index=base.index)
+        sender = self._senders[peer] = SnapshotSender(
+            self._store, base, term, chunk_bytes=self.chunk_bytes
         )
         sender.start()
-        self._send_due_chunks(name, sender)
-        return True
+        self._send_due_chunks(peer, sender)
 
-    def on_ack(self, name: str, message: SnapshotAck) -> None:
-        """Send the chunks after the acknowledged offset; PeerRejectedError if it is too large."""
-        sender = self._senders.get(name)
+    def on_ack(self, peer: str, message: SnapshotAck) -> None:
+        """Send a follower the snapshot chunks after the offset that it acknowledged.
+
+        Raises PeerRejectedError if that offset is beyond the end of the snapshot.
+        """
+        sender = self._senders.get(peer)
         if sender is None:
             return
         size_bytes = sender.checkpoint.size_bytes
@@ -103,50 +101,48 @@ class SnapshotTransfers:
                 f"the peer acknowledged {message.offset:,} bytes of a snapshot of {size_bytes:,} bytes"
             )
         sender.on_ack(message)
-        self._send_due_chunks(name, sender)
+        self._send_due_chunks(peer, sender)
 
-    def resend_chunks_and_expire_transfers(self, acked: Callable[[str], int]) -> None:
+    def resend_chunks_and_expire_transfers(self, match_index_of: Callable[[str], int]) -> None:
         """Resend lost chunks and abandon unresponsive followers. Call about ten times a second.
 
-        A transfer is finished once the follower's acknowledged index, from `acked`, reaches the
-        snapshot's.
+        A transfer is finished once the follower's Raft match index reaches the snapshot's index.
         """
-        for name, sender in list(self._senders.items()):
-            if acked(name) >= sender.checkpoint.index:
-                self._stop_sending(name)
-            elif sender.checkpoint not in self._store.checkpoints:
-                self._stop_sending(name)  # the checkpoint has since been found corrupt
+        for peer, sender in list(self._senders.items()):
+            is_installed = match_index_of(peer) >= sender.checkpoint.index
+            if is_installed or sender.checkpoint not in self._store.checkpoints:  # or found corrupt
+                self._stop_sending(peer)
             elif sender.has_timed_out(self._clock.seconds()):
-                self._log.warn("the snapshot transfer to {peer} timed out", peer=name)
-                self._stop_sending(name)
+                self._log.warn("the snapshot transfer to {peer} timed out", peer=peer)
+                self._stop_sending(peer)
             else:
-                self._send_due_chunks(name, sender)
+                self._send_due_chunks(peer, sender)
 
-    def _send_due_chunks(self, name: str, sender: SnapshotSender) -> None:
-        if not self._writable(name):
+    def _send_due_chunks(self, peer: str, sender: SnapshotSender) -> None:
+        if not self._writable(peer):
             return
         for offset, size_bytes in sender.chunk_ranges_to_send(self._clock.seconds()):
             self.sent_bytes += size_bytes
-            self._send(name, sender.read_chunk(offset, size_bytes))
+            self._send(peer, sender.read_chunk(offset, size_bytes))
 
-    def _stop_sending(self, name: str) -> None:
-        self._senders.pop(name).stop()
-        self._complete_s.pop(name, None)
+    def _stop_sending(self, peer: str) -> None:
+        self._senders.pop(peer).stop()
+        self._complete_s.pop(peer, None)
 
-    def on_chunk(self, name: str, message: SnapshotChunk) -> None:
-        self._leader = name
+    def on_chunk(self, peer: str, message: SnapshotChunk) -> None:
+        self._leader = peer
         self._receiver.on_chunk(message)
 
     def _send_ack(self, message: SnapshotAck) -> None:
         self._send(self._leader, message)
 
-    def on_peer_disconnected(self, name: str) -> None:
-        if name in self._senders:
-            self._stop_sending(name)
-        if name == self._leader:
+    def on_peer_disconnected(self, peer: str) -> None:
+        if peer in self._senders:
+            self._stop_sending(peer)
+        if peer == self._leader:
             self._receiver.cancel()
 
     def cancel_all(self) -> None:
-        for name in list(self._senders):
-            self._stop_sending(name)
+        for peer in list(self._senders):
+            self._stop_sending(peer)
         self._receiver.cancel()

@@ -615,16 +615,16 @@ DELIVERY = (
     Mutation(
         "checkpoint before its letters are durable",
         "letter payloads are durable up to a checkpoint's index", "crowd/storage/compaction.py",
-        "durable=lambda: journal.durable_index >= index and self._is_disk_work_done(index),",
-        "durable=lambda: journal.durable_index >= index,",
+        "journal.durable_index >= index and self.are_side_effects_durable(index)",
+        "journal.durable_index >= index",
         profile="letters", seeds=300,
     ),
     Mutation(
         "complete before reconciliation",
         "a node reconciles its letters after a snapshot before it reports them complete",
         "crowd/storage/dead_letters/payloads.py",
-        "return self._reconciler.is_done and not self._fetcher.missing_count",
-        "return not self._fetcher.missing_count",
+        "return self._reconciler.is_done and not self._missing",
+        "return not self._missing",
         profile="letters", seeds=300,
         test="tests/unit/storage/dead_letters/test_payloads.py"
         "::test_node_is_incomplete_until_reconciled",
@@ -632,7 +632,7 @@ DELIVERY = (
     Mutation(
         "complete without payloads", "a node reports missing payloads",
         "crowd/storage/dead_letters/payloads.py",
-        "return self._reconciler.is_done and not self._fetcher.missing_count", "return True",
+        "return self._reconciler.is_done and not self._missing", "return True",
         profile="letters",
     ),
     Mutation(
@@ -668,22 +668,22 @@ DELIVERY = (
     Mutation(
         "never reconcile", "stored letters are reconciled with the ledger after a snapshot",
         "crowd/storage/dead_letters/payloads.py",
-        "        self._fetcher.reset()\n        self._reconciler.restart()\n",
-        "        self._fetcher.reset()\n        self._reconciler.is_done = True\n",
+        "        self._reconciler.restart()\n",
+        "        self._reconciler.is_done = True\n",
         profile="letters",
     ),
     Mutation(
         "never fetch payloads", "missing payloads are fetched from peers",
-        "crowd/storage/dead_letters/fetching.py",
+        "crowd/storage/dead_letters/payloads.py",
         "        while self._due and peers and self._can_send_request():\n",
         "        while False:\n",
         profile="letters",
     ),
     Mutation(
         "never retry a fetch", "a fetch that times out is sent to another peer",
-        "crowd/storage/dead_letters/fetching.py",
-        "        for number in late:\n            self._try_another_peer(number)\n",
-        "        del late\n",
+        "crowd/storage/dead_letters/payloads.py",
+        "            if now_s - request.sent_s >= REQUEST_TIMEOUT_S:\n",
+        "            if False:\n",
         profile="letters",
         test="tests/unit/storage/dead_letters/test_payloads.py"
         "::test_fetch_moves_to_next_peer_after_timeout",
@@ -698,8 +698,8 @@ DELIVERY = (
     Mutation(
         "fetch a payload unverified", "a fetched payload is verified against its hash",
         "crowd/storage/dead_letters/store.py",
-        '"verify a dead letter", lambda: hashlib.sha256(message).digest() == sha256, done',
-        '"verify a dead letter", lambda: True, done',
+        '"verify a dead letter", lambda: hashlib.sha256(payload).digest() == sha256, report_match',
+        '"verify a dead letter", lambda: True, report_match',
         profile="letters", seeds=300,
         test="tests/unit/storage/dead_letters/test_payloads.py"
         "::test_payload_with_wrong_hash_is_discarded",

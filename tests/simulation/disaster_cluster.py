@@ -69,7 +69,7 @@ class DisasterCluster(Cluster):
         def storage(writer):
             return open_storage(
                 DIRECTORY, cluster=CLUSTER, node=node.name, filesystem=node.system, writer=writer,
-                background=writer, letters=lambda: DeadLetterStore(FaultyBackend(node.system), writer),
+                background=writer, open_dead_letter_store=lambda: DeadLetterStore(FaultyBackend(node.system), writer),
                 segment_bytes=self.plan.segment_bytes, random_bytes=self.chance.randbytes,
             )  # fmt: skip
 

@@ -44,6 +44,6 @@ DISASTERS = (
     ),
     Mutation(
         "recover renames all messages", "a committed message keeps its id", OFFLINE,
-        "learners, state.confirmed)", "learners, 0)", test=SIMULATION,
+        "new_cluster, state.confirmed)", "new_cluster, 0)", test=SIMULATION,
     ),
 )  # fmt: skip

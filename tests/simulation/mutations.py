@@ -543,7 +543,7 @@ MUTATIONS = (
         "I7 no release on an idle log",
         "on low disk space the leader appends entries so that compaction proceeds",
         "crowd/replica/housekeeping.py",
-        "compaction.next_compaction_command() or compaction.next_noop_command_for_compaction()",
+        "compaction.next_compaction_command() or compaction.next_command_to_force_checkpoint()",
         "compaction.next_compaction_command()",
     ),
     Mutation(
@@ -568,7 +568,7 @@ MUTATIONS = (
     Mutation(
         "checkpoint before its entries are durable",
         "the log is durable up to a checkpoint's index", "crowd/storage/checkpoints/writer.py",
-        "if not self._written or self._renaming or not self._durable():",
+        "if not self._written or self._renaming or not self._is_log_durable():",
         "if not self._written or self._renaming:",
         profile="torn", seeds=300,
         test="tests/unit/storage/checkpoints/test_store.py"
@@ -596,8 +596,8 @@ MUTATIONS = (
         "no fsync of the base checkpoint's name",
         "the base checkpoint is durable before the log is compacted",
         "crowd/storage/checkpoints/files.py",
-        "        self.filesystem.rename(self.path(index, suffix), self.path(index, BASE_SUFFIX))\n",
-        "        self.filesystem.rename(self.path(index, suffix), self.path(index, BASE_SUFFIX))\n"
+        "        self.filesystem.rename(self.path(index, current_suffix), self.path(index, BASE_SUFFIX))\n",
+        "        self.filesystem.rename(self.path(index, current_suffix), self.path(index, BASE_SUFFIX))\n"
         "        return\n",
         profile="torn",
         test="tests/unit/storage/checkpoints/test_crash.py"
@@ -606,8 +606,8 @@ MUTATIONS = (
     Mutation(
         "D11 trust a received snapshot",
         "a complete snapshot is verified against the sender's digest",
-        "crowd/storage/checkpoints/files.py",
-        "    if (checkpoint.digest, checkpoint.size_bytes) != (digest, total):", "    if False:",
+        "crowd/storage/checkpoints/receiver.py",
+        "if (result.digest, result.size_bytes) != (self.digest, self.total_bytes):", "if False:",
         profile="snapshots",
         test="tests/unit/storage/checkpoints/test_store.py"
         "::test_corrupt_or_foreign_received_checkpoint_is_rejected_and_removed",

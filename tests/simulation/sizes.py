@@ -13,7 +13,7 @@ from crowd.delivery.scheduling import circuit_breaker, outcome, pending_queue
 from crowd.ledger import definitions
 from crowd.replica import dependencies, format_version, proposer, relocation
 from crowd.storage import compaction, erasure
-from crowd.storage.dead_letters import fetching, reconcile
+from crowd.storage.dead_letters import payloads, reconcile
 from crowd.storage.journal import sectors
 
 EXPIRE_EVERY_S = 0.5
@@ -43,7 +43,7 @@ _OWN = tuple(
         (outcome, ("CONTENT_ERROR_RETRY_S", "AUTH_OR_ROUTING_RETRY_S")),
         (circuit_breaker, ("EVICT_HEAD_AFTER_S",)),
         (dispatcher, ("EXPIRE_EVERY_S",)),
-        (fetching, ("REQUESTS_IN_FLIGHT_MAX",)),
+        (payloads, ("REQUESTS_IN_FLIGHT_MAX",)),
         (reconcile, ("STORED_PER_STEP",)),
         (proposer, ("BATCH_MESSAGES_MAX", "ASSUMED_BYTES_PER_S")),
         (sectors, ("BLOCK_BYTES",)),
@@ -69,7 +69,7 @@ def use(plan):
     pending_queue.KEY_QUEUED_MAX = max(2 * FRESH_MAX, min(plan.window, 10_000))
     pending_queue.READ_MAX, pending_queue.FRESH_MAX = READ_MAX, FRESH_MAX
     dispatcher.EXPIRE_EVERY_S = EXPIRE_EVERY_S
-    fetching.REQUESTS_IN_FLIGHT_MAX = ASKED_AT_ONCE
+    payloads.REQUESTS_IN_FLIGHT_MAX = ASKED_AT_ONCE
     reconcile.STORED_PER_STEP = ROWS_AT_ONCE
     sectors.BLOCK_BYTES = BLOCK_BYTES
     erasure.REPAIR_TIMEOUT_S, erasure.CHUNK_BYTES = 2.0, ERASING_CHUNK_BYTES

@@ -444,7 +444,7 @@ class DataDirectoryRepairer:
         return max(intact, key=lambda checkpoint: checkpoint.index, default=None)
 
     def _verify_checkpoint(self, path: str, cluster: str) -> Checkpoint:
-        verifier = CheckpointVerifier(path, cluster, keep=self.is_single_node_cluster)
+        verifier = CheckpointVerifier(path, cluster, keep_contents=self.is_single_node_cluster)
         with closing(self._filesystem.open(path)) as file:
             offset = 0
             while data := file.read(CHUNK_BYTES, offset):

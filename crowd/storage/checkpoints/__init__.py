@@ -4,10 +4,9 @@ Format and crash states: docs/internals/checkpoint-format.md. Rationale:
 docs/internals/decisions/0008-checkpoints.md.
 """
 
-from crowd.storage.checkpoints.format import Checkpoint, SnapshotPosition
-from crowd.storage.checkpoints.opening import CHUNK_BYTES, open_checkpoint_store
+from crowd.storage.checkpoints.format import Checkpoint, LastIncludedEntry
 from crowd.storage.checkpoints.receiver import CheckpointReceiver
-from crowd.storage.checkpoints.store import CheckpointContents, CheckpointStore
+from crowd.storage.checkpoints.store import CHUNK_BYTES, CheckpointContents, CheckpointStore
 
 __all__ = [
     "CHUNK_BYTES",
@@ -15,6 +14,5 @@ __all__ = [
     "CheckpointContents",
     "CheckpointReceiver",
     "CheckpointStore",
-    "SnapshotPosition",
-    "open_checkpoint_store",
+    "LastIncludedEntry",
 ]

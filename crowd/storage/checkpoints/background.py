@@ -6,9 +6,8 @@ steps, and the task can be stopped there. Any unhandled exception is fatal.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
-
-import msgspec
 
 from crowd.model.errors import StorageFailedError
 from crowd.storage.journal.stall_detector import DiskStallDetector
@@ -22,10 +21,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class _JobResult(msgspec.Struct, Generic[T], frozen=True):
-    value: T
-
-
 def sync_file(file: File) -> None:
     """Sync a file. Any error is fatal, even ENOSPC: dirty pages may be lost (invariant I8)."""
     try:
@@ -35,18 +30,18 @@ def sync_file(file: File) -> None:
 
 
 class IoThreadJobRunner:
-    """Runner of disk jobs in an I/O thread. It passes the first exception to `fail`, as fatal.
+    """Runner of disk jobs in an I/O thread, which treats an exception in any job as fatal.
 
-    Once ``closed`` is set, as it is after a failure, no job is submitted and no result is reported.
-    `work` names the thread's purpose in log messages about a stalled disk.
+    The first one is passed to `on_fatal`, which stops the node. Once ``closed`` is set, as it is
+    after a failure, no job is submitted and no result is reported. `thread_purpose` names the
+    thread in log messages about a stalled disk.
     """
 
     def __init__(
-        self, writer: IoExecutor, fail: Callable[[FatalError], None], *, work: str
+        self, executor: IoExecutor, thread_purpose: str, on_fatal: Callable[[FatalError], None]
     ) -> None:
-        self.disk = DiskStallDetector(writer, work, self._on_fatal_error)
-        self.call_soon = self.disk.call_soon
-        self._fail = fail
+        self.disk = DiskStallDetector(executor, thread_purpose, self._on_fatal_error)
+        self._on_fatal = on_fatal
         self.closed = False
 
     def submit_job(
@@ -54,10 +49,7 @@ class IoThreadJobRunner:
     ) -> None:
         """Run `job` in the thread, then pass its result to `done`. `operation` names it in errors."""
 
-        def wrapped() -> _JobResult[T]:
-            return _JobResult(job())  # distinguishes a returned exception from a raised one
-
-        def report(result: _JobResult[T] | BaseException) -> None:
+        def report(result: tuple[T] | BaseException) -> None:
             if self.closed:
                 return
             if isinstance(result, BaseException):
@@ -65,53 +57,53 @@ class IoThreadJobRunner:
                 fatal.__cause__ = result
                 self._on_fatal_error(fatal)
             else:
-                done(result.value)
+                done(result[0])
 
         if not self.closed:
-            self.disk.submit(wrapped, report)
+            # The tuple distinguishes a returned exception from a raised one.
+            self.disk.submit(lambda: (job(),), report)
 
     def _on_fatal_error(self, error: FatalError) -> None:
         if not self.closed:
             self.closed = True
-            self._fail(error)
+            self._on_fatal(error)
 
 
+@dataclass(eq=False)
 class StepwiseBackgroundTask(Generic[T]):
     """A long disk task, written as a generator and run in the I/O thread one step at a time.
 
-    `done` gets its return value, or None if the task was stopped.
+    It starts at once. `on_done` gets its return value, or None if it was stopped.
     """
 
-    def __init__(
-        self,
-        background: IoThreadJobRunner,
-        operation: str,
-        steps: Generator[None, None, T],
-        done: Callable[[T | None], None],
-    ) -> None:
-        self._background, self._what, self._steps, self._done = background, operation, steps, done
+    _background: IoThreadJobRunner
+    _operation: str
+    _steps: Generator[None, None, T]
+    _on_done: Callable[[T | None], None]
+
+    def __post_init__(self) -> None:
         self._stopped = False
         self._submit_step()
 
     def stop(self) -> None:
-        """Stop after the current step. If that is the last step, `done` still gets the result."""
+        """Stop after the current step. If that is the last step, `on_done` still gets the result."""
         self._stopped = True
 
     def _submit_step(self) -> None:
-        self._background.submit_job(self._what, self._run_step, self._on_step_done)
+        self._background.submit_job(self._operation, self._run_step, self._on_step_done)
 
-    def _run_step(self) -> _JobResult[T] | None:
+    def _run_step(self) -> StopIteration | None:
         try:
             next(self._steps)
         except StopIteration as end:
-            return _JobResult(end.value)
+            return end
         return None
 
-    def _on_step_done(self, ended: _JobResult[T] | None) -> None:
-        if ended is not None:
-            self._done(ended.value)
+    def _on_step_done(self, end_of_task: StopIteration | None) -> None:
+        if end_of_task is not None:
+            self._on_done(end_of_task.value)
         elif self._stopped:
             # Close the generator in the thread, which owns its open files.
-            self._background.submit_job(self._what, self._steps.close, self._done)
+            self._background.submit_job(self._operation, self._steps.close, self._on_done)
         else:
             self._submit_step()

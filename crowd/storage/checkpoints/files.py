@@ -9,16 +9,19 @@ durable rename both promotes it and obsoletes all older checkpoints.
 from __future__ import annotations
 
 import re
+from contextlib import closing
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from crowd.model.errors import (
-    CorruptDataError,
-    MalformedError,
-    NoSpaceError,
-    UnsupportedFormatError,
-)
+from crowd.model.errors import CorruptDataError, NoSpaceError
 from crowd.storage.checkpoints.background import sync_file
-from crowd.storage.checkpoints.format import Checkpoint, CheckpointVerifier
+from crowd.storage.checkpoints.format import (
+    DIGEST_BYTES,
+    HEADER_BYTES,
+    Checkpoint,
+    CheckpointVerifier,
+    decode_header,
+)
 from crowd.storage.journal.filesystem import NO_SPACE
 
 if TYPE_CHECKING:
@@ -37,25 +40,27 @@ SYNC_EVERY_CHUNKS: Final = 16
 """Sync every 4 MiB, because one large sync at the end would delay the journal's next batch."""
 
 
+@dataclass(eq=False)
 class CheckpointFiles:
     """Operations on the checkpoint files of one directory. Methods may raise OSError."""
 
-    def __init__(
-        self, filesystem: FileSystem, directory: str, cluster: str, chunk_bytes: int
-    ) -> None:
-        self.filesystem = filesystem
-        self.directory = directory
-        self.cluster = cluster
-        self.chunk_bytes = chunk_bytes
-        self._temp_files = 0
+    filesystem: FileSystem
+    directory: str
+    cluster: str
+    chunk_bytes: int
+    _temp_files: int = 0
 
     def path(self, index: int, suffix: str) -> str:
         return f"{self.directory}/{index:016d}{suffix}"
 
+    def installed_paths(self, checkpoint: Checkpoint) -> list[str]:
+        """Return both paths that a checkpoint in use can have: regular or compaction base."""
+        return [self.path(checkpoint.index, suffix) for suffix in (CHECKPOINT_SUFFIX, BASE_SUFFIX)]
+
     def new_temp_path(self) -> str:
         """Return a temporary path that is unique within this process. Reactor thread only."""
         self._temp_files += 1
-        return f"{self.directory}/{self._temp_files:016d}{TEMP_SUFFIX}"
+        return self.path(self._temp_files, TEMP_SUFFIX)
 
     def open(self, checkpoint: Checkpoint) -> tuple[File, str]:
         """Open a checkpoint under its current suffix, and return the file and its path.
@@ -71,13 +76,30 @@ class CheckpointFiles:
                 pass
         raise FileNotFoundError(f"{self.path(checkpoint.index, CHECKPOINT_SUFFIX)}: no such file")
 
+    def read_metadata(self, path: str, expected_index: int) -> Checkpoint:
+        """Check a file's header and length, but not its contents. Raises CorruptDataError."""
+        with closing(self.filesystem.open(path)) as file:
+            size_bytes = file.size()
+            header = decode_header(file.read(HEADER_BYTES, 0), self.cluster, path)
+            if header.last_entry.index != expected_index:
+                raise CorruptDataError(
+                    f"checkpoint index {header.last_entry.index} does not match the file name",
+                    place=f"{path}, offset 0",
+                )
+            if header.size_bytes != size_bytes:
+                raise CorruptDataError(
+                    f"wrong checkpoint size: found {size_bytes:,} bytes; expected {header.size_bytes:,}",
+                    place=f"{path}, offset {min(size_bytes, header.size_bytes)}",
+                )
+            return header.with_digest(file.read(DIGEST_BYTES, size_bytes - DIGEST_BYTES))
+
     def read_and_verify(
-        self, file: File, path: str, *, keep: bool
+        self, file: File, path: str, *, keep_contents: bool
     ) -> Generator[None, None, CheckpointVerifier]:
         """Verify a file chunk by chunk. Raises CorruptDataError or UnsupportedFormatError."""
         # Bypass the page cache, which may hold data that a failed sync never wrote.
         file.drop_page_cache()
-        verifier = CheckpointVerifier(path, self.cluster, keep=keep)
+        verifier = CheckpointVerifier(path, self.cluster, keep_contents=keep_contents)
         offset = 0
         while data := file.read(self.chunk_bytes, offset):
             verifier.feed(data)
@@ -91,10 +113,11 @@ class CheckpointFiles:
     ) -> Generator[None, None, NoSpaceError | None]:
         """Write and sync a checkpoint chunk by chunk. If the disk is full, delete the file."""
         file: File | None = None
+        size_bytes = encoder.header.size_bytes
         try:
             file = self.filesystem.open(path, create=True)
             # Preallocate the whole file, so that a full disk is detected before any write.
-            file.allocate(encoder.size_bytes)
+            file.allocate(size_bytes)
             offset = 0
             for number, chunk in enumerate(encoder, 1):
                 file.write(chunk, offset)
@@ -110,7 +133,7 @@ class CheckpointFiles:
                 raise
             if file is not None:
                 self.filesystem.remove(path)
-            return NoSpaceError(f"no disk space for a checkpoint of {encoder.size_bytes:,} bytes")
+            return NoSpaceError(f"no disk space for a checkpoint of {size_bytes:,} bytes")
         finally:
             if file is not None:
                 file.close()
@@ -128,38 +151,17 @@ class CheckpointFiles:
         self.filesystem.sync_directory(self.directory)
         return None
 
-    def mark_as_log_start(self, index: int, suffix: str) -> None:
+    def mark_log_compactable_below(self, index: int, current_suffix: str) -> None:
         """Durably rename a checkpoint to mark that the log below its index may be deleted."""
-        self.filesystem.rename(self.path(index, suffix), self.path(index, BASE_SUFFIX))
+        self.filesystem.rename(self.path(index, current_suffix), self.path(index, BASE_SUFFIX))
         # Sync before the log is compacted and older checkpoints are deleted. Otherwise a restart
         # could find an older base, and send followers a checkpoint that the log no longer reaches.
         self.filesystem.sync_directory(self.directory)
 
-    def remove(self, names: Iterable[str]) -> None:
-        """Delete the named files, ignoring those that do not exist."""
+    def remove(self, paths: Iterable[str]) -> None:
+        """Delete checkpoint files, ignoring those that do not exist."""
         present = set(self.filesystem.list_directory(self.directory))
-        for name in names:
-            if name in present:
-                self.filesystem.remove(f"{self.directory}/{name}")
+        for path in paths:
+            if path.rpartition("/")[2] in present:
+                self.filesystem.remove(path)
         # No sync is needed: a file that reappears after a crash is deleted at startup.
-
-    def file_names(self, index: int) -> tuple[str, ...]:
-        """Return both names that the checkpoint at `index` can have: regular or compaction base."""
-        return tuple(f"{index:016d}{suffix}" for suffix in (CHECKPOINT_SUFFIX, BASE_SUFFIX))
-
-
-def verify_received_file(
-    files: CheckpointFiles, file: File, path: str, digest: bytes, total: int
-) -> Generator[None, None, Checkpoint | MalformedError]:
-    """Read back a checkpoint from a peer, and check it against the announced digest and size."""
-    try:
-        verifier = yield from files.read_and_verify(file, path, keep=False)
-    except (CorruptDataError, UnsupportedFormatError) as error:
-        return MalformedError(f"the received checkpoint is invalid: {error}")
-    checkpoint = verifier.finish()
-    if (checkpoint.digest, checkpoint.size_bytes) != (digest, total):
-        return MalformedError(
-            f"received checkpoint {checkpoint.digest.hex()} of {checkpoint.size_bytes} bytes; "
-            f"expected {digest.hex()} of {total}"
-        )
-    return checkpoint

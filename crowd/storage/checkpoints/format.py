@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 import msgspec
 from google_crc32c import extend as crc32c
@@ -36,22 +37,21 @@ DIGEST_BYTES: Final = 32
 SIZE_BYTES_MIN: Final = HEADER_BYTES + SECTION_OVERHEAD_BYTES + DIGEST_BYTES
 """Size of a checkpoint with an empty command and no sections."""
 
+T = TypeVar("T")
+_IncrementalParser: TypeAlias = "Generator[int, bytes, T]"
+"""A generator that yields how many bytes it needs next, and is sent at most that many."""
 
-class SnapshotPosition(msgspec.Struct, frozen=True, gc=False):
-    """The point at which a state snapshot was taken: log entry, message position and log time."""
+
+class LastIncludedEntry(msgspec.Struct, frozen=True, gc=False):
+    """The last log entry that a snapshot includes, and the newest message and log time by then."""
 
     index: int
     term: int
     last_position: int
     log_time_us: int
 
-    def to_checkpoint(self, size_bytes: int, digest: bytes) -> Checkpoint:
-        return Checkpoint(
-            self.index, self.term, self.last_position, self.log_time_us, size_bytes, digest
-        )
 
-
-class Checkpoint(msgspec.Struct, frozen=True, gc=False):
+class Checkpoint(LastIncludedEntry, frozen=True, gc=False):
     """Metadata of a checkpoint: a snapshot file of the replicated state as of log entry `index`.
 
     ``size_bytes`` is the file's length. ``digest`` is the SHA-256 at the end of the file, and
@@ -59,10 +59,6 @@ class Checkpoint(msgspec.Struct, frozen=True, gc=False):
     verified but is not yet in use.
     """
 
-    index: int
-    term: int
-    last_position: int
-    log_time_us: int
     size_bytes: int
     digest: bytes
     installed: bool = True
@@ -71,65 +67,65 @@ class Checkpoint(msgspec.Struct, frozen=True, gc=False):
 class CheckpointHeader(msgspec.Struct, frozen=True, gc=False):
     """The header of a checkpoint file. ``sections`` counts the parts of the serialized state."""
 
-    position: SnapshotPosition
+    last_entry: LastIncludedEntry
     sections: int
     size_bytes: int
     cluster: str
 
+    def with_digest(self, digest: bytes) -> Checkpoint:
+        """Return the checkpoint's metadata, given the SHA-256 at the end of its file."""
+        last = self.last_entry
+        return Checkpoint(
+            last.index, last.term, last.last_position, last.log_time_us, self.size_bytes, digest
+        )
+
 
 def encode_header(header: CheckpointHeader) -> bytes:
-    position = header.position
     data = _HEADER.pack(
-        MAGIC, FORMAT, header.sections, position.index, position.term, position.last_position, position.log_time_us,
+        MAGIC, FORMAT, header.sections, *msgspec.structs.astuple(header.last_entry),
         header.size_bytes, header.cluster.encode("ascii"),
     )  # fmt: skip
     return data + _CRC.pack(crc32c(0, data))
 
 
-def decode_header(data: bytes, cluster: str) -> CheckpointHeader | str:
-    """Decode the header at the start of `data`, or return an error message.
+def decode_header(data: bytes, cluster: str, path: str) -> CheckpointHeader:
+    """Decode the header at the start of the checkpoint file `path`, which must be `cluster`'s.
 
-    Raises UnsupportedFormatError if the header is valid but has another format version.
+    Raises CorruptDataError, or UnsupportedFormatError if it is valid but has another format version.
     """
+    corrupt = partial(CorruptDataError, place=f"{path}, offset 0")
+    expected = f"expected at least {SIZE_BYTES_MIN}"
     if len(data) < HEADER_BYTES:
-        return f"truncated checkpoint: found {len(data)} bytes; expected at least {SIZE_BYTES_MIN}"
-    magic, version, sections, *position, size, padded_name = _HEADER.unpack_from(data)
+        raise corrupt(f"truncated checkpoint: found {len(data)} bytes; {expected}")
+    magic, version, sections, *last_entry, size, padded_name = _HEADER.unpack_from(data)
     if magic != MAGIC:
-        return "not a checkpoint file (wrong magic number)"
+        raise corrupt("not a checkpoint file (wrong magic number)")
     if crc32c(0, data[: _HEADER.size]) != _CRC.unpack_from(data, _HEADER.size)[0]:
-        return "checkpoint header checksum mismatch"
+        raise corrupt("checkpoint header checksum mismatch")
     if version != FORMAT:
         raise UnsupportedFormatError(f"found a checkpoint of format {version}; expected {FORMAT}")
     if size < SIZE_BYTES_MIN:
-        return f"invalid checkpoint header: found a size of {size} bytes; expected at least {SIZE_BYTES_MIN}"
+        raise corrupt(f"invalid checkpoint header: found a size of {size} bytes; {expected}")
     name = padded_name.rstrip(b"\0").decode("ascii", "replace")
     if name != cluster:
-        return f"found a checkpoint of cluster {name!r}; expected {cluster!r}"
-    return CheckpointHeader(SnapshotPosition(*position), sections, size, name)
+        raise corrupt(f"found a checkpoint of cluster {name!r}; expected {cluster!r}")
+    return CheckpointHeader(LastIncludedEntry(*last_entry), sections, size, name)
 
 
 class CheckpointEncoder:
     """Streaming encoder that yields a checkpoint file in chunks, holding two at most in memory.
 
-    Iterate only once. ``size_bytes`` is available immediately, and ``digest`` after the last chunk.
+    Iterate only once. ``digest`` is available after the last chunk.
     """
 
     def __init__(
-        self,
-        position: SnapshotPosition,
-        cluster: str,
-        command: bytes,
-        sections: Sequence[bytes],
-        *,
-        chunk_bytes: int,
+        self, last_entry: LastIncludedEntry, cluster: str, bodies: Sequence[bytes], chunk_bytes: int
     ) -> None:
-        self._bodies = (command, *sections)
-        self._chunk_bytes = chunk_bytes
-        bodies_bytes = sum(len(body) + SECTION_OVERHEAD_BYTES for body in self._bodies)
-        self.size_bytes = HEADER_BYTES + bodies_bytes + DIGEST_BYTES
-        self._header = encode_header(
-            CheckpointHeader(position, len(sections), self.size_bytes, cluster)
-        )
+        """Prepare to encode `bodies`: the command of the last entry, then the state's sections."""
+        self._bodies, self._chunk_bytes = bodies, chunk_bytes
+        bodies_bytes = sum(len(body) + SECTION_OVERHEAD_BYTES for body in bodies)
+        size_bytes = HEADER_BYTES + bodies_bytes + DIGEST_BYTES
+        self.header = CheckpointHeader(last_entry, len(bodies) - 1, size_bytes, cluster)
         self.digest = b""
 
     def __iter__(self) -> Iterator[bytes]:
@@ -156,7 +152,7 @@ class CheckpointEncoder:
             yield rest[start : start + self._chunk_bytes]
 
     def _encode_parts(self) -> Iterator[bytes]:
-        yield self._header
+        yield encode_header(self.header)
         for body in self._bodies:
             length = _LENGTH.pack(len(body))
             yield length
@@ -172,18 +168,17 @@ class CheckpointEncoder:
 class CheckpointVerifier:
     """Streaming verifier that raises an error at the first invalid part of a checkpoint.
 
-    `path` is used in error messages. With `keep`, the command and sections are collected in
-    ``bodies``; otherwise memory use is constant. Takes about a millisecond per MiB. Do not feed it
-    again after an error.
+    `path` is used in error messages. With `keep_contents`, the command and sections are collected
+    in ``bodies``; otherwise memory use is constant. Takes about a millisecond per MiB. Do not feed
+    it again after an error.
     """
 
-    def __init__(self, path: str, cluster: str, *, keep: bool = False) -> None:
-        self._path, self._cluster, self._keep = path, cluster, keep
+    def __init__(self, path: str, cluster: str, *, keep_contents: bool = False) -> None:
+        self._path, self._cluster, self._keep_contents = path, cluster, keep_contents
         self._offset = 0
         self._sha = hashlib.sha256()
         self._checkpoint: Checkpoint | None = None
         self.bodies: list[bytes] = []
-        # The parser yields how many bytes it needs next, and is sent at most that many.
         self._parser = self._parse_file()
         self._needed_bytes = next(self._parser)
 
@@ -208,10 +203,9 @@ class CheckpointVerifier:
             raise self._corruption_error("truncated checkpoint", self._offset)
         return self._checkpoint
 
-    def _parse_file(self) -> Generator[int, bytes, Checkpoint]:
-        header = decode_header((yield from _read_exact_byte_count(HEADER_BYTES)), self._cluster)
-        if isinstance(header, str):
-            raise self._corruption_error(header, 0)
+    def _parse_file(self) -> _IncrementalParser[Checkpoint]:
+        data = yield from _receive_exactly(HEADER_BYTES)
+        header = decode_header(data, self._cluster, self._path)
         sections_end = header.size_bytes - DIGEST_BYTES
         for _ in range(header.sections + 1):
             yield from self._parse_section(sections_end)
@@ -220,13 +214,13 @@ class CheckpointVerifier:
                 "checkpoint size does not match its sections", self._offset
             )
         digest = self._sha.digest()
-        if (yield from _read_exact_byte_count(DIGEST_BYTES)) != digest:
+        if (yield from _receive_exactly(DIGEST_BYTES)) != digest:
             raise self._corruption_error("checkpoint SHA-256 mismatch", sections_end)
-        return header.position.to_checkpoint(header.size_bytes, digest)
+        return header.with_digest(digest)
 
-    def _parse_section(self, sections_end: int) -> Generator[int, bytes, None]:
+    def _parse_section(self, sections_end: int) -> _IncrementalParser[None]:
         start = self._offset
-        length = yield from _read_exact_byte_count(_LENGTH.size)
+        length = yield from _receive_exactly(_LENGTH.size)
         end = self._offset + _LENGTH.unpack(length)[0]
         # Check before buffering, so that a corrupt length cannot consume memory.
         if end + _CRC.size > sections_end:
@@ -235,18 +229,18 @@ class CheckpointVerifier:
         while self._offset < end:
             part = yield end - self._offset
             crc = crc32c(crc, part)
-            if self._keep:
+            if self._keep_contents:
                 parts.append(part)
-        if (yield from _read_exact_byte_count(_CRC.size)) != _CRC.pack(crc):
+        if (yield from _receive_exactly(_CRC.size)) != _CRC.pack(crc):
             raise self._corruption_error("checkpoint section checksum mismatch", end)
-        if self._keep:
+        if self._keep_contents:
             self.bodies.append(b"".join(parts))
 
     def _corruption_error(self, problem: str, offset: int) -> CorruptDataError:
         return CorruptDataError(problem, place=f"{self._path}, offset {offset}")
 
 
-def _read_exact_byte_count(size_bytes: int) -> Generator[int, bytes, bytes]:
+def _receive_exactly(size_bytes: int) -> _IncrementalParser[bytes]:
     data = b""
     while len(data) < size_bytes:
         data += yield size_bytes - len(data)

@@ -1,4 +1,4 @@
-"""Writes a checkpoint to disk as its chunks arrive from a peer. Reactor thread only.
+"""Writes a checkpoint to disk as its chunks arrive from a peer.
 
 The checkpoint is accepted once it has been read back from disk and matches the announced digest and
 size. ``crowd.storage.snapshot_transfer`` implements the protocol.
@@ -6,14 +6,20 @@ size. ``crowd.storage.snapshot_transfer`` implements the protocol.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.model.errors import MalformedError, NoSpaceError
+from crowd.model.errors import (
+    CorruptDataError,
+    MalformedError,
+    NoSpaceError,
+    UnsupportedFormatError,
+)
 from crowd.storage.checkpoints.background import StepwiseBackgroundTask, sync_file
-from crowd.storage.checkpoints.files import RECEIVED_SUFFIX, SYNC_EVERY_CHUNKS, verify_received_file
+from crowd.storage.checkpoints.files import RECEIVED_SUFFIX, SYNC_EVERY_CHUNKS
 from crowd.storage.checkpoints.format import SIZE_BYTES_MIN, Checkpoint
 from crowd.storage.journal.filesystem import NO_SPACE
 
@@ -32,34 +38,30 @@ TOTAL_BYTES_MAX: Final = 4 << 30
 ReceiveResult = Checkpoint | MalformedError | NoSpaceError
 
 
+@dataclass(eq=False)
 class CheckpointReceiver:
     """Receiver that writes one checkpoint from a peer to disk, chunk by chunk.
 
     ``offset`` counts accepted bytes, ``written`` those on disk, unsynced.
     """
 
-    def __init__(
-        self,
-        files: CheckpointFiles,
-        background: IoThreadJobRunner,
-        digest: bytes,
-        total_bytes: int,
-        on_received: Callable[[Checkpoint], None],
-    ) -> None:
-        if not SIZE_BYTES_MIN <= total_bytes <= TOTAL_BYTES_MAX:
+    _files: CheckpointFiles
+    _background: IoThreadJobRunner
+    digest: bytes
+    total_bytes: int
+    _on_received: Callable[[Checkpoint], None]
+
+    def __post_init__(self) -> None:
+        if not SIZE_BYTES_MIN <= self.total_bytes <= TOTAL_BYTES_MAX:
             raise MalformedError(
-                f"the peer announced a checkpoint of {total_bytes:,} bytes; expected "
+                f"the peer announced a checkpoint of {self.total_bytes:,} bytes; expected "
                 f"{SIZE_BYTES_MIN} to {TOTAL_BYTES_MAX:,}"
             )
-        self.digest = digest
-        self.total_bytes = total_bytes
-        self.offset = self.written = 0
-        self._files, self._background, self._on_received = files, background, on_received
-        self._pending = 0
+        self.offset = self.written = self._pending = 0
         self._cancelled = False
         self._task: StepwiseBackgroundTask[ReceiveResult] | None = None
         # The remaining attributes belong to the background thread.
-        self._path = files.new_temp_path()
+        self._path = self._files.new_temp_path()
         self._file: File | None = None
         self._chunks = 0
 
@@ -68,17 +70,17 @@ class CheckpointReceiver:
         return self.offset == self.total_bytes
 
     def add_chunk(
-        self, offset: int, data: bytes, done: Callable[[int | NoSpaceError], None]
-    ) -> int:
+        self, offset: int, data: bytes, on_written: Callable[[int | NoSpaceError], None]
+    ) -> None:
         """Accept a chunk, unless it is out of order, the buffer is full or the disk is stalled.
 
-        Returns the offset of the next expected chunk. `done` is called with the offset written so
-        far (not synced), or once with NoSpaceError, which cancels the transfer. Raises
-        MalformedError if the chunk extends past the announced size.
+        `on_written` is called with the number of bytes written so far (not synced), or once with
+        NoSpaceError, which cancels the transfer. Raises MalformedError if the chunk extends past
+        the announced size.
         """
         is_busy = self._pending == PENDING_CHUNKS_MAX or self._background.disk.is_stalled
         if self._cancelled or offset != self.offset or is_busy:
-            return self.offset
+            return
         if offset + len(data) > self.total_bytes:
             raise MalformedError(
                 f"a chunk exceeds the announced checkpoint size of {self.total_bytes:,} bytes"
@@ -88,9 +90,8 @@ class CheckpointReceiver:
         self._background.submit_job(
             "write a received checkpoint",
             partial(self._write_chunk, data, offset),
-            partial(self._on_chunk_written, self.offset, done),
+            partial(self._on_chunk_written, self.offset, on_written),
         )
-        return self.offset
 
     def finish(self, done: Callable[[ReceiveResult], None]) -> None:
         """Verify the file, durably rename it, and call `done`. Requires `is_complete`.
@@ -100,10 +101,9 @@ class CheckpointReceiver:
         """
         assert self.is_complete
         assert self._task is None
-        what = "verify a received checkpoint"
         self._task = StepwiseBackgroundTask(
             self._background,
-            what,
+            "verify a received checkpoint",
             self._verify_and_rename(),
             partial(self._on_checkpoint_verified, done),
         )
@@ -119,7 +119,10 @@ class CheckpointReceiver:
             self._task.stop()  # `_on_checkpoint_verified` then deletes the file
 
     def _on_chunk_written(
-        self, offset: int, done: Callable[[int | NoSpaceError], None], result: NoSpaceError | None
+        self,
+        offset: int,
+        on_written: Callable[[int | NoSpaceError], None],
+        result: NoSpaceError | None,
     ) -> None:
         self._pending -= 1
         if self._cancelled:
@@ -128,7 +131,7 @@ class CheckpointReceiver:
             self.written = offset
         else:
             self.cancel()
-        done(offset if result is None else result)
+        on_written(offset if result is None else result)
 
     def _on_checkpoint_verified(
         self, done: Callable[[ReceiveResult], None], result: ReceiveResult | None
@@ -170,11 +173,16 @@ class CheckpointReceiver:
         # Sync before the read-back and the rename, so that the data on disk is what gets verified.
         sync_file(file)
         yield
-        result = yield from verify_received_file(
-            self._files, file, self._path, self.digest, self.total_bytes
-        )
-        if isinstance(result, MalformedError):
-            return result
+        try:
+            verifier = yield from self._files.read_and_verify(file, self._path, keep_contents=False)
+        except (CorruptDataError, UnsupportedFormatError) as error:
+            return MalformedError(f"the received checkpoint is invalid: {error}")
+        result = verifier.finish()
+        if (result.digest, result.size_bytes) != (self.digest, self.total_bytes):
+            return MalformedError(
+                f"received checkpoint {result.digest.hex()} of {result.size_bytes} bytes; "
+                f"expected {self.digest.hex()} of {self.total_bytes}"
+            )
         self._close_file()
         path = self._files.path(result.index, RECEIVED_SUFFIX)
         if (no_space := self._files.rename_durably(self._path, path)) is not None:
@@ -184,7 +192,7 @@ class CheckpointReceiver:
 
     def _remove_file(self) -> None:
         self._close_file()
-        self._files.remove([self._path.rpartition("/")[2]])
+        self._files.remove([self._path])
 
     def _close_file(self) -> None:
         if self._file is not None:

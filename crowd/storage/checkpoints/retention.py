@@ -12,26 +12,23 @@ Three checkpoints are kept:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-KEPT_MAX: Final = 3
-"""Checkpoints kept: the one at the start of the log (the base), its successor and the newest."""
-
 
 def choose_compaction_checkpoint(
-    indices: Sequence[int], base: int | None, limit: int
+    indices: Sequence[int], compacted_index: int | None, compactable_index: int
 ) -> int | None:
-    """Return the newest checkpoint index up to `limit`, or None unless it is above `base`."""
-    below = [index for index in indices if index <= limit]
-    if not below or (base is not None and max(below) <= base):
+    """Return the newest checkpoint index up to which the log may now be compacted further."""
+    newest = max((index for index in indices if index <= compactable_index), default=None)
+    if newest is None or (compacted_index is not None and newest <= compacted_index):
         return None
-    return max(below)
+    return newest
 
 
-def checkpoints_to_delete(indices: Sequence[int], base: int | None) -> tuple[int, ...]:
-    above = sorted(index for index in indices if base is None or index > base)
-    kept = {base, *above[:1], *above[-1:]}
+def checkpoints_to_delete(indices: Sequence[int], compacted_index: int | None) -> tuple[int, ...]:
+    above = sorted(index for index in indices if compacted_index is None or index > compacted_index)
+    kept = {compacted_index, *above[:1], *above[-1:]}
     return tuple(index for index in sorted(indices) if index not in kept)

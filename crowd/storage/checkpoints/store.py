@@ -25,21 +25,31 @@ from crowd.storage.checkpoints.background import IoThreadJobRunner, StepwiseBack
 from crowd.storage.checkpoints.files import (
     BASE_SUFFIX,
     CHECKPOINT_SUFFIX,
+    FILE_NAME_PATTERN,
     RECEIVED_SUFFIX,
+    TEMP_SUFFIX,
     CheckpointFiles,
 )
-from crowd.storage.checkpoints.format import Checkpoint, CheckpointEncoder, SnapshotPosition
+from crowd.storage.checkpoints.format import (
+    CLUSTER_BYTES,
+    Checkpoint,
+    CheckpointEncoder,
+    LastIncludedEntry,
+)
 from crowd.storage.checkpoints.receiver import CheckpointReceiver
 from crowd.storage.checkpoints.retention import checkpoints_to_delete, choose_compaction_checkpoint
 from crowd.storage.checkpoints.writer import CheckpointWriter
+from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
 
     from crowd.model.errors import FatalError
     from crowd.storage.journal.format import Entry
-    from crowd.storage.journal.interfaces import File, IoExecutor
+    from crowd.storage.journal.interfaces import File, FileSystem, IoExecutor
 
+CHUNK_BYTES: Final = 256 << 10
+"""I/O chunk size: about half a millisecond of CPU time and a millisecond of disk time."""
 READ_BYTES_MAX: Final = 256 << 10
 """Maximum size of a blocking read in the reactor: one transfer chunk (``crowd.peers.wire``)."""
 
@@ -51,19 +61,12 @@ class CheckpointContents(msgspec.Struct, frozen=True):
     sections: tuple[bytes, ...]
 
 
-class CheckpointDirectoryScan(msgspec.Struct):
-    kept: list[Checkpoint]
-    base: Checkpoint | None
-    received: Checkpoint | None
-    corruption_reports: list[str]
-    corrupt_files: list[str]
-
-
 class CheckpointStore:
-    """On-disk store of one node's state snapshots. Create it with `open_checkpoint_store`.
+    """On-disk store of one node's state snapshots.
 
-    ``base`` is the checkpoint below which the log may be compacted, if any. ``received`` is a
-    checkpoint from a peer that is not installed yet, possibly because of a crash.
+    ``checkpoints`` are the usable ones, in index order. ``base`` is the one below which the log may
+    be compacted, if any. ``received`` is a checkpoint from a peer that is not in use yet, possibly
+    because of a crash. ``corruption_reports`` describe the corruption found since startup.
 
     `on_fatal(error)` is called once if a write or fsync fails, and never from within a call to the
     store. Nothing more is written and the process must exit (invariant I8).
@@ -72,42 +75,80 @@ class CheckpointStore:
     _log = Logger()
 
     def __init__(
-        self, files: CheckpointFiles, writer: IoExecutor, scan: CheckpointDirectoryScan
+        self,
+        directory: str,
+        *,
+        cluster: str,
+        filesystem: FileSystem,
+        background: IoExecutor,
+        chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
-        self._files = files
-        self._background = IoThreadJobRunner(writer, self._on_fatal_error, work="checkpoint I/O")
+        """Open the checkpoints in `directory`, which must exist and be locked by its journal.
+
+        Blocks for a few milliseconds to check each file's header and length; the contents are
+        verified on load and by scrubbing. Temporary files and obsolete checkpoints are deleted.
+        Raises UnsupportedFormatError for a newer format, and StorageFailedError on an I/O error.
+        """
+        assert len(cluster) < CLUSTER_BYTES, "a cluster's name is a DNS label"
+        filesystem = BadSectorTolerantFileSystem(filesystem)
+        self._files = CheckpointFiles(filesystem, directory, cluster, chunk_bytes)
+        self._background = IoThreadJobRunner(background, "checkpoint I/O", self._on_fatal_error)
         self.disk = self._background.disk
-        self._kept = scan.kept
-        self.base = scan.base
-        self.received = scan.received
-        self._corruption_reports = scan.corruption_reports
-        self._corrupt_files = scan.corrupt_files
-        self._compactable_index = -1
+        self.checkpoints: tuple[Checkpoint, ...] = ()
+        self.base: Checkpoint | None = None
+        self.received: Checkpoint | None = None
+        self.corruption_reports: tuple[str, ...] = ()
+        self._corrupt_files: list[str] = []
+        self._compactable_index = self._scrubbed_index = -1
         self._next_base: Checkpoint | None = None  # promotion to base is in flight
         self._writing: CheckpointWriter | None = None
         self._incoming: CheckpointReceiver | None = None
         self._pins: Counter[bytes] = Counter()
         self._readers: dict[bytes, File] = {}
         self._scrubbing = False
-        self._scrubbed_index = -1
         self.on_fatal: Callable[[FatalError], None] = lambda _: None
-        for report in scan.corruption_reports:
-            self._log.error("ignoring a corrupt checkpoint: {place}", place=report)
+        try:
+            self._scan_directory()
+            # A killed process may have left unsynced names. Make them durable before relying on them.
+            filesystem.sync_directory(directory)
+        except OSError as error:
+            raise StorageFailedError(f"{directory}: could not open checkpoints: {error}") from error
         self._delete_obsolete_checkpoints()
 
-    @property
-    def checkpoints(self) -> tuple[Checkpoint, ...]:
-        """The usable checkpoints in index order, without a received one that is not installed."""
-        return tuple(self._kept)
+    def _scan_directory(self) -> None:
+        files, leftovers = self._files, []
+        kept: dict[int, Checkpoint] = {}
+        received: list[Checkpoint] = []
+        for name in files.filesystem.list_directory(files.directory):
+            path = f"{files.directory}/{name}"
+            if name.endswith(TEMP_SUFFIX):
+                leftovers.append(path)
+            if (match := FILE_NAME_PATTERN.fullmatch(name)) is None:
+                continue
+            try:
+                checkpoint = files.read_metadata(path, int(match[1]))
+            except CorruptDataError as error:
+                self._report_corruption(str(error))
+                self._corrupt_files.append(path)
+                continue
+            if match[2] == RECEIVED_SUFFIX:
+                received.append(checkpoint)
+                continue
+            kept[checkpoint.index] = checkpoint
+            if match[2] == BASE_SUFFIX and (
+                self.base is None or self.base.index < checkpoint.index
+            ):
+                self.base = checkpoint
+        self.checkpoints = tuple(kept[index] for index in sorted(kept))
+        received.sort(key=lambda checkpoint: checkpoint.index)
+        # A received checkpoint is obsolete if a local one caught up with it during the transfer.
+        if received and received[-1].index > max(kept, default=-1):
+            self.received = msgspec.structs.replace(received.pop(), installed=False)
+        files.remove(leftovers + [files.path(each.index, RECEIVED_SUFFIX) for each in received])
 
     @property
     def newest(self) -> Checkpoint | None:
-        return self._kept[-1] if self._kept else None
-
-    @property
-    def corruption_reports(self) -> tuple[str, ...]:
-        """Descriptions of the corruption found since startup, with file and offset."""
-        return tuple(self._corruption_reports)
+        return self.checkpoints[-1] if self.checkpoints else None
 
     @property
     def is_writing(self) -> bool:
@@ -122,7 +163,7 @@ class CheckpointStore:
         try:
             file, path = self._files.open(checkpoint)
             try:
-                reading = self._files.read_and_verify(file, path, keep=True)
+                reading = self._files.read_and_verify(file, path, keep_contents=True)
                 while True:
                     next(reading)
             except StopIteration as end:
@@ -141,37 +182,31 @@ class CheckpointStore:
 
     def write_checkpoint(
         self,
-        position: SnapshotPosition,
+        last_entry: LastIncludedEntry,
         entry: Entry,
         sections: Sequence[bytes],
         *,
-        durable: Callable[[], bool],
-        done: Callable[[Checkpoint | NoSpaceError], None],
+        is_log_durable: Callable[[], bool],
+        on_written: Callable[[Checkpoint | NoSpaceError], None],
     ) -> None:
         """Write `sections`, the serialized replicated state, as a checkpoint. One at a time.
 
-        `entry` is the log entry at the checkpoint's index. `durable()` returns whether the log is
-        durable up to that index; it is checked once the file is written and on every
+        `entry` is the log entry at the checkpoint's index. `is_log_durable()` returns whether the
+        log is durable up to that index; it is checked once the file is written and on every
         `finalize_checkpoint_if_log_synced`.
 
-        `done` receives the checkpoint once it is durable and listed, or NoSpaceError if the disk is
-        full and nothing changed. It is not called if a received checkpoint is installed first.
+        `on_written` receives the checkpoint once it is durable and listed, or NoSpaceError if the
+        disk is full and nothing changed. It is not called if a received one is installed first.
         """
         assert self._writing is None, "one at a time"
-        assert entry[1:] == (position.index, position.term), "the entry at the checkpoint's index"
-        assert self.newest is None or position.index > self.newest.index
+        assert entry[1:] == (last_entry.index, last_entry.term)
+        assert self.newest is None or last_entry.index > self.newest.index
         files = self._files
         encoder = CheckpointEncoder(
-            position, files.cluster, entry[0], sections, chunk_bytes=files.chunk_bytes
+            last_entry, files.cluster, (entry[0], *sections), files.chunk_bytes
         )
-        self._writing = CheckpointWriter(
-            files,
-            self._background,
-            position,
-            encoder,
-            durable=durable,
-            done=partial(self._on_checkpoint_written, done),
-        )
+        done = partial(self._on_checkpoint_written, on_written)
+        self._writing = CheckpointWriter(files, self._background, encoder, is_log_durable, done)
 
     def finalize_checkpoint_if_log_synced(self) -> None:
         """Finish a written checkpoint that was waiting for its log entries to become durable."""
@@ -179,58 +214,61 @@ class CheckpointStore:
             self._writing.finalize_checkpoint_if_log_synced()
 
     def _on_checkpoint_written(
-        self, done: Callable[[Checkpoint | NoSpaceError], None], result: Checkpoint | NoSpaceError
+        self,
+        on_written: Callable[[Checkpoint | NoSpaceError], None],
+        result: Checkpoint | NoSpaceError,
     ) -> None:
-        writer, self._writing = self._writing, None
-        assert writer is not None
+        self._writing = None
         if isinstance(result, Checkpoint):
-            self._kept.append(result)
-            self._remove_corrupt_files(keep=writer.file_name)
+            self.checkpoints += (result,)
+            self._remove_corrupt_files(keep=self._files.path(result.index, CHECKPOINT_SUFFIX))
             self._delete_obsolete_checkpoints()
-            self._advance_log_start_checkpoint()
-        done(result)
+            self._advance_compaction_point()
+        on_written(result)
 
     def allow_compaction_to(self, index: int) -> None:
         """Permit log compaction up to `index`; it is deferred while a checkpoint is being sent."""
         self._compactable_index = max(self._compactable_index, index)
-        self._advance_log_start_checkpoint()
+        self._advance_compaction_point()
 
-    def _advance_log_start_checkpoint(self) -> None:
+    def _advance_compaction_point(self) -> None:
         if self._next_base is not None or self._pins:
             return
         base = None if self.base is None else self.base.index
         index = choose_compaction_checkpoint(
-            [kept.index for kept in self._kept], base, self._compactable_index
+            [kept.index for kept in self.checkpoints], base, self._compactable_index
         )
         if index is None:
             return
-        self._next_base = next(kept for kept in self._kept if kept.index == index)
+        self._next_base = next(kept for kept in self.checkpoints if kept.index == index)
         self._background.submit_job(
             "mark a checkpoint for log compaction",
-            partial(self._files.mark_as_log_start, index, CHECKPOINT_SUFFIX),
-            partial(self._on_log_start_marked, self._next_base),
+            partial(self._files.mark_log_compactable_below, index, CHECKPOINT_SUFFIX),
+            partial(self._on_compaction_point_durable, self._next_base),
         )
 
-    def _on_log_start_marked(self, checkpoint: Checkpoint, _: None) -> None:
+    def _on_compaction_point_durable(self, checkpoint: Checkpoint, _: None) -> None:
         self._next_base = None
-        if checkpoint in self._kept:  # not found corrupt or superseded in the meantime
+        if checkpoint in self.checkpoints:  # not found corrupt or superseded in the meantime
             self.base = checkpoint
         self._delete_obsolete_checkpoints()
-        self._advance_log_start_checkpoint()
+        self._advance_compaction_point()
 
     def _delete_obsolete_checkpoints(self) -> None:
         if self._next_base is not None:
-            return  # `_on_log_start_marked` calls this again; the new base must not be deleted
+            return  # the new base must not be deleted; this is called again once it is durable
         base = None if self.base is None else self.base.index
-        indices = checkpoints_to_delete([kept.index for kept in self._kept], base)
-        if not indices:
+        indices = checkpoints_to_delete([kept.index for kept in self.checkpoints], base)
+        obsolete = [kept for kept in self.checkpoints if kept.index in indices]
+        if not obsolete:
             return
-        self._kept = [kept for kept in self._kept if kept.index not in indices]
-        self._remove_files(name for index in indices for name in self._files.file_names(index))
+        self.checkpoints = tuple(kept for kept in self.checkpoints if kept not in obsolete)
+        self._remove_files(path for each in obsolete for path in self._files.installed_paths(each))
 
-    def _remove_files(self, names: Iterable[str]) -> None:
-        job = partial(self._files.remove, tuple(names))
-        self._background.submit_job("remove a checkpoint", job)
+    def _remove_files(self, paths: Iterable[str]) -> None:
+        self._background.submit_job(
+            "remove a checkpoint", partial(self._files.remove, tuple(paths))
+        )
 
     def pin(self, checkpoint: Checkpoint) -> None:
         """Open a checkpoint for sending to a follower, and pause log compaction until `unpin`.
@@ -249,7 +287,7 @@ class CheckpointStore:
         if not self._pins[checkpoint.digest]:
             del self._pins[checkpoint.digest]
             self._readers.pop(checkpoint.digest).close()
-            self._advance_log_start_checkpoint()
+            self._advance_compaction_point()
 
     def read(self, checkpoint: Checkpoint, offset: int, size_bytes: int) -> bytes:
         """Read bytes of a checkpoint opened with `pin`. The receiving peer verifies them.
@@ -272,34 +310,33 @@ class CheckpointStore:
         self._incoming = incoming
         return incoming
 
-    def mark_checkpoint_installed(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Record that the node's state and log now start from a peer's checkpoint; return it.
+    def adopt_received_checkpoint(self, checkpoint: Checkpoint) -> None:
+        """Record that the node's state and log now start from the checkpoint that a peer sent.
 
-        It becomes both the newest and the base checkpoint, and all others are deleted. If the
-        process exits before the rename is durable, the next startup finds it as `received` again.
+        The log may be compacted below it, and all other checkpoints are deleted. If the process
+        exits before this is durable, the next startup finds the checkpoint in ``received`` again.
         """
         assert checkpoint == self.received
         if self._writing is not None:
             self._writing.cancel()
             self._writing = None
-        old = self._kept
+        old = self.checkpoints
         self.received = None
         self.base = msgspec.structs.replace(checkpoint, installed=True)
-        self._kept = [self.base]
+        self.checkpoints = (self.base,)
         self._compactable_index = max(self._compactable_index, checkpoint.index)
         self._background.submit_job(
             "install a checkpoint",
-            partial(self._files.mark_as_log_start, checkpoint.index, RECEIVED_SUFFIX),
+            partial(self._files.mark_log_compactable_below, checkpoint.index, RECEIVED_SUFFIX),
         )
-        name = f"{checkpoint.index:016d}{BASE_SUFFIX}"
-        names = {name for kept in old for name in self._files.file_names(kept.index)}
-        self._remove_files(sorted(names - {name}))
-        self._remove_corrupt_files(keep=name)
-        return self.base
+        base_path = self._files.path(checkpoint.index, BASE_SUFFIX)
+        paths = {path for kept in old for path in self._files.installed_paths(kept)}
+        self._remove_files(sorted(paths - {base_path}))
+        self._remove_corrupt_files(keep=base_path)
 
     def discard_received_checkpoint(self) -> None:
         if self.received is not None:
-            self._remove_files([f"{self.received.index:016d}{RECEIVED_SUFFIX}"])
+            self._remove_files([self._files.path(self.received.index, RECEIVED_SUFFIX)])
             self.received = None
 
     def _on_checkpoint_received(self, checkpoint: Checkpoint) -> None:
@@ -308,25 +345,25 @@ class CheckpointStore:
         self.received = checkpoint
         self._incoming = None
 
-    def scrub_next_checkpoint(self, done: Callable[[tuple[str, ...]], None]) -> None:
+    def scrub_next_checkpoint(self, on_scrubbed: Callable[[tuple[str, ...]], None]) -> None:
         """Verify the next checkpoint on disk, in rotation. Only one call may be in flight.
 
-        `done` receives descriptions of any corruption, or an empty tuple. A corrupt checkpoint is
-        dropped from the store, and its file is deleted once another checkpoint exists.
+        `on_scrubbed` receives descriptions of any corruption, or an empty tuple. A corrupt
+        checkpoint is dropped from the store, and its file is deleted once another one exists.
         """
         assert not self._scrubbing
-        if not self._kept:
-            self._background.call_soon(partial(done, ()))
+        if not self.checkpoints:
+            self.disk.call_soon(partial(on_scrubbed, ()))
             return
-        later = [kept for kept in self._kept if kept.index > self._scrubbed_index]
-        checkpoint = (later or self._kept)[0]
+        later = [kept for kept in self.checkpoints if kept.index > self._scrubbed_index]
+        checkpoint = (later or self.checkpoints)[0]
         self._scrubbed_index = checkpoint.index
         self._scrubbing = True
         StepwiseBackgroundTask(
             self._background,
             "scrub a checkpoint",
             self._verify_on_disk(checkpoint),
-            partial(self._on_checkpoint_verified, checkpoint, done),
+            partial(self._on_checkpoint_verified, checkpoint, on_scrubbed),
         )
 
     def _verify_on_disk(self, checkpoint: Checkpoint) -> Generator[None, None, str]:
@@ -334,7 +371,7 @@ class CheckpointStore:
         try:
             file, path = self._files.open(checkpoint)
             with closing(file):
-                yield from self._files.read_and_verify(file, path, keep=False)
+                yield from self._files.read_and_verify(file, path, keep_contents=False)
         except CorruptDataError as error:
             return str(error)
         except OSError as error:  # treat an unreadable sector as corruption
@@ -342,34 +379,40 @@ class CheckpointStore:
         return ""
 
     def _on_checkpoint_verified(
-        self, checkpoint: Checkpoint, done: Callable[[tuple[str, ...]], None], report: str | None
+        self,
+        checkpoint: Checkpoint,
+        on_scrubbed: Callable[[tuple[str, ...]], None],
+        report: str | None,
     ) -> None:
         self._scrubbing = False
-        if not report or checkpoint not in self._kept:
-            done(())  # intact, or already obsolete
+        if not report or checkpoint not in self.checkpoints:
+            on_scrubbed(())  # intact, or already obsolete
             return
         self._mark_corrupt(checkpoint, report)
-        done((report,))
+        on_scrubbed((report,))
+
+    def _report_corruption(self, report: str) -> None:
+        self._log.error("ignoring a corrupt checkpoint: {place}", place=report)
+        self.corruption_reports += (report,)
 
     def _mark_corrupt(self, checkpoint: Checkpoint, report: str) -> None:
-        self._log.error("ignoring a corrupt checkpoint: {place}", place=report)
-        self._corruption_reports.append(report)
+        self._report_corruption(report)
         if checkpoint == self.received:
             self.discard_received_checkpoint()
             return
-        self._kept = [kept for kept in self._kept if kept != checkpoint]
+        self.checkpoints = tuple(kept for kept in self.checkpoints if kept != checkpoint)
         if self.base == checkpoint:
             self.base = None  # until log compaction reaches another checkpoint
-        self._corrupt_files += self._files.file_names(checkpoint.index)
-        if self._kept:
+        self._corrupt_files += self._files.installed_paths(checkpoint)
+        if self.checkpoints:
             self._remove_corrupt_files()
 
     def _remove_corrupt_files(self, keep: str = "") -> None:
         """Delete corrupt checkpoint files, except `keep`, which is now a new, valid file."""
-        names = [name for name in self._corrupt_files if name != keep]
+        paths = [path for path in self._corrupt_files if path != keep]
         self._corrupt_files = []
-        if names:
-            self._remove_files(names)
+        if paths:
+            self._remove_files(paths)
 
     def close(self) -> None:
         """Close files and suppress further callbacks. The caller then closes the I/O thread."""

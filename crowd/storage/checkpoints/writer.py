@@ -1,4 +1,4 @@
-"""Writes one checkpoint in the background thread. Reactor thread only.
+"""Writing of one checkpoint file: the reactor thread drives it, and an I/O thread executes it.
 
 The file gets its final name only after both its contents and the log entries it covers are durable,
 so a restart never finds a ledger that is ahead of the log.
@@ -6,6 +6,7 @@ so a restart never finds a ledger that is ahead of the log.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -18,41 +19,33 @@ if TYPE_CHECKING:
     from crowd.model.errors import NoSpaceError
     from crowd.storage.checkpoints.background import IoThreadJobRunner
     from crowd.storage.checkpoints.files import CheckpointFiles
-    from crowd.storage.checkpoints.format import Checkpoint, CheckpointEncoder, SnapshotPosition
+    from crowd.storage.checkpoints.format import Checkpoint, CheckpointEncoder
 
 
+@dataclass(eq=False)
 class CheckpointWriter:
-    """A checkpoint being written. `done` is called once, unless the write is cancelled."""
+    """A checkpoint being written. `on_written` is called once, unless the write is cancelled."""
 
-    def __init__(
-        self,
-        files: CheckpointFiles,
-        background: IoThreadJobRunner,
-        position: SnapshotPosition,
-        encoder: CheckpointEncoder,
-        *,
-        durable: Callable[[], bool],
-        done: Callable[[Checkpoint | NoSpaceError], None],
-    ) -> None:
-        self._files, self._background = files, background
-        self._position, self._encoder = position, encoder
-        self._durable, self._done = durable, done
-        self.file_name = f"{position.index:016d}{CHECKPOINT_SUFFIX}"
-        self._temp_path = files.new_temp_path()
+    _files: CheckpointFiles
+    _background: IoThreadJobRunner
+    _encoder: CheckpointEncoder
+    _is_log_durable: Callable[[], bool]
+    _on_written: Callable[[Checkpoint | NoSpaceError], None]
+
+    def __post_init__(self) -> None:
+        self._path = self._files.path(self._encoder.header.last_entry.index, CHECKPOINT_SUFFIX)
+        self._temp_path = self._files.new_temp_path()
         self._written = self._renaming = self._cancelled = False
+        steps = self._files.write_temp_file(self._temp_path, self._encoder)
         self._task = StepwiseBackgroundTask(
-            background,
-            "write a checkpoint",
-            files.write_temp_file(self._temp_path, encoder),
-            self._on_file_written,
+            self._background, "write a checkpoint", steps, self._on_file_written
         )
 
     def finalize_checkpoint_if_log_synced(self) -> None:
-        if not self._written or self._renaming or not self._durable():
+        if not self._written or self._renaming or not self._is_log_durable():
             return
         self._renaming = True
-        path = f"{self._files.directory}/{self.file_name}"
-        job = partial(self._files.rename_durably, self._temp_path, path)
+        job = partial(self._files.rename_durably, self._temp_path, self._path)
         self._background.submit_job("rename a checkpoint", job, self._on_file_renamed)
 
     def cancel(self) -> None:
@@ -61,27 +54,24 @@ class CheckpointWriter:
         if self._renaming:
             return  # `_on_file_renamed` deletes the file
         if self._written:
-            self._remove_file(self._temp_path.rpartition("/")[2])
+            self._remove_file(self._temp_path)
         else:
             self._task.stop()  # `_on_file_written` then deletes the file
 
     def _on_file_written(self, result: NoSpaceError | None) -> None:
         if self._cancelled:
-            self._remove_file(self._temp_path.rpartition("/")[2])
+            self._remove_file(self._temp_path)
         elif result is not None:
-            self._done(result)
+            self._on_written(result)
         else:
             self._written = True
             self.finalize_checkpoint_if_log_synced()
 
     def _on_file_renamed(self, result: NoSpaceError | None) -> None:
         if self._cancelled:
-            self._remove_file(self.file_name)
-        elif result is not None:
-            self._done(result)
+            self._remove_file(self._path)
         else:
-            self._done(self._position.to_checkpoint(self._encoder.size_bytes, self._encoder.digest))
+            self._on_written(result or self._encoder.header.with_digest(self._encoder.digest))
 
-    def _remove_file(self, name: str) -> None:
-        job = partial(self._files.remove, (name,))
-        self._background.submit_job("remove a checkpoint", job)
+    def _remove_file(self, path: str) -> None:
+        self._background.submit_job("remove a checkpoint", partial(self._files.remove, [path]))

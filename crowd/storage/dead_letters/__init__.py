@@ -1,6 +1,7 @@
-"""Local storage of the payloads of dead letters, and of parked and replaying messages.
+"""Local storage of dead letters: messages that were copied out of the log, undelivered.
 
-The replicated state (ledger) holds only their metadata and hash; this package holds the bytes.
+That includes those still being retried (parked) or redelivered (replaying). The replicated state
+(ledger) holds only their metadata and hash; this package holds the bytes, called the payload.
 Rationale: docs/internals/decisions/0011-dead-letter-storage.md.
 """
 

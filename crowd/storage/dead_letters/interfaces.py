@@ -1,33 +1,18 @@
-"""Interfaces that dead-letter storage depends on: the replicated state and the payload table."""
+"""Interface to the durable table of dead-letter payloads."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from crowd.model.errors import NoSpaceError
 
-
-class PayloadDigest(Protocol):
-    """The expected hash and size of a dead letter's payload, from the replicated state."""
-
-    @property
-    def sha256(self) -> bytes:
-        """The payload's SHA-256 (32 bytes)."""
-
-    @property
-    def size(self) -> int:
-        """The payload's size in bytes."""
-
-
-class DeadLetterMetadataSource(Protocol):
-    """The replicated dead-letter metadata, as read by payload storage. Reactor thread only."""
-
-    @property
-    def dead_letters(self) -> Mapping[int, PayloadDigest]:
-        """All dead letters by number. Numbers are never reused."""
+DeadLetterNumber = int
+"""The id that the replicated state assigns to a dead letter. Ids ascend and are never reused."""
+NumberedPayload = tuple[DeadLetterNumber, bytes]
+NumberedHash = tuple[DeadLetterNumber, bytes]
 
 
 class StoredPayload(NamedTuple):
@@ -46,17 +31,17 @@ class DeadLetterBackend(Protocol):
     """
 
     def write(
-        self, added: Sequence[tuple[int, bytes]], removed: Sequence[int]
+        self, added: Sequence[NumberedPayload], removed: Sequence[DeadLetterNumber]
     ) -> NoSpaceError | None:
         """Insert or replace some payloads and delete others, in one durable transaction.
 
         Deleting an absent payload is allowed. If the disk is full, nothing changes.
         """
 
-    def read(self, number: int) -> StoredPayload | None:
+    def read(self, number: DeadLetterNumber) -> StoredPayload | None:
         """Return a dead letter's unverified payload, or None if it is not stored."""
 
-    def list_hashes(self, after: int, limit: int) -> list[tuple[int, bytes]]:
+    def list_hashes(self, after: DeadLetterNumber, limit: int) -> list[NumberedHash]:
         """Return (number, SHA-256) of up to `limit` payloads above `after`, in ascending order."""
 
     def quarantine_and_recreate(self) -> None:

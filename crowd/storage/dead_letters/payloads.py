@@ -1,70 +1,111 @@
-"""The Raft engine's interface to dead-letter payloads. Reactor thread only."""
+"""Access to dead-letter payloads: from the local store or, if missing, from a peer.
+
+A number and a hash identify a payload, so any peer can supply it. A peer without the payload sends
+an empty response. If no peer has it because a later entry removed the dead letter, this node stops
+trying once it applies that entry. Reactor thread only.
+"""
 
 from __future__ import annotations
 
+from collections import deque
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.storage.dead_letters.fetching import DeadLetterFetcher
+from twisted.logger import Logger
+
+from crowd.model.errors import PeerRejectedError
+from crowd.peers.wire import DeadLetterFetched, FetchDeadLetter
 from crowd.storage.dead_letters.reconcile import DeadLetterReconciler
 from crowd.storage.dead_letters.store import CACHE_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from crowd.ledger import Ledger
     from crowd.model.clock import Clock
     from crowd.peers.wire import PeerMessage
-    from crowd.storage.dead_letters.interfaces import DeadLetterMetadataSource
+    from crowd.storage.dead_letters.interfaces import (
+        DeadLetterNumber,
+        NumberedPayload,
+    )
     from crowd.storage.dead_letters.store import DeadLetterStore
 
+REQUESTS_IN_FLIGHT_MAX: Final = 64
+"""Maximum concurrent payload requests to peers. Pipelining saves a round trip for each."""
+REQUESTED_BYTES_MAX: Final = 4 << 20
+"""No new request is sent once this many bytes are in flight: a peer connection's capacity."""
+REQUEST_TIMEOUT_S: Final = 3.0
+"""Timeout of a payload request: a second for the largest at 20 MiB/s, plus the peer's delay."""
+RETRY_DELAY_S: Final = 1.0
+"""Delay before requesting a payload again that no peer had."""
+SERVED_BYTES_MAX: Final = 32 << 20
+"""Maximum bytes being read for peers. Further requests are dropped, and the peer retries."""
 
+
+class _FetchRequest(NamedTuple):
+    peer: str
+    sent_s: float
+    size: int
+    tried: set[str]
+
+
+@dataclass(eq=False)
 class DeadLetterPayloads:
-    """Coordinator that stores, loads and fetches this node's dead-letter payloads.
+    """This node's copies of the dead letters' bytes, kept in step with the replicated state.
 
-    `on_changed` is called when a write or read completes.
+    It reads them from the local disk, fetches missing ones from the connected `peers()`, and serves
+    those peers' requests. `on_changed` is called when a write or read completes.
     """
 
-    def __init__(
-        self,
-        clock: Clock,
-        store: DeadLetterStore,
-        ledger: DeadLetterMetadataSource,
-        send: Callable[[str, PeerMessage], bool],
-        peers: Callable[[], Sequence[str]],
-        on_changed: Callable[[], object],
-    ) -> None:
-        self._store = store
-        self._ledger = ledger
-        self._on_changed = on_changed
-        self._fetcher = DeadLetterFetcher(clock, store, ledger, send, peers)
-        self._reconciler = DeadLetterReconciler(store, ledger, self._fetcher.mark_missing)
-        self._reading: dict[int, int] = {}
-        store.on_durable = self._on_payloads_durable
-        store.on_table_recreated = self.start_payload_consistency_check
-        self.on_fetch_request = self._fetcher.on_fetch_request
-        self.on_fetch_response = self._fetcher.on_fetch_response
-        self.on_peer_disconnected = self._fetcher.on_peer_disconnected
-        self.is_durable_through = store.is_durable_through
+    _clock: Clock
+    _store: DeadLetterStore
+    _ledger: Ledger
+    _send: Callable[[str, PeerMessage], bool]
+    _peers: Callable[[], Sequence[str]]
+    _on_changed: Callable[[], object]
+
+    _log = Logger()
+
+    def __post_init__(self) -> None:
+        self._reconciler = DeadLetterReconciler(self._store, self._ledger, self._mark_missing)
+        self._reading: dict[int, int] = {}  # the size of each payload being read from disk
+        self._missing: set[int] = set()
+        self._due: deque[tuple[int, set[str]]] = deque()  # with the peers already tried
+        self._requests: dict[int, _FetchRequest] = {}
+        self._backing_off: deque[tuple[float, int]] = deque()
+        self._prioritized: set[int] = set()
+        self._peer_rotation = self._served_bytes = self.fetched_from_peers_count = 0
+        self._store.on_durable = self._on_payloads_durable
+        self._store.on_table_recreated = self.start_payload_consistency_check
+        self.is_durable_through = self._store.is_durable_through
 
     def start_payload_consistency_check(self) -> None:
-        """Start checking stored payloads against the replicated state, at startup or restore."""
-        self._fetcher.reset()
+        """Start looking for payloads that are missing on disk, or belong to no dead letter."""
+        for pending in (
+            self._missing,
+            self._due,
+            self._requests,
+            self._backing_off,
+            self._prioritized,
+        ):
+            pending.clear()
         self._reconciler.restart()
 
     def apply_changes(
-        self, index: int, added: Sequence[tuple[int, bytes]], removed: Sequence[int]
+        self, log_index: int, added: Sequence[NumberedPayload], removed: Sequence[DeadLetterNumber]
     ) -> None:
-        """Store the dead letters that the log entry at `index` added, and delete those it removed."""
-        self._store.queue_payload_writes_and_deletes(added, removed, index=index)
-        self._fetcher.stop_fetching(removed)
+        """Store the dead letters that a log entry added, and delete those that it removed."""
+        self._store.queue_payload_writes_and_deletes(added, removed, log_index=log_index)
+        self._stop_fetching(removed)
 
     def run_periodic_tasks(self) -> None:
         """Retry due payload fetches and writes that hit a full disk; verify a few checksums."""
         self._store.retry_after_disk_full()
-        self._fetcher.send_due_requests()
+        self._send_due_requests()
         self._reconciler.verify_next_stored_payloads()
 
-    def get_or_load_payload(self, number: int) -> bytes | None:
+    def get_or_load_payload(self, number: DeadLetterNumber) -> bytes | None:
         """Return a dead letter's verified payload if it is in memory, otherwise start loading it.
 
         After None, call again once `on_changed` fires. An unknown number also returns None.
@@ -75,13 +116,11 @@ class DeadLetterPayloads:
         message = self._store.cached_payload(number)
         if message is not None:
             return message
-        if self._fetcher.is_missing(number):
-            self._fetcher.prioritize(number)
+        if number in self._missing:
+            self._fetch_first(number)
         elif number not in self._reading and self._fits_in_read_cache(record.size):
-            is_started = self._store.read(
-                number, record.sha256, partial(self._on_payload_read, number)
-            )
-            if is_started:
+            on_read = partial(self._on_payload_read, number)
+            if self._store.try_start_read(number, record.sha256, on_read):
                 self._reading[number] = record.size
         return None
 
@@ -90,52 +129,195 @@ class DeadLetterPayloads:
         reading_bytes = sum(self._reading.values())
         return not reading_bytes or reading_bytes + size_bytes <= CACHE_BYTES_MAX
 
-    def _on_payload_read(self, number: int, payload: bytes | None) -> None:
+    def _on_payload_read(self, number: DeadLetterNumber, payload: bytes | None) -> None:
         self._reading.pop(number, None)
         if (
             payload is None
             and number in self._ledger.dead_letters
             and not self._store.is_write_pending(number)
         ):
-            self._fetcher.mark_missing([number])
-            self._fetcher.prioritize(number)
+            self._mark_missing([number])
+            self._fetch_first(number)
         self._on_changed()
 
-    def _on_payloads_durable(self, numbers: Iterable[int]) -> None:
-        self._fetcher.stop_fetching(numbers)
-        self._fetcher.send_due_requests()
+    def _on_payloads_durable(self, numbers: Iterable[DeadLetterNumber]) -> None:
+        self._stop_fetching(numbers)
+        self._send_due_requests()
         self._on_changed()
 
     @property
     def has_all_payloads(self) -> bool:
         """Whether this node has every dead letter's payload, in the store or still in the log."""
-        return self._reconciler.is_done and not self._fetcher.missing_count
+        return self._reconciler.is_done and not self._missing
 
     @property
     def missing_count(self) -> int:
         """The number of dead-letter payloads found missing on this node so far."""
-        return self._fetcher.missing_count
-
-    @property
-    def fetched_count(self) -> int:
-        """The number of payloads fetched from peers since startup."""
-        return self._fetcher.fetched_count
+        return len(self._missing)
 
     @property
     def pending_bytes(self) -> int:
         return self._store.pending_bytes
 
     @property
-    def is_buffer_full(self) -> bool:
+    def is_write_buffer_full(self) -> bool:
         """Whether applying log entries must pause until buffered payloads are written."""
-        return self._store.is_buffer_full
+        return self._store.is_write_buffer_full
 
     @property
     def is_blocked_by_disk(self) -> bool:
-        """Whether applying log entries is paused because the disk is full or stalled."""
-        return self._store.is_buffer_full and (self._store.full or self._store.disk.is_stalled)
+        """Whether no log entry can be applied, as a full or stalled disk holds up payloads."""
+        return self._store.is_write_buffer_full and (
+            self._store.full or self._store.disk.is_stalled
+        )
 
     @property
-    def disk_block_reason(self) -> str:
+    def disk_problem(self) -> str:
         """Why payload writes are blocked (disk full or stalled), if `is_blocked_by_disk`."""
         return "no space" if self._store.full else self._store.disk.stall_description
+
+    # --- Fetching from peers ------------------------------------------------------------------
+
+    def _mark_missing(self, numbers: Iterable[DeadLetterNumber]) -> None:
+        new = [number for number in numbers if number not in self._missing]
+        self._missing.update(new)
+        self._due.extend((number, set()) for number in new)
+        self._send_due_requests()
+
+    def _fetch_first(self, number: DeadLetterNumber) -> None:
+        """Move a missing payload to the front of the queue because a reader is waiting for it."""
+        if number in self._missing and number not in self._prioritized:
+            self._prioritized.add(number)
+            self._due.appendleft((number, set()))
+            self._send_due_requests()
+
+    def _stop_fetching(self, numbers: Iterable[DeadLetterNumber]) -> None:
+        """Stop fetching the payloads of these dead letters, which are now stored or deleted."""
+        for number in numbers:
+            self._missing.discard(number)
+            self._prioritized.discard(number)
+            self._requests.pop(number, None)
+
+    def _send_due_requests(self) -> None:
+        """Expire timed-out payload requests and send due ones, within the limits."""
+        now_s = self._clock.seconds()
+        for number, request in list(self._requests.items()):
+            if now_s - request.sent_s >= REQUEST_TIMEOUT_S:
+                self._try_another_peer(number)
+        while self._backing_off and self._backing_off[0][0] <= now_s:
+            self._due.append((self._backing_off.popleft()[1], set()))
+        peers = self._peers()
+        while self._due and peers and self._can_send_request():
+            number, tried = self._due.popleft()
+            if number in self._requests or not self._is_payload_still_needed(number):
+                continue
+            if not self._try_request_payload(number, tried, peers, now_s):
+                return
+
+    def _can_send_request(self) -> bool:
+        return (
+            len(self._requests) < REQUESTS_IN_FLIGHT_MAX
+            and sum(request.size for request in self._requests.values()) < REQUESTED_BYTES_MAX
+            and not self._store.is_write_buffer_full
+            and not self._store.disk.is_stalled
+        )
+
+    def _is_payload_still_needed(self, number: DeadLetterNumber) -> bool:
+        return (
+            number in self._missing
+            and number in self._ledger.dead_letters
+            and not self._store.is_write_pending(number)
+        )
+
+    def _try_request_payload(
+        self, number: DeadLetterNumber, tried_peers: set[str], peers: Sequence[str], now_s: float
+    ) -> bool:
+        """Request a payload from a peer not yet tried. Return False if the send failed."""
+        untried = [peer for peer in peers if peer not in tried_peers]
+        if not untried:
+            self._backing_off.append((now_s + RETRY_DELAY_S, number))
+            return True
+        self._peer_rotation += 1
+        peer = untried[self._peer_rotation % len(untried)]
+        record = self._ledger.dead_letters[number]
+        if not self._send(peer, FetchDeadLetter(number=number, sha256=record.sha256)):
+            self._due.appendleft((number, tried_peers))
+            return False
+        self._requests[number] = _FetchRequest(peer, now_s, record.size, tried_peers)
+        return True
+
+    def _try_another_peer(self, number: DeadLetterNumber) -> None:
+        """Requeue a request for another peer after an empty, invalid or missing response."""
+        request = self._requests.pop(number, None)
+        if request is not None:
+            self._due.appendleft((number, request.tried | {request.peer}))
+
+    def on_peer_disconnected(self, peer: str) -> None:
+        """Redirect a disconnected peer's outstanding requests to other peers."""
+        for number in [n for n, request in self._requests.items() if request.peer == peer]:
+            self._try_another_peer(number)
+        self._send_due_requests()
+
+    def on_fetch_response(self, peer: str, message: DeadLetterFetched) -> None:
+        """Verify and store a requested payload. Raises PeerRejectedError if its size is wrong."""
+        number = message.number
+        request = self._requests.get(number)
+        if request is None or request.peer != peer:
+            return
+        if not message.message:
+            self._try_another_peer(number)
+            self._send_due_requests()
+            return
+        record = self._ledger.dead_letters.get(number)
+        if record is None:
+            self._requests.pop(number, None)
+            return
+        if len(message.message) != record.size:
+            raise PeerRejectedError(
+                f"the peer sent {len(message.message):,} bytes for dead letter {number}; expected {record.size:,}"
+            )
+
+        done = partial(self._on_payload_hash_checked, peer, number, message.message)
+        self._store.compare_hash(message.message, record.sha256, done)
+
+    def _on_payload_hash_checked(
+        self,
+        peer: str,
+        number: DeadLetterNumber,
+        payload: bytes,
+        matches: bool,  # noqa: FBT001
+    ) -> None:
+        if number in self._requests and not matches:
+            self._log.error(
+                "{peer} sent a corrupt copy of dead letter {number}; trying another peer",
+                peer=peer,
+                number=number,
+            )
+            self._try_another_peer(number)
+        elif self._requests.pop(number, None) and self._is_payload_still_needed(number):
+            self.fetched_from_peers_count += 1
+            self._store.queue_payload_writes_and_deletes([(number, payload)], ())
+        self._send_due_requests()
+
+    def on_fetch_request(self, peer: str, message: FetchDeadLetter) -> None:
+        """Respond to a peer's request with the payload, or with empty bytes if it is missing."""
+        number = message.number
+        record = self._ledger.dead_letters.get(number)
+        if record is None or record.sha256 != message.sha256 or number in self._missing:
+            self._send(peer, DeadLetterFetched(number=number, message=b""))
+            return
+        cached = self._store.cached_payload(number)
+        if cached is not None:
+            self._send(peer, DeadLetterFetched(number=number, message=cached))
+            return
+        if self._served_bytes and self._served_bytes + record.size > SERVED_BYTES_MAX:
+            return
+
+        def read(payload: bytes | None) -> None:
+            self._served_bytes -= record.size
+            self._send(peer, DeadLetterFetched(number=number, message=payload or b""))
+            if payload is None and number in self._ledger.dead_letters:
+                self._mark_missing([number])
+
+        if self._store.try_start_read(number, record.sha256, read):
+            self._served_bytes += record.size

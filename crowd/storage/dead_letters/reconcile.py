@@ -8,13 +8,18 @@ applying log entries keeps the two in sync. Scrubbing continuously hashes the pa
 from __future__ import annotations
 
 from bisect import bisect_right
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from crowd.storage.dead_letters.interfaces import DeadLetterMetadataSource
+    from crowd.ledger import Ledger
+    from crowd.storage.dead_letters.interfaces import (
+        DeadLetterNumber,
+        NumberedHash,
+    )
     from crowd.storage.dead_letters.store import DeadLetterStore
 
 STORED_PER_STEP: Final = 128
@@ -23,57 +28,58 @@ EXPECTED_PER_STEP: Final = 1024
 """Maximum ledger records compared per iteration when few are stored: about a millisecond."""
 
 
+@dataclass(eq=False)
 class DeadLetterReconciler:
     """Background check of stored dead-letter payloads against the replicated state.
 
     It deletes orphaned payloads, and reports missing or corrupt ones to `on_missing`.
     """
 
-    def __init__(
-        self,
-        store: DeadLetterStore,
-        ledger: DeadLetterMetadataSource,
-        on_missing: Callable[[Iterable[int]], object],
-    ) -> None:
-        self._store = store
-        self._ledger = ledger
-        self._on_missing = on_missing
-        self._run = 0
+    _store: DeadLetterStore
+    _ledger: Ledger
+    _on_missing: Callable[[Iterable[DeadLetterNumber]], object]
+
+    def __post_init__(self) -> None:
+        self._generation = self._cursor = self._last_scrubbed = 0
         self._numbers: list[int] = []
-        self._cursor = 0
         self.is_done = self._is_scrubbing = False
-        self._last_scrubbed = 0
 
     def restart(self) -> None:
         """Restart the comparison of stored payloads with the replicated dead-letter list."""
-        self._run += 1
+        self._generation += 1
         # Sorting a million numbers takes 10 ms, negligible next to restoring the ledger.
         self._numbers = sorted(self._ledger.dead_letters)
         self._cursor = 0
         self.is_done = not self._numbers
-        self._request_next_page_of_hashes(0)
+        self._list_stored_payload_hashes(0)
 
-    def _request_next_page_of_hashes(self, after: int) -> None:
+    def _list_stored_payload_hashes(self, after: DeadLetterNumber) -> None:
         self._store.list_hashes(
-            after, STORED_PER_STEP, partial(self._compare_stored_hashes_with_ledger, self._run)
+            after,
+            STORED_PER_STEP,
+            partial(self._compare_stored_hashes_with_ledger, self._generation),
         )
 
-    def _compare_stored_hashes_with_ledger(self, run: int, page: list[tuple[int, bytes]]) -> None:
-        """Find missing and orphaned payloads in one page of (dead-letter number, stored hash)."""
-        if run != self._run:
+    def _compare_stored_hashes_with_ledger(
+        self, restart_generation: int, stored_hashes: list[NumberedHash]
+    ) -> None:
+        """Find missing and orphaned payloads in one page of hashes, unless restarted since."""
+        if restart_generation != self._generation:
             return
-        upto = page[-1][0] if len(page) == STORED_PER_STEP else None
+        upto = stored_hashes[-1][0] if len(stored_hashes) == STORED_PER_STEP else None
         end = len(self._numbers) if upto is None else bisect_right(self._numbers, upto)
         if end - self._cursor > EXPECTED_PER_STEP:
             end = self._cursor + EXPECTED_PER_STEP
             upto = self._numbers[end - 1]
         expected, self._cursor = self._numbers[self._cursor : end], end
-        stored = dict(page if upto is None else [item for item in page if item[0] <= upto])
+        stored = dict(
+            stored_hashes if upto is None else [item for item in stored_hashes if item[0] <= upto]
+        )
         self._delete_orphans_and_report_missing(expected, stored)
         if upto is None:
             self._numbers, self.is_done = [], True
         else:
-            self._request_next_page_of_hashes(upto)
+            self._list_stored_payload_hashes(upto)
 
     def _delete_orphans_and_report_missing(
         self, expected: list[int], stored: dict[int, bytes]
@@ -99,7 +105,9 @@ class DeadLetterReconciler:
             self._is_scrubbing = True
             self._store.verify_next_payload_hashes(self._last_scrubbed, self._on_payloads_verified)
 
-    def _on_payloads_verified(self, last: int, corrupt: list[int]) -> None:
+    def _on_payloads_verified(
+        self, last: DeadLetterNumber, corrupt: list[DeadLetterNumber]
+    ) -> None:
         self._is_scrubbing, self._last_scrubbed = False, last
         letters, store = self._ledger.dead_letters, self._store
         if found := [n for n in corrupt if n in letters and not store.is_write_pending(n)]:

@@ -30,6 +30,12 @@ from crowd.storage.dead_letters.interfaces import StoredPayload
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from crowd.storage.dead_letters.interfaces import (
+        DeadLetterNumber,
+        NumberedHash,
+        NumberedPayload,
+    )
+
 FILE_NAME: Final = "letters.sqlite"
 QUARANTINE_SUFFIX: Final = ".damaged"
 """Suffix of a quarantined corrupt file. It replaces any earlier one."""
@@ -86,7 +92,7 @@ class SqliteDeadLetterBackend:
     _log = Logger()
 
     def __init__(self, directory: str) -> None:
-        self.path = f"{directory}/{FILE_NAME}"
+        self._directory, self.path = directory, f"{directory}/{FILE_NAME}"
         try:
             self._db = self._open()
         except CorruptDataError as error:
@@ -130,7 +136,7 @@ class SqliteDeadLetterBackend:
             raise DataDirectoryError(f"{self.path}: found format {version}; expected {FORMAT}")
 
     def write(
-        self, added: Sequence[tuple[int, bytes]], removed: Sequence[int]
+        self, added: Sequence[NumberedPayload], removed: Sequence[DeadLetterNumber]
     ) -> NoSpaceError | None:
         rows = [(number, hashlib.sha256(message).digest(), message) for number, message in added]
         try:
@@ -143,7 +149,7 @@ class SqliteDeadLetterBackend:
             return error
         return None
 
-    def read(self, number: int) -> StoredPayload | None:
+    def read(self, number: DeadLetterNumber) -> StoredPayload | None:
         """Return a dead letter's unverified payload, or None if it is absent or unreadable."""
         with self._translate_errors("read"):
             try:
@@ -161,7 +167,7 @@ class SqliteDeadLetterBackend:
             return None  # an unexpected column type means a corrupt row header
         return StoredPayload(*found)
 
-    def list_hashes(self, after: int, limit: int) -> list[tuple[int, bytes]]:
+    def list_hashes(self, after: DeadLetterNumber, limit: int) -> list[NumberedHash]:
         with self._translate_errors("read"):
             return self._db.execute(
                 "SELECT number, sha256 FROM letters WHERE number > ? ORDER BY number LIMIT ?",
@@ -192,7 +198,7 @@ class SqliteDeadLetterBackend:
             self._db.close()
 
     def _sync_directory(self) -> None:
-        descriptor = os.open(str(Path(self.path).parent), os.O_RDONLY | os.O_DIRECTORY)
+        descriptor = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(descriptor)
         except OSError as error:

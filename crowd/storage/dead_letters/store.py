@@ -22,7 +22,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from crowd.model.errors import FatalError
-    from crowd.storage.dead_letters.interfaces import DeadLetterBackend
+    from crowd.storage.dead_letters.interfaces import (
+        DeadLetterBackend,
+        DeadLetterNumber,
+        NumberedHash,
+        NumberedPayload,
+    )
     from crowd.storage.journal.interfaces import IoExecutor
 
 PENDING_BYTES_MAX: Final = 32 << 20
@@ -45,7 +50,7 @@ class DeadLetterStore:
 
     It owns `backend` and uses it only in `writer`'s thread.
 
-    `is_buffer_full` signals backpressure; the buffer can exceed its limit by one log entry's
+    `is_write_buffer_full` signals backpressure; the buffer can exceed its limit by one log entry's
     payloads. ``on_fatal`` is called once if the process must exit (invariant I8). ``on_durable``
     receives the numbers of payloads that became durable. ``on_table_recreated`` is called after a
     corrupt table was replaced with an empty one, which must then be reconciled with the ledger.
@@ -62,7 +67,7 @@ class DeadLetterStore:
     ) -> None:
         self._pending_bytes_max = pending_bytes_max
         self._backend = backend
-        self._background = IoThreadJobRunner(writer, self._on_fatal_error, work="dead-letter I/O")
+        self._background = IoThreadJobRunner(writer, "dead-letter I/O", self._on_fatal_error)
         self.disk = self._background.disk
         self._buffered: _Batch = {}
         self._writing: _Batch = {}
@@ -71,67 +76,67 @@ class DeadLetterStore:
         self._writing_index: int | None = None
         self._scheduled = self._busy = False
         self._corruption: CorruptDataError | None = None  # found during a write
-        self._reading = 0
         self._cache: OrderedDict[int, bytes] = OrderedDict()
-        self._cached_bytes = 0
-        self.pending_bytes = 0
+        self._reading = self._cached_bytes = self.pending_bytes = 0
         self.full = False
         self.on_fatal: Callable[[FatalError], object] = lambda _: None
         self.on_durable: Callable[[Iterable[int]], object] = lambda _: None
         self.on_table_recreated: Callable[[], object] = lambda: None
 
     @property
-    def is_buffer_full(self) -> bool:
+    def is_write_buffer_full(self) -> bool:
         return self.pending_bytes >= self._pending_bytes_max
 
     def queue_payload_writes_and_deletes(
         self,
-        added: Sequence[tuple[int, bytes]],
-        removed: Sequence[int],
+        added: Sequence[NumberedPayload],
+        removed: Sequence[DeadLetterNumber],
         *,
-        index: int | None = None,
+        log_index: int | None = None,
     ) -> None:
         """Queue payloads to be stored and deleted.
 
-        `index` is the log entry that caused the change, and must increase between calls. It is
+        `log_index` is the entry that caused the change, and must increase between calls. It is
         omitted for changes from a peer or from reconciliation, which no checkpoint waits for.
         """
-        if added and index is not None and self._buffered_index is None:
-            self._buffered_index = index
-        for number, message in added:
-            self._buffer_payload_write_or_delete(number, message)
+        if added and log_index is not None and self._buffered_index is None:
+            self._buffered_index = log_index
+        for number, payload in added:
+            self._buffer_payload_write_or_delete(number, payload)
         for number in removed:
             self._buffer_payload_write_or_delete(number, None)
-            self._evict_from_cache(number)
+            self._cached_bytes -= _payload_size(self._cache.pop(number, None))
         self._schedule_write()
 
-    def is_write_pending(self, number: int) -> bool:
+    def is_write_pending(self, number: DeadLetterNumber) -> bool:
         """Return whether a dead letter's payload is buffered but not yet durable."""
         return self._payload_awaiting_write(number) is not None
 
-    def is_durable_through(self, index: int) -> bool:
-        """Return whether the dead letters of all log entries up to `index` are durable."""
+    def is_durable_through(self, log_index: int) -> bool:
+        """Return whether the dead letters of all log entries up to `log_index` are durable."""
         firsts = (self._buffered_index, self._writing_index)
-        return all(first is None or first > index for first in firsts)
+        return all(first is None or first > log_index for first in firsts)
 
     def retry_after_disk_full(self) -> None:
         if self.full:
             self._schedule_write()
 
-    def _payload_awaiting_write(self, number: int) -> bytes | None:
+    def _payload_awaiting_write(self, number: DeadLetterNumber) -> bytes | None:
         if number in self._buffered:
             return self._buffered[number]
         return self._writing.get(number)
 
-    def _buffer_payload_write_or_delete(self, number: int, message: bytes | None) -> None:
-        self.pending_bytes += _payload_size(message) - _payload_size(self._buffered.get(number))
-        self._buffered[number] = message
+    def _buffer_payload_write_or_delete(
+        self, number: DeadLetterNumber, payload: bytes | None
+    ) -> None:
+        self.pending_bytes += _payload_size(payload) - _payload_size(self._buffered.get(number))
+        self._buffered[number] = payload
 
     def _schedule_write(self) -> None:
         """Schedule a write after this reactor iteration, which may add more changes."""
         if self._buffered and not self._scheduled and not self._busy:
             self._scheduled = True
-            self._background.call_soon(self._start_write)
+            self.disk.call_soon(self._start_write)
 
     def _start_write(self) -> None:
         self._scheduled = False
@@ -140,8 +145,8 @@ class DeadLetterStore:
         self._busy = True
         self._writing, self._buffered = self._buffered, {}
         self._writing_index, self._buffered_index = self._buffered_index, None
-        added = [(n, message) for n, message in self._writing.items() if message is not None]
-        removed = [n for n, message in self._writing.items() if message is None]
+        added = [(n, payload) for n, payload in self._writing.items() if payload is not None]
+        removed = [n for n, payload in self._writing.items() if payload is None]
         self._submit_io_job(
             "store dead letters",
             partial(self._backend.write, added, removed),
@@ -168,7 +173,7 @@ class DeadLetterStore:
     def _mark_write_durable(self) -> None:
         written, self._writing, self._writing_index = self._writing, {}, None
         self.pending_bytes -= sum(map(_payload_size, written.values()))
-        self.on_durable([number for number, message in written.items() if message is not None])
+        self.on_durable([number for number, payload in written.items() if payload is not None])
         self._schedule_write()
 
     def _requeue_failed_write(self) -> None:
@@ -176,9 +181,9 @@ class DeadLetterStore:
         buffered, self._buffered, self._writing = self._buffered, self._writing, {}
         first, self._writing_index = self._writing_index, None
         self._buffered_index = first if first is not None else self._buffered_index
-        for number, message in buffered.items():
+        for number, payload in buffered.items():
             self.pending_bytes -= _payload_size(self._buffered.get(number))
-            self._buffered[number] = message
+            self._buffered[number] = payload
 
     def _submit_io_job(
         self, operation: str, job: Callable[[], T], done: Callable[[T | CorruptDataError], None]
@@ -216,19 +221,21 @@ class DeadLetterStore:
         self.on_table_recreated()
         self._schedule_write()
 
-    def cached_payload(self, number: int) -> bytes | None:
+    def cached_payload(self, number: DeadLetterNumber) -> bytes | None:
         """Return a dead letter's payload from the write buffer or the read cache, or None."""
-        message = self._payload_awaiting_write(number)
-        if message is None and number in self._cache:
+        payload = self._payload_awaiting_write(number)
+        if payload is None and number in self._cache:
             # A consumed payload is unlikely to be needed again soon, so evict it first.
             self._cache.move_to_end(number, last=False)
-            message = self._cache[number]
-        return message
+            payload = self._cache[number]
+        return payload
 
-    def read(self, number: int, sha256: bytes, done: Callable[[bytes | None], object]) -> bool:
-        """Read a payload and pass it to `done`, or pass None if it is missing or corrupt.
+    def try_start_read(
+        self, number: DeadLetterNumber, sha256: bytes, on_read: Callable[[bytes | None], object]
+    ) -> bool:
+        """Read a payload from disk and pass it to `on_read`, or None if it is missing or corrupt.
 
-        Returns False, and never calls `done`, if `READS_MAX` reads are already in flight.
+        Returns False, and never calls `on_read`, if `READS_MAX` reads are already in flight.
         """
         if self._reading >= READS_MAX:
             return False
@@ -236,14 +243,14 @@ class DeadLetterStore:
         self._submit_io_job(
             "read a dead letter",
             partial(_read_verified, self._backend, number, sha256),
-            partial(self._on_payload_read, number, done),
+            partial(self._on_payload_read, number, on_read),
         )
         return True
 
     def _on_payload_read(
         self,
-        number: int,
-        done: Callable[[bytes | None], object],
+        number: DeadLetterNumber,
+        on_read: Callable[[bytes | None], object],
         result: bytes | CorruptDataError | None,
     ) -> None:
         self._reading -= 1
@@ -256,58 +263,64 @@ class DeadLetterStore:
             while self._cached_bytes > CACHE_BYTES_MAX and len(self._cache) > 1:
                 _, oldest = self._cache.popitem(last=False)
                 self._cached_bytes -= len(oldest)
-        done(result)
-
-    def _evict_from_cache(self, number: int) -> None:
-        message = self._cache.pop(number, None)
-        self._cached_bytes -= _payload_size(message)
+        on_read(result)
 
     def list_hashes(
-        self, after: int, limit: int, done: Callable[[list[tuple[int, bytes]]], object]
+        self, after: DeadLetterNumber, limit: int, on_listed: Callable[[list[NumberedHash]], object]
     ) -> None:
-        """Pass (number, SHA-256) of up to `limit` stored payloads above `after` to `done`."""
+        """List (number, SHA-256) of up to `limit` stored payloads with numbers above `after`."""
 
-        def listed(result: list[tuple[int, bytes]] | CorruptDataError) -> None:
+        def listed(result: list[NumberedHash] | CorruptDataError) -> None:
             if isinstance(result, CorruptDataError):
                 self._on_corruption(result)  # `on_table_recreated` restarts the listing
             else:
-                done(result)
+                on_listed(result)
 
         self._submit_io_job(
             "list dead letters", partial(self._backend.list_hashes, after, limit), listed
         )
 
     def verify_next_payload_hashes(
-        self, after: int, done: Callable[[int, list[int]], object]
+        self,
+        after: DeadLetterNumber,
+        report_last_and_corrupt: Callable[[DeadLetterNumber, list[DeadLetterNumber]], object],
     ) -> None:
         """Verify a few payloads numbered above `after` against their stored hashes.
 
-        `done` receives the last number checked (0 if there was none) and the corrupt ones.
+        Reports the last number checked (0 if there was none) and the numbers of the corrupt ones.
         """
 
-        def verified(result: tuple[int, list[int]] | CorruptDataError) -> None:
+        def verify() -> tuple[int, list[int]]:
+            corrupt: list[int] = []
+            last = size_bytes = 0
+            for last, sha256 in self._backend.list_hashes(after, SCRUB_PAYLOADS_MAX):
+                payload = _read_verified(self._backend, last, sha256)
+                if payload is None:
+                    corrupt.append(last)
+                size_bytes += _payload_size(payload)
+                if size_bytes >= SCRUB_BYTES_MAX:
+                    break
+            return last, corrupt
+
+        def report(result: tuple[int, list[int]] | CorruptDataError) -> None:
             if isinstance(result, CorruptDataError):
                 self._on_corruption(result)
-                done(0, [])
-            else:
-                done(*result)
+                result = 0, []
+            report_last_and_corrupt(*result)
 
-        self._submit_io_job(
-            "verify dead letters",
-            partial(_find_corrupt_payloads_in_next_page, self._backend, after),
-            verified,
-        )
+        self._submit_io_job("verify dead letters", verify, report)
 
-    def check_hash(self, message: bytes, sha256: bytes, done: Callable[[bool], None]) -> None:
-        """Pass to `done` whether `message` has this hash. Takes up to 10 ms in the I/O thread."""
+    def compare_hash(
+        self, payload: bytes, sha256: bytes, report_match: Callable[[bool], None]
+    ) -> None:
+        """Report whether `payload` has this hash. Takes up to 10 ms in the I/O thread."""
         self._background.submit_job(
-            "verify a dead letter", lambda: hashlib.sha256(message).digest() == sha256, done
+            "verify a dead letter", lambda: hashlib.sha256(payload).digest() == sha256, report_match
         )
 
     def close(self) -> None:
         """Stop new jobs and callbacks. Submitted jobs still run; close the I/O thread afterwards."""
-        if not self._background.closed:
-            self._background.submit_job("close the dead-letter database", self._backend.close)
+        self._background.submit_job("close the dead-letter database", self._backend.close)
         self._background.closed = True
 
     def _on_fatal_error(self, error: FatalError) -> None:
@@ -315,29 +328,15 @@ class DeadLetterStore:
         self.on_fatal(error)
 
 
-def _payload_size(message: bytes | None) -> int:
-    return 0 if message is None else len(message)
+def _payload_size(payload: bytes | None) -> int:
+    return 0 if payload is None else len(payload)
 
 
-def _read_verified(backend: DeadLetterBackend, number: int, sha256: bytes) -> bytes | None:
+def _read_verified(
+    backend: DeadLetterBackend, number: DeadLetterNumber, sha256: bytes
+) -> bytes | None:
     """Return a stored payload if it matches `sha256`, otherwise None. Runs in the I/O thread."""
     stored = backend.read(number)
     if stored is None or hashlib.sha256(stored.message).digest() != sha256:
         return None
     return stored.message
-
-
-def _find_corrupt_payloads_in_next_page(
-    backend: DeadLetterBackend, after: int
-) -> tuple[int, list[int]]:
-    """Verify a few payloads numbered above `after`; return (last number checked, corrupt ones)."""
-    corrupt: list[int] = []
-    last, size_bytes = 0, 0
-    for number, sha256 in backend.list_hashes(after, SCRUB_PAYLOADS_MAX):
-        message = _read_verified(backend, number, sha256)
-        if message is None:
-            corrupt.append(number)
-        last, size_bytes = number, size_bytes + _payload_size(message)
-        if size_bytes >= SCRUB_BYTES_MAX:
-            break
-    return last, corrupt

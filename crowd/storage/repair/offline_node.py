@@ -48,11 +48,12 @@ if TYPE_CHECKING:
     from crowd.storage.journal.format import Entry
 
 T = TypeVar("T")
+LogTimeUs = int
 
 FORK_FORMAT: Final = 2
 FORK_AT_FORMAT: Final = 3
-"""The log formats that introduced `ForkCluster` and `ForkClusterAtPosition`. The lower one is used where it
-suffices, so that older nodes can still join.
+"""The log formats that introduced `ForkCluster` and `ForkClusterAtPosition`. The lower one is used
+where it suffices, so that older nodes can still join.
 """
 READ_BYTES: Final = 1 << 20
 """Bytes of the log read into memory at a time while it is applied."""
@@ -120,20 +121,13 @@ class OfflineNode:
         return open_storage(
             self._directory, cluster=self._cluster, node=self._node, filesystem=DiskFileSystem(),
             writer=writer, background=writer,
-            letters=lambda: DeadLetterStore(SqliteDeadLetterBackend(self._directory), writer),
+            open_dead_letter_store=lambda: DeadLetterStore(SqliteDeadLetterBackend(self._directory), writer),
         )  # fmt: skip
 
     def __enter__(self) -> Self:
-        storage = self._open(self._writer)
-        self.journal, self._dead_letters, self._store = (
-            storage.journal,
-            storage.letters,
-            storage.store,
-        )
-        self._restored = storage.restored
-        self.journal.on_fatal = self._dead_letters.on_fatal = self._store.on_fatal = (
-            self._raise_fatal_error
-        )
+        self.journal, self._store, self._dead_letters, self._restored = self._open(self._writer)
+        for part in (self.journal, self._store, self._dead_letters):
+            part.on_fatal = self._raise_fatal_error
         self._writer.run_callbacks()
         return self
 
@@ -184,24 +178,26 @@ class OfflineNode:
         if ledger.tag is None:
             raise CrowdError(f"{self._directory}: the data directory contains no cluster data")
         members = {name: member.address for name, member in ledger.members.items()}
-        if (
-            raft_config.index > ledger.last_membership_change_index
-        ):  # a learner that had not caught up
+        if raft_config.index > ledger.last_membership_change_index:
+            # This node is a learner that had not caught up.
             members = {each.name: each.address for each in raft_config.members}
         return ReplayedLogState(ledger, commit_index, confirmed, members, is_voter)
 
     def force_new_cluster(
-        self, state: ReplayedLogState, members: Mapping[str, str], tag: str, now_us: int
+        self, state: ReplayedLogState, members: Mapping[str, str], message_id_tag: str, now_us: int
     ) -> None:
-        """Start a new cluster with this node as its only voter, and the other `members` as learners."""
+        """Start a new cluster with this node as its only voter, and other `members` as learners.
+
+        `message_id_tag` distinguishes the new cluster's message ids from those of the old one.
+        """
         journal = self.journal
         term = max(journal.getCurrentTerm(), journal.last_term) + 1
         founder = Member(self._node, members[self._node], journal.journal_id)
         learners = tuple(sorted(pair for pair in members.items() if pair[0] != self._node))
-        log_format, fork = FORK_FORMAT, ForkCluster(self._cluster, tag, founder, learners)
+        new_cluster = self._cluster, message_id_tag, founder, learners
+        log_format, fork = FORK_FORMAT, ForkCluster(*new_cluster)
         if state.uncommitted_message_count:
-            log_format = FORK_AT_FORMAT
-            fork = ForkClusterAtPosition(self._cluster, tag, founder, learners, state.confirmed)
+            log_format, fork = FORK_AT_FORMAT, ForkClusterAtPosition(*new_cluster, state.confirmed)
         prefix = REGULAR + encode_log_time(max(state.ledger.log_time_us, now_us))
         index = journal.last_index + 2
         raised = prefix + encode_command(UpgradeLogFormat(log_format))
@@ -219,7 +215,7 @@ class OfflineNode:
         self._writer.run_callbacks()
 
 
-def decode_log_entry(entry: bytes) -> tuple[int, Command | None]:
+def decode_log_entry(entry: bytes) -> tuple[LogTimeUs, Command | None]:
     """Return an entry's log time and command. The command is None for a no-op."""
     if entry[:1] != REGULAR:
         return 0, None

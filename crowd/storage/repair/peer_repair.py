@@ -8,8 +8,9 @@ not campaign.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
     from crowd.model.clock import Clock
     from crowd.peers.wire import PeerMessage
+    from crowd.storage.journal import Journal
 
 REQUEST_TIMEOUT_S: Final = 0.5
 """Time to wait for a peer's response before trying the next peer."""
@@ -34,46 +36,22 @@ CORRUPT_ENTRIES_MAX: Final = 100_000
 """Maximum corrupt entries tracked. Beyond this, online repair is futile: see ``crowd repair``."""
 
 
-class RepairableLog(Protocol):
-    first_index: int
-    last_index: int
-
-    def entry(self, index: int) -> tuple[bytes, int, int]:
-        """Return an entry. Raises CorruptEntryError if it is corrupt."""
-
-    def drop_page_cache(self, index: int) -> None:
-        """Make the next `entry` call read from disk, ignoring any cached result."""
-
-    def term_at(self, index: int) -> int:
-        """Return an entry's term."""
-
-    def repair_entry(self, entry: tuple[bytes, int, int], done: Callable[[bool], object]) -> None:
-        """Durably overwrite an entry in place. `done` receives whether it is now intact."""
-
-
+@dataclass(eq=False)
 class CorruptEntryFetcher:
     """Client that replaces this node's corrupt log entries with copies from the connected peers."""
 
+    _clock: Clock
+    _journal: Journal
+    _send: Callable[[str, PeerMessage], bool]
+    _peers: Callable[[], Sequence[str]]
+    _on_entry_repaired: Callable[[int], object]
+    _on_log_intact: Callable[[], object]
+
     _log = Logger()
 
-    def __init__(
-        self,
-        clock: Clock,
-        journal: RepairableLog,
-        send: Callable[[str, PeerMessage], bool],
-        peers: Callable[[], Sequence[str]],
-        on_entry_repaired: Callable[[int], object],
-        on_log_intact: Callable[[], object],
-    ) -> None:
-        self._clock = clock
-        self._journal = journal
-        self._send = send
-        self._peers = peers
-        self._on_entry_repaired = on_entry_repaired
-        self._on_log_intact = on_log_intact
-        self._requested_s: dict[int, float] = {}
-        self._peer_rotation = 0
-        self.repaired_entries = 0
+    def __post_init__(self) -> None:
+        self._requested_s: dict[int, float] = {}  # by the index of each corrupt entry
+        self._peer_rotation = self.repaired_entries = 0
 
     @property
     def corrupt_entry_count(self) -> int:
@@ -115,7 +93,7 @@ class CorruptEntryFetcher:
             return
         self._mark_entry_repaired(index)
 
-    def on_fetch_request(self, name: str, index: int, commit_index: int) -> None:
+    def on_fetch_request(self, peer: str, index: int, commit_index: int) -> None:
         """Respond to a peer's `FetchEntry` if this node has the entry and knows it to be committed.
 
         The peer's commit index may be ahead of this node's, in which case it retries.
@@ -127,7 +105,7 @@ class CorruptEntryFetcher:
         except CorruptEntryError as error:
             self.on_corrupt_entry(error)
             return
-        self._send(name, EntryFetched(command=command, index=index, term=term))
+        self._send(peer, EntryFetched(command=command, index=index, term=term))
 
     def on_fetch_response(self, message: EntryFetched) -> None:
         """Write a peer's copy of a requested entry. Unrequested entries are ignored."""

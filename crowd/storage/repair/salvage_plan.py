@@ -4,7 +4,7 @@ The log is applied as at startup. How a lost entry is handled depends on whether
 records how many messages it held:
 
 - If so, the same number of tombstones replaces them, so all other messages keep their positions and
-  ids. An `EraseMessages` at the end of the log stops consumers from waiting for them.
+  ids. `EraseMessages` at the end of the log stops consumers from waiting for them.
 - If not, the entry is after the newest checkpoint, and the positions assigned from there on are
   unknown. The log continues as that of a new cluster (`ForkCluster`) with different ids, and all
   later intact messages are accepted again. Consumers receive them again.
@@ -17,6 +17,7 @@ on are accepted again after entry 119.
 from __future__ import annotations
 
 import secrets
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
@@ -108,16 +109,20 @@ class IntactCheckpoint(msgspec.Struct, frozen=True):
     sections: Sequence[bytes]
 
 
+@dataclass(eq=False)
 class LogSalvage:
-    """Offline repair of a corrupt log: `assess_losses`, then `rewrite_without_lost_entries`."""
+    """Offline repair of a corrupt log: `assess_losses`, then `rewrite_without_lost_entries`.
 
-    def __init__(
-        self, filesystem: FileSystem, directory: str, metadata: JournalMetadata,
-        checkpoints: Sequence[IntactCheckpoint], report: Callable[[str], None] = lambda _: None,
-    ) -> None:  # fmt: skip
-        """`checkpoints` are the node's checkpoints with valid checksums, in index order."""
-        self._filesystem, self._directory, self._metadata = filesystem, directory, metadata
-        self._checkpoints, self._report = checkpoints, report
+    `checkpoints` are the node's checkpoints with valid checksums, in index order.
+    """
+
+    _filesystem: FileSystem
+    _directory: str
+    _metadata: JournalMetadata
+    _checkpoints: Sequence[IntactCheckpoint]
+    _report_progress: Callable[[str], None] = lambda _: None
+
+    def __post_init__(self) -> None:
         self._changed: dict[int, SalvagedSegment] = {}
 
     def assess_losses(self) -> DataLossReport:
@@ -130,10 +135,12 @@ class LogSalvage:
         planner = _SalvagePlanner(self._metadata, self._checkpoints, first_index, sessions)
         self._changed.clear()
         for segment in self._iter_segments("applying"):
-            changed = planner.apply_segment(segment)
+            changed = planner.replay_and_repair_segment(segment)
             if segment.is_corrupt or changed != segment:
                 self._changed[segment.header.number] = changed
-        if planner.append_lost_message_erasures():
+        count = len(changed.entries)
+        planner.append_commands_to_erase_lost_messages()  # to the last segment's entries
+        if len(changed.entries) > count:
             self._changed[segment.header.number] = changed
         return planner.losses
 
@@ -147,12 +154,12 @@ class LogSalvage:
         for _, segment in sorted(self._changed.items(), reverse=True):
             rewrite_segment(self._filesystem, self._directory, segment, back_up)
 
-    def _iter_segments(self, activity: str) -> Iterator[SalvagedSegment]:
+    def _iter_segments(self, progress_label: str) -> Iterator[SalvagedSegment]:
         last_index = max((each.index for each in self._checkpoints), default=0)
         for segment in salvage_segments(
             self._filesystem, self._directory, self._metadata, last_index
         ):
-            self._report(f"{activity} segment {segment.header.number}")
+            self._report_progress(f"{progress_label} segment {segment.header.number}")
             yield segment
 
 
@@ -163,7 +170,10 @@ class _SalvagePlanner:
         self, metadata: JournalMetadata, checkpoints: Sequence[IntactCheckpoint], first_index: int,
         sessions: set[SessionId],
     ) -> None:  # fmt: skip
-        """`sessions` are the ids under which nodes proposed the messages in this log."""
+        """Prepare to replay a log that starts at `first_index`. Raises CrowdError if impossible.
+
+        `sessions` are the ids under which nodes proposed the messages in this log.
+        """
         self.losses = DataLossReport([])
         self._metadata, self._first_index, self._sessions = metadata, first_index, sessions
         self._terms = {each.index: each.term for each in checkpoints}
@@ -183,8 +193,11 @@ class _SalvagePlanner:
         self._session = SessionId(0)  # session for re-accepted messages
         self._number = self._kept_position = 0
 
-    def apply_segment(self, segment: SalvagedSegment) -> SalvagedSegment:
-        """Apply a segment and return it with lost entries replaced. Raises CrowdError."""
+    def replay_and_repair_segment(self, segment: SalvagedSegment) -> SalvagedSegment:
+        """Replay a log segment into the in-memory state, and return it with lost entries replaced.
+
+        Raises CrowdError if the log cannot be salvaged.
+        """
         header, self._entries = segment.header, []
         if self._session:
             header = msgspec.structs.replace(header, next_index=self._ledger.applied_index + 1)
@@ -193,34 +206,34 @@ class _SalvagePlanner:
             if command == LOST_COMMAND:
                 self._lost.add(index)
             if self._session:
-                self._reappend_under_new_cluster_identity(command)
+                self._reappend_with_new_message_ids(command)
             elif index <= self._base_index:  # covered by the base checkpoint, so never applied
                 self._entries.append((command or NOOP_COMMAND, index, self._term))
                 if command == LOST_COMMAND:
                     self._tombstones.update(self._message_positions(index))
             elif command != LOST_COMMAND:
-                self._append_and_apply(command)
+                self._append_and_apply_to_ledger(command)
             elif index <= self._newest_index:
                 self._replace_lost_entry(index)
             else:
-                self._start_new_cluster_identity(index)
+                self._switch_to_new_message_ids(index)
         return msgspec.structs.replace(segment, header=header, entries=self._entries)
 
-    def append_lost_message_erasures(self) -> bool:
-        """Append commands that stop delivery of lost messages; return whether any were added."""
-        ledger, count = self._ledger, len(self._entries)
-        before_log = Position(
+    def append_commands_to_erase_lost_messages(self) -> None:
+        """Report the lost messages, and end the log with commands that stop their delivery."""
+        ledger = self._ledger
+        last_compacted = Position(
             ledger.position_index.first_position_from_log_location(Index(self._first_index), 0) - 1
         )
         for each in list(ledger.consumers.values()):
-            if before_log > each.watermark:
+            if last_compacted > each.watermark:
                 # Settled by all consumers, or it would still be in the log.
-                self._mark_compacted_messages_finished(each.id, before_log)
+                self._drop_compacted_messages_from_backlog(each.id, last_compacted)
             if self.losses.other_entries and each.watermark:
                 # Record it so that a joining node reaches the same state from the log.
                 ranges = (Position(1), each.watermark), *each.settled
                 self._append_command(SettleMessages(each.id, ranges[:RANGES_MAX]))
-        lost_copies = self._find_lost_relocated_messages(before_log)
+        lost_copies = self._find_lost_relocated_messages(last_compacted)
         tombstones = (
             position
             for position in map(Position, self._tombstones)
@@ -243,14 +256,18 @@ class _SalvagePlanner:
             self._append_command(
                 EraseMessages(tuple(lost_positions[start : start + ERASE_BATCH_MAX]))
             )
-        return len(self._entries) > count
 
-    def _mark_compacted_messages_finished(self, consumer: ConsumerId, last: Position) -> None:
-        """Mark a consumer's messages up to `last` as finished, except those copied to a later entry."""
+    def _drop_compacted_messages_from_backlog(
+        self, consumer: ConsumerId, last_position: Position
+    ) -> None:
+        """Append commands that remove messages up to `last_position` from a consumer's backlog.
+
+        They precede the log, so none is undelivered, except those copied to a later entry.
+        """
         ledger = self._ledger
         ranges = []
         for before, after in pairwise(
-            (0, *ledger.relocations.positions_on_routes(1, last), last + 1)
+            (0, *ledger.relocations.positions_on_routes(1, last_position), last_position + 1)
         ):
             pending = ledger.pending_positions(consumer, Position(before), 1)
             if pending and pending[0] < after:
@@ -260,13 +277,16 @@ class _SalvagePlanner:
                 SettleMessages(consumer, tuple(ranges[start : start + RANGES_MAX]))
             )
 
-    def _find_lost_relocated_messages(self, before_log: Position) -> list[Position]:
-        """Recover messages that compaction copied forward; return lost undelivered positions."""
+    def _find_lost_relocated_messages(self, last_compacted: Position) -> list[Position]:
+        """Return the undelivered messages whose only copy, made for compaction, was lost.
+
+        If the originals are still in the log, a command is appended that has them copied again.
+        `last_compacted` is the last message before the start of the log.
+        """
         ledger = self._ledger
-        if ledger.released_position < before_log and ledger.lowest_watermark < before_log:
-            self._append_command(
-                AllowCompaction(Index(self._first_index - 1))
-            )  # the original was lost
+        if ledger.released_position < last_compacted and ledger.lowest_watermark < last_compacted:
+            # The original of this command was lost.
+            self._append_command(AllowCompaction(Index(self._first_index - 1)))
         lost = [
             position
             for position in ledger.relocations.positions_on_routes(1, ledger.last_position)
@@ -281,7 +301,7 @@ class _SalvagePlanner:
             and not all(ledger.is_settled(consumer, position) for consumer in ledger.consumers)
         ]
 
-    def _append_and_apply(self, command: bytes) -> None:
+    def _append_and_apply_to_ledger(self, command: bytes) -> None:
         ledger = self._ledger
         index, first = ledger.applied_index + 1, ledger.last_position + 1
         self._entries.append((command, index, self._term))
@@ -299,7 +319,7 @@ class _SalvagePlanner:
             self._ledger = self._newest  # as at startup; it includes the lost entries' effects
 
     def _append_command(self, command: Command) -> None:
-        self._append_and_apply(
+        self._append_and_apply_to_ledger(
             REGULAR + encode_log_time(self._ledger.log_time_us) + encode_command(command)
         )
 
@@ -309,11 +329,14 @@ class _SalvagePlanner:
         return range(position_from(Index(index), 0), position_from(Index(index + 1), 0))
 
     def _replace_lost_entry(self, index: int) -> None:
-        """Replace a lost log entry with blank messages, so that later ones keep their positions."""
+        """Replace a lost log entry with one of the same effect on the numbering of messages.
+
+        Each lost message becomes a tombstone of the same size, which is never delivered.
+        """
         positions = self._message_positions(index)
         free = self._ledger.sessions.next_session_and_proposal_number(self._metadata.node)
         if index in self._sessions:
-            self._open_proposer_session()
+            self._append_open_session_command()
         elif positions and free is not None:
             routes = tuple(self._newest.locate_message(Position(each)).route for each in positions)
             bytes_after = self._newest.position_index.bytes_after
@@ -322,18 +345,18 @@ class _SalvagePlanner:
             )
             self._append_command(AcceptMessages(*free, free[1], routes, tombstones))
         else:
-            self._append_and_apply(NOOP_COMMAND)
+            self._append_and_apply_to_ledger(NOOP_COMMAND)
             self.losses.other_entries += 1
 
-    def _open_proposer_session(self) -> None:
+    def _append_open_session_command(self) -> None:
         self._append_command(OpenSession(self._metadata.node, secrets.token_bytes(16)))
 
-    def _start_new_cluster_identity(self, index: int) -> None:
-        """Start a new cluster identity, so that all later messages get unused ids."""
+    def _switch_to_new_message_ids(self, lost_index: int) -> None:
+        """Continue the log as that of a new cluster, so that later messages get unused ids."""
         ledger, node = self._ledger, self._metadata.node
         if ledger.cluster is None or node not in ledger.members:
             raise _unsalvageable_error(
-                index, "is corrupt, and the cluster's identity was lost with it"
+                lost_index, "is corrupt, and the cluster's identity was lost with it"
             )
         founder = Member(node, ledger.members[node].address, self._metadata.journal_id)
         self.losses.unknown_entries = 1
@@ -341,11 +364,11 @@ class _SalvagePlanner:
         self._kept_position = ledger.last_position
         self._append_command(UpgradeLogFormat(ERASE_SINCE))
         self._append_command(ForkCluster(ledger.cluster, secrets.token_hex(4), founder))
-        self._open_proposer_session()
+        self._append_open_session_command()
         self._session = SessionId(ledger.applied_index)
 
-    def _reappend_under_new_cluster_identity(self, command: bytes) -> None:
-        """Append a command that followed a lost entry, without its invalid message positions."""
+    def _reappend_with_new_message_ids(self, command: bytes) -> None:
+        """Append a command from after the loss, minus its references to renumbered messages."""
         log_time_us, value = decode_log_entry(command)
         ledger, replace = self._ledger, msgspec.structs.replace
         last_position, refused, kept = ledger.last_position, ledger.refused, self._kept_position
@@ -361,7 +384,9 @@ class _SalvagePlanner:
         ):
             value = None
         if value is not None:
-            self._append_and_apply(REGULAR + encode_log_time(log_time_us) + encode_command(value))
+            self._append_and_apply_to_ledger(
+                REGULAR + encode_log_time(log_time_us) + encode_command(value)
+            )
         if ledger.refused > refused:
             raise _unsalvageable_error(
                 ledger.applied_index, "has messages for a route whose definition was lost"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from crowd.model.errors import CorruptEntryError
@@ -13,37 +14,30 @@ if TYPE_CHECKING:
     from crowd.storage.journal import Journal, ScrubResult
 
 
+@dataclass(eq=False)
 class ScrubScheduler:
     """Scheduler of background checksum verification for the log and the checkpoints.
 
     Each step verifies a chunk of the log; every `checkpoints_every`-th step verifies a checkpoint.
     """
 
-    def __init__(
-        self,
-        journal: Journal,
-        store: CheckpointStore,
-        on_corrupt_entry: Callable[[CorruptEntryError], object],
-        *,
-        checkpoints_every: int,
-    ) -> None:
-        self._journal = journal
-        self._store = store
-        self._on_corrupt_entry = on_corrupt_entry
-        self._every = checkpoints_every
-        self._steps = 0
-        self._busy = False
+    _journal: Journal
+    _store: CheckpointStore
+    _on_corrupt_entry: Callable[[CorruptEntryError], object]
+    checkpoints_every: int
+    _steps: int = 0
+    _busy: bool = False
 
-    def scrub_next_chunk(self, *, checkpoint_first: bool) -> None:
-        """Verify the next log chunk or checkpoint, unless a check is running. Reactor only.
+    def scrub_next_chunk(self, *, is_checkpoint_suspect: bool) -> None:
+        """Verify the next log chunk or checkpoint, unless a check is running. Reactor thread only.
 
-        Set `checkpoint_first` after a follower rejected a snapshot as corrupt.
+        `is_checkpoint_suspect` selects a checkpoint, after a follower rejected one as corrupt.
         """
         if self._busy:
             return
         self._busy = True
         self._steps += 1
-        if self._steps % self._every and not checkpoint_first:
+        if self._steps % self.checkpoints_every and not is_checkpoint_suspect:
             self._journal.scrub_next_chunk(self._on_log_scrubbed)
         else:
             self._store.scrub_next_checkpoint(self._on_checkpoint_scrubbed)

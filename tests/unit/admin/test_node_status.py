@@ -108,9 +108,9 @@ class Engine:
             has_all_payloads=True,
             missing_count=0,
             is_blocked_by_disk=False,
-            fetched_count=3,
+            fetched_from_peers_count=3,
             pending_bytes=50,
-            disk_block_reason="no space",
+            disk_problem="no space",
         )
 
     def apply(self, command, log_time_us=0):

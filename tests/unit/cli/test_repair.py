@@ -12,7 +12,7 @@ from crowd.cli import main
 from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.model.errors import CorruptDataError
 from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
-from crowd.storage.checkpoints import SnapshotPosition
+from crowd.storage.checkpoints import LastIncludedEntry
 from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore, SqliteDeadLetterBackend
 from crowd.storage.journal import DiskFileSystem, open_journal
@@ -55,7 +55,7 @@ class StoppedNode:
             filesystem=DiskFileSystem(),
             writer=self.writers[0],
             background=self.writers[1],
-            letters=lambda: DeadLetterStore(
+            open_dead_letter_store=lambda: DeadLetterStore(
                 SqliteDeadLetterBackend(self.directory), self.writers[2]
             ),
             segment_bytes=SEGMENT_BYTES,
@@ -79,11 +79,11 @@ class StoppedNode:
         storage = self.open()
         taken = []
         storage.store.write_checkpoint(
-            SnapshotPosition(index, 1, 0, 0),
+            LastIncludedEntry(index, 1, 0, 0),
             storage.journal.entry(index),
             (b"head", b"chunk"),
-            durable=lambda: True,
-            done=taken.append,
+            is_log_durable=lambda: True,
+            on_written=taken.append,
         )
         self.finish_writes()
         assert taken

@@ -225,7 +225,7 @@ class Cluster:
             return open_storage(
                 f"/{name}", cluster="leads", node=name, filesystem=disk,
                 writer=writers[0], background=writers[1],
-                letters=lambda: DeadLetterStore(
+                open_dead_letter_store=lambda: DeadLetterStore(
                     FaultyBackend(disk), writers[2], pending_bytes_max=self.pending_bytes_max
                 ),
                 segment_bytes=self.segment_bytes,

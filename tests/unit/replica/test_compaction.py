@@ -45,8 +45,8 @@ class Store:
     def finalize_checkpoint_if_log_synced(self):
         pass
 
-    def write_checkpoint(self, head, entry, sections, *, durable, done):
-        self.taken.append((head.index, durable))
+    def write_checkpoint(self, head, entry, sections, *, is_log_durable, on_written):
+        self.taken.append((head.index, is_log_durable))
 
 
 class State:
@@ -73,7 +73,9 @@ class Log:
 
 
 def compaction(*checkpoints, pace=CheckpointInterval(10, 1000), retention_us=0):  # noqa: B008
-    return LogCompactor(State(), Log(), Store(*checkpoints), pace=pace, retention_us=retention_us)
+    return LogCompactor(
+        State(), Log(), Store(*checkpoints), interval=pace, retention_us=retention_us
+    )
 
 
 # --- Checkpoint scheduling ---
@@ -298,7 +300,7 @@ def test_low_disk_forces_checkpoints_until_every_node_can_compact():
         made._grown_entries, made._idle_release_s = 1, now_s - IDLE_RELEASE_S
         due = made.is_checkpoint_due
         made._grown_entries = 0
-        assert (made.next_noop_command_for_compaction() is not None) is due
+        assert (made.next_command_to_force_checkpoint() is not None) is due
         return due
 
     assert not is_owed(0.0), "a message has just come"

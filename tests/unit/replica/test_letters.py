@@ -116,7 +116,7 @@ def test_follower_fetches_letters_after_snapshot_install(cluster, wiped):
     cluster.start(away).converge()
     engine = cluster.engines[away]
     assert engine.letters.has_all_payloads
-    assert engine.letters.fetched_count == len(numbers)
+    assert engine.letters.fetched_from_peers_count == len(numbers)
     assert sorted(cluster.disks[away].letters) == numbers
     assert engine.role == "follower"
     assert BODY in cluster.read(away, numbers[0])
@@ -236,7 +236,7 @@ def test_i7_applying_pauses_while_letter_write_backlog_is_full(cluster):
     engine.letter_store._pending_bytes_max = 1000
     cluster.slow_letters.add(slow)
     cluster.make_new_letters(9, bytes(300))
-    assert engine.letters.is_buffer_full
+    assert engine.letters.is_write_buffer_full
     held = engine.raft.applied_index
     cluster.fill(20).run(1)
     assert engine.raft.applied_index == held < engine.raft.commit_index

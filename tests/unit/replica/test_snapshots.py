@@ -287,6 +287,6 @@ def test_snapshot_from_non_leader_is_ignored(cluster):
     for piece in lost:
         engine.peers.on_peer_message(other, piece)
     cluster.run(0.5)
-    assert not engine.snapshots._receiver.is_active
+    assert engine.snapshots._receiver._incoming is None
     release(cluster)
     cluster.converge()

@@ -8,18 +8,17 @@ from crowd.storage.checkpoints import (
     Checkpoint,
     CheckpointContents,
     CheckpointStore,
-    SnapshotPosition,
-    open_checkpoint_store,
+    LastIncludedEntry,
 )
 from tests.unit.storage.journal.fakes import FaultyFileSystem, ManualWriter
 
 DIRECTORY = "/node"
 
 
-def content(index: int) -> tuple[SnapshotPosition, tuple[bytes, int, int], tuple[bytes, ...]]:
+def content(index: int) -> tuple[LastIncludedEntry, tuple[bytes, int, int], tuple[bytes, ...]]:
     """Return deterministic checkpoint content for `index`."""
     seed = hashlib.sha256(b"%d" % index).digest()
-    head = SnapshotPosition(index, 1 + index // 10, 3 * index, 1_000_000 + index)
+    head = LastIncludedEntry(index, 1 + index // 10, 3 * index, 1_000_000 + index)
     sections = (seed * 3, b"", seed[: index % 32])
     return head, (b"command %d" % index + seed, index, head.term), sections
 
@@ -43,7 +42,7 @@ class Rig:
         self.writer = ManualWriter()
         self.fatal: list[Exception] = []
         self.done: list[object] = []
-        self.store = open_checkpoint_store(
+        self.store = CheckpointStore(
             DIRECTORY,
             cluster=cluster,
             filesystem=self.system,
@@ -64,8 +63,8 @@ class Rig:
             head,
             entry,
             sections,
-            durable=lambda: self.durable_index >= index,
-            done=self.done.append,
+            is_log_durable=lambda: self.durable_index >= index,
+            on_written=self.done.append,
         )
 
     def take(self, index: int) -> Checkpoint:

@@ -74,7 +74,7 @@ class Scenario:
         assert isinstance(received, Checkpoint)
         if store.newest is None or store.newest.index < received.index:
             self.received = received.index
-            store.mark_checkpoint_installed(received)
+            store.adopt_received_checkpoint(received)
 
     def check(self) -> None:
         """Restart; assert that durable checkpoints survived and all listed ones are intact."""

@@ -6,7 +6,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.storage.checkpoints.retention import (
-    KEPT_MAX,
     checkpoints_to_delete,
     choose_compaction_checkpoint,
 )
@@ -53,7 +52,7 @@ def test_at_most_three_are_kept_and_base_never_exceeds_released_index(operations
             kept.take(number)
         else:
             kept.release(min(number, kept.index))
-        assert len(kept.indices) <= KEPT_MAX
+        assert len(kept.indices) <= 3
         if kept.index:
             assert kept.indices[-1] == kept.index
         if kept.base is not None:

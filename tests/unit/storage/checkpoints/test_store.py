@@ -14,7 +14,7 @@ from crowd.model.errors import (
     StorageFailedError,
     UnsupportedFormatError,
 )
-from crowd.storage.checkpoints import Checkpoint, SnapshotPosition, open_checkpoint_store
+from crowd.storage.checkpoints import Checkpoint, CheckpointStore, LastIncludedEntry
 from crowd.storage.checkpoints.format import FORMAT, HEADER_BYTES
 from crowd.storage.journal import DiskFileSystem, IoThread
 from tests.unit.storage.checkpoints.rig import DIRECTORY, Rig, content, loaded
@@ -50,11 +50,11 @@ def test_each_job_writes_at_most_one_chunk(rig):
     entry = (b"x" * 1000, 5, 1)
     sizes = []
     rig.store.write_checkpoint(
-        SnapshotPosition(5, 1, 1, 1),
+        LastIncludedEntry(5, 1, 1, 1),
         entry,
         [b"y" * 5000, b"z" * 3],
-        durable=lambda: True,
-        done=rig.done.append,
+        is_log_durable=lambda: True,
+        on_written=rig.done.append,
     )
     while rig.writer.waiting:
         assert rig.writer.waiting == 1
@@ -350,7 +350,8 @@ def test_received_checkpoint_becomes_base_when_installed(rig, sent):
     rig.kill_and_open()
     assert rig.store.received == received
     assert rig.store.load(received) == loaded(50)
-    installed = rig.store.mark_checkpoint_installed(received)
+    rig.store.adopt_received_checkpoint(received)
+    installed = rig.store.base
     assert rig.store.load(installed) == loaded(50)  # even before the rename is durable
     rig.writer.finish()
     for _ in range(2):
@@ -372,7 +373,7 @@ def test_install_cancels_checkpoint_being_written(sent):
                 rig.writer.work()
         if not rig.store.is_writing:
             break
-        rig.store.mark_checkpoint_installed(received)
+        rig.store.adopt_received_checkpoint(received)
         assert not rig.store.is_writing
         rig.durable_index = 10
         rig.store.finalize_checkpoint_if_log_synced()
@@ -395,22 +396,24 @@ def test_received_checkpoint_is_removed_when_discarded_or_superseded(rig, sent):
 
 
 def test_out_of_order_and_excess_chunks_are_ignored(rig, sent):
-    """`add` returns the offset of the next expected chunk."""
+    """``offset`` is that of the next expected chunk."""
     checkpoint, data = sent
     incoming = rig.store.start_receiving(checkpoint.digest, len(data))
     written: list = []
-    assert incoming.add_chunk(64, data[64:128], written.append) == 0
+
+    def next_offset_after_chunk_at(offset):
+        incoming.add_chunk(offset, data[offset : offset + 64], written.append)
+        return incoming.offset
+
+    assert next_offset_after_chunk_at(64) == 0
     for chunk in range(4):
-        assert (
-            incoming.add_chunk(64 * chunk, data[64 * chunk :][:64], written.append)
-            == 64 * chunk + 64
-        )
-    assert incoming.add_chunk(256, data[256:320], written.append) == 256
-    assert incoming.add_chunk(0, data[:64], written.append) == 256
+        assert next_offset_after_chunk_at(64 * chunk) == 64 * chunk + 64
+    assert next_offset_after_chunk_at(256) == 256
+    assert next_offset_after_chunk_at(0) == 256
     assert written == []
     rig.writer.finish()
     assert written == [64, 128, 192, 256]
-    assert incoming.add_chunk(256, data[256:320], written.append) == 320
+    assert next_offset_after_chunk_at(256) == 320
     rig.writer.finish()
     with pytest.raises(MalformedError):
         incoming.add_chunk(320, bytes(len(data)), written.append)
@@ -531,7 +534,7 @@ def test_full_lifecycle_with_real_files_and_threads(tmp_path):
         loop = Loop()
         writer = IoThread(loop)
         (tmp_path / name).mkdir()
-        store = open_checkpoint_store(
+        store = CheckpointStore(
             f"{tmp_path}/{name}", cluster="leads", filesystem=DiskFileSystem(), background=writer
         )
         stores.append(store)
@@ -542,7 +545,11 @@ def test_full_lifecycle_with_real_files_and_threads(tmp_path):
     sections = (b"head", b"chunk" * 400_000, b"")
     done: list = []
     a.write_checkpoint(
-        SnapshotPosition(7, 2, 5, 6), entry, sections, durable=lambda: True, done=done.append
+        LastIncludedEntry(7, 2, 5, 6),
+        entry,
+        sections,
+        is_log_durable=lambda: True,
+        on_written=done.append,
     )
     loop.until(lambda: done)
     a.allow_compaction_to(7)
@@ -558,7 +565,7 @@ def test_full_lifecycle_with_real_files_and_threads(tmp_path):
     results: list = []
     incoming.finish(results.append)
     other.until(lambda: results)
-    b.mark_checkpoint_installed(results[0])
+    b.adopt_received_checkpoint(results[0])
     loaded = b.load(b.newest)
     assert loaded.entry == entry
     assert loaded.sections == sections

@@ -36,7 +36,7 @@ class Pair:
         self.completed: list = []
         self.sending = self.new_sending(term)
         self.receiving = SnapshotReceiver(
-            self.follower.store, send=self.back.append, on_complete=self.completed.append
+            self.follower.store, self.back.append, self.completed.append
         )
         self.sending.start()
 
@@ -96,7 +96,7 @@ def test_snapshot_arrives_verified_with_limited_chunks_in_flight(pair):
     pair.check()
     assert pair.sending.is_complete
     assert rounds == -(-pair.sending.checkpoint.size_bytes // PIECE_BYTES // CHUNKS_IN_FLIGHT_MAX)
-    assert not pair.receiving.is_active
+    assert pair.receiving._incoming is None
     assert pair.sending.chunk_ranges_to_send(pair.now_s) == []
 
 
@@ -275,7 +275,7 @@ def chunk_fields(chunk: SnapshotChunk) -> tuple:
 
 def test_chunk_with_implausible_total_is_ignored(pair):
     pair.receiving.on_chunk(SnapshotChunk(9, 1, 1, bytes(32), 1 << 62, 0, b"x"))
-    assert not pair.receiving.is_active
+    assert pair.receiving._incoming is None
     assert not pair.back
 
 

@@ -8,14 +8,14 @@ from twisted.internet.task import Clock
 from crowd.model.errors import PeerRejectedError
 from crowd.peers.wire import DeadLetterFetched, FetchDeadLetter
 from crowd.storage.dead_letters import PENDING_BYTES_MAX, DeadLetterPayloads, DeadLetterStore
-from crowd.storage.dead_letters.fetching import (
+from crowd.storage.dead_letters.interfaces import StoredPayload
+from crowd.storage.dead_letters.payloads import (
     REQUEST_TIMEOUT_S,
     REQUESTED_BYTES_MAX,
     REQUESTS_IN_FLIGHT_MAX,
     RETRY_DELAY_S,
     SERVED_BYTES_MAX,
 )
-from crowd.storage.dead_letters.interfaces import StoredPayload
 from crowd.storage.dead_letters.reconcile import EXPECTED_PER_STEP, STORED_PER_STEP
 from tests.unit.storage.dead_letters.fakes import FakeLedger, FaultyBackend, letter_of
 from tests.unit.storage.journal.fakes import FaultyFileSystem, ManualWriter
@@ -99,7 +99,7 @@ def test_node_is_complete_after_fetching_missing_letters():
     node.answer(3)
     assert node.letters.has_all_payloads
     assert sorted(node.system.letters) == [1, 2, 3]
-    assert node.letters.fetched_count == 2
+    assert node.letters.fetched_from_peers_count == 2
 
 
 def test_fetched_letter_counts_only_when_durable():

@@ -32,7 +32,7 @@ class Node:
 
     def keep(self, index, *numbers, size=10):
         self.store.queue_payload_writes_and_deletes(
-            [(n, b"%d" % n * size) for n in numbers], (), index=index
+            [(n, b"%d" % n * size) for n in numbers], (), log_index=index
         )
         return self
 
@@ -42,7 +42,7 @@ class Node:
 
     def read(self, number, message):
         results = []
-        assert self.store.read(number, letter_of(message).sha256, results.append)
+        assert self.store.try_start_read(number, letter_of(message).sha256, results.append)
         self.writer.finish()
         return results[0]
 
@@ -88,15 +88,15 @@ def test_fetched_letter_does_not_block_checkpoint(node):
 
 def test_pending_bytes_limit_signals_backpressure(node):
     node.keep(5, 1, size=PENDING_BYTES_MAX)
-    assert node.store.is_buffer_full
+    assert node.store.is_write_buffer_full
     node.writer.finish()
-    assert not node.store.is_buffer_full
+    assert not node.store.is_write_buffer_full
     assert node.store.pending_bytes == 0
 
 
 def test_letter_deleted_before_write_is_never_stored(node):
     node.keep(5, 1, 2)
-    node.store.queue_payload_writes_and_deletes((), [1], index=6)
+    node.store.queue_payload_writes_and_deletes((), [1], log_index=6)
     assert node.store.cached_payload(1) is None
     node.writer.finish()
     assert node.stored == [2]
@@ -106,7 +106,7 @@ def test_letter_deleted_before_write_is_never_stored(node):
 def test_letter_deleted_during_write_is_removed_afterwards(node):
     node.keep(5, 1)
     node.writer.turn()
-    node.store.queue_payload_writes_and_deletes((), [1], index=6)
+    node.store.queue_payload_writes_and_deletes((), [1], log_index=6)
     node.writer.finish()
     assert node.stored == []
 
@@ -163,7 +163,9 @@ def test_row_with_hash_differing_from_ledger_is_not_served(node):
 def test_cache_is_limited_and_evicts_consumed_letters_first(node):
     size = CACHE_BYTES_MAX // 3
     for number in (1, 2, 3, 4):
-        node.store.queue_payload_writes_and_deletes([(number, b"%d" % number * size)], (), index=5)
+        node.store.queue_payload_writes_and_deletes(
+            [(number, b"%d" % number * size)], (), log_index=5
+        )
         node.writer.finish()
     for number in (1, 2, 3):
         node.read(number, b"%d" % number * size)
@@ -176,10 +178,10 @@ def test_cache_is_limited_and_evicts_consumed_letters_first(node):
 
 def test_concurrent_reads_are_limited(node):
     for _ in range(READS_MAX):
-        assert node.store.read(1, bytes(32), lambda _: None)
-    assert not node.store.read(1, bytes(32), lambda _: None)
+        assert node.store.try_start_read(1, bytes(32), lambda _: None)
+    assert not node.store.try_start_read(1, bytes(32), lambda _: None)
     node.writer.finish()
-    assert node.store.read(1, bytes(32), lambda _: None)
+    assert node.store.try_start_read(1, bytes(32), lambda _: None)
 
 
 # --- Failures ---
@@ -190,7 +192,7 @@ def test_full_disk_delays_letters_without_loss(node):
     node.keep(5, 1)
     node.writer.finish()
     node.keep(6, 2)
-    node.store.queue_payload_writes_and_deletes((), [1], index=7)
+    node.store.queue_payload_writes_and_deletes((), [1], log_index=7)
     node.writer.finish()
     assert node.store.full
     assert not node.fatal
@@ -225,7 +227,7 @@ def test_corruption_recreates_table_and_calls_back(node, how):
     if how == "write":
         node.keep(6, 2)
     elif how == "read":
-        node.store.read(1, bytes(32), lambda _: None)
+        node.store.try_start_read(1, bytes(32), lambda _: None)
         node.writer.turn()
         node.keep(6, 2)
     else:

@@ -251,13 +251,10 @@ def _parse_configuration(text: str, report: ConfigReport) -> Configuration:
         node, cluster, limits, routes, consumers, idempotency, b"", policies, notify, pass_through
     )
     legacy_consumers = tuple(map(key_format.without_key_format_option, consumers))
-    return msgspec.structs.replace(
-        parsed,
-        file_hash=_hash_definitions(parsed, consumers),
-        legacy_file_hash=b""
-        if legacy_consumers == consumers
-        else _hash_definitions(parsed, legacy_consumers),
-    )
+    if legacy_consumers != consumers:
+        legacy_hash = _hash_definitions(parsed, legacy_consumers)
+        parsed = msgspec.structs.replace(parsed, legacy_file_hash=legacy_hash)
+    return msgspec.structs.replace(parsed, file_hash=_hash_definitions(parsed, consumers))
 
 
 class _RoutesAndPolicies(NamedTuple):
@@ -341,7 +338,7 @@ def _check_consumers_that_answer_clients(
     policies: tuple[AdmissionPolicy, ...],
     consumers: tuple[ConsumerDefinition, ...],
 ) -> None:
-    """Check each route with ``answer = "upstream"``, whose clients get its first consumer's response.
+    """Check routes whose clients get the first consumer's response (``answer = "upstream"``).
 
     That consumer must receive the original request. A file without consumers is accepted, since
     they may all be defined with ``crowd consumer``.

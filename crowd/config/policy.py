@@ -207,8 +207,8 @@ class AdmissionPolicy(msgspec.Struct, frozen=True):
     handshake: WebhookHandshakePolicy | None = None
 
     @property
-    def id_selectors(self) -> tuple[str, ...]:
-        """The request values, such as ``json:/id``, that form the key for deduplicating webhooks."""
+    def idempotency_selectors(self) -> tuple[str, ...]:
+        """The request values, such as ``json:/id``, by which webhooks are deduplicated."""
         return () if isinstance(self.idempotency, str) else self.idempotency
 
     @property

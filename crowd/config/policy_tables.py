@@ -1,4 +1,4 @@
-"""Builds a route's admission `AdmissionPolicy` from its ``[[route]]`` table, and cross-checks its keys."""
+"""Builds a route's `AdmissionPolicy` from its ``[[route]]`` table, and cross-checks its keys."""
 
 from __future__ import annotations
 
@@ -122,9 +122,9 @@ def with_idempotency_selectors(
 
     Selectors such as ``json:/id`` name the request values by which webhooks are deduplicated.
     """
-    if not policy.id_selectors:
+    if not policy.idempotency_selectors:
         return route
-    for each in policy.id_selectors:
+    for each in policy.idempotency_selectors:
         if each.startswith("path:") and each[5:] not in route_regex(route.path).groupindex:
             table.add_problem(
                 "idempotency", f"a variable of the path {route.path}", found=format_for_error(each)
@@ -144,7 +144,7 @@ def with_idempotency_selectors(
             f"misses late retries, because {retries} and "
             f'limits.idempotency_window is shorter. Set it to at least "{hours} h"',
         )
-    option = options.PROVIDER_ID.name, msgspec.json.encode(policy.id_selectors).decode()
+    option = options.PROVIDER_ID.name, msgspec.json.encode(policy.idempotency_selectors).decode()
     return msgspec.structs.replace(route, options=tuple(sorted((*route.options, option))))
 
 

@@ -3,8 +3,8 @@
 One `Option` declares a key's name, type, default and description. Parsing, ``crowd check`` and the
 reference page are all derived from it. A value is stored in one of two ways:
 
-- in a dedicated struct field (`TableSchema.add_field`). The set of such fields is frozen, because they
-  are part of the log format and of the file hash;
+- in a dedicated struct field (`TableSchema.add_field`). The set of such fields is frozen, because
+  they are part of the log format and of the file hash;
 - as a pair of name and JSON text in the struct's ``options`` field (`TableSchema.add_option`).
   Pairs at their default are omitted, so a new key changes no log entry or file hash.
   ``crowd.replica.format_version`` rejects a replicated key until every member supports it.
@@ -32,12 +32,12 @@ FORMAT_WITH_OPTIONS: Final = 2
 """The first log format version in which definitions have an ``options`` field for new keys."""
 
 TEXT_MAX: Final = 4_096
-"""Maximum characters of the JSON text in an ``options`` pair, as in the log (`crowd.model.struct.Text`)."""
+"""Maximum characters of JSON text in ``options``, as in the log (`crowd.model.struct.Text`)."""
 
 TomlValue: TypeAlias = str | int | float | bool | list[Any] | dict[str, Any]
 
 Context: TypeAlias = "Mapping[str, Any]"
-"""The arguments of `read_struct_fields`, and by name the keys read so far in this and enclosing tables."""
+"""The keys read so far in this and enclosing tables, and the arguments of `read_struct_fields`."""
 
 
 class _StructWithOptions(Protocol):
@@ -150,7 +150,7 @@ class TableSchema:
         only_if: Callable[[Context], object] | None = None,
         type_for: Callable[[Context], ValueType[Any]] | None = None,
     ) -> None:  # fmt: skip
-        """Declare the TOML key `name`, stored in a struct field that by default has the same name."""
+        """Declare the TOML key `name`, stored in a struct field, by default of the same name."""
         field = struct_field or name
         self._register(Option(name, type_, default, description, field, 0, only_if, type_for))
 
@@ -220,8 +220,8 @@ class TableSchema:
 class SubtableSchema(TableSchema):
     """The declaration of a nested TOML table or array of tables.
 
-    ``constructor`` is called with each table's fields. If absent, an optional table is read as None, an
-    array as empty, and any other table with its defaults.
+    ``constructor`` is called with each table's fields. If absent, an optional table is read as
+    None, an array as empty, and any other table with its defaults.
     """
 
     name: str

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.credentials import Fields
     from crowd.delivery.formats.encoder import EncodedRequest
-    from crowd.delivery.formats.signing import Key
+    from crowd.delivery.formats.signing import SigningKey
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.definition import ConsumerDefinition
@@ -64,7 +64,7 @@ class HTTPSender:
 
     def __init__(
         self, pool: Pool, definition: ConsumerDefinition, destination: HTTPAddress,
-        keyring: Keyring[Key], auth: RequestAuthenticator, wall_s: Callable[[], float],
+        keyring: Keyring[SigningKey], auth: RequestAuthenticator, wall_s: Callable[[], float],
     ) -> None:  # fmt: skip
         """Create a sender. `wall_s` returns Unix time, for the timestamps in signatures."""
         self._pool = pool
@@ -244,7 +244,7 @@ def make_sender(
         preserves_host_header=options.KEEP_HOST.value_in(definition),
     )
     pool = make_pool(reactor, destination, definition, may_send, charge_time)
-    keyring: Keyring[Key] = Keyring(definition.secrets, reactor.seconds)
+    keyring: Keyring[SigningKey] = Keyring(definition.secrets, reactor.seconds)
     credentials = Credentials(options.LOGIN, definition, reactor.seconds)
     has_oauth2 = options.OAUTH2.token_url.value_in(definition) is not None
     auth = RequestAuthenticator(

@@ -96,7 +96,7 @@ def test_row_passes_check_without_warnings(row, tmp_path):
     (tmp_path / "node.toml").write_text(limits + row.route(tmp_path))
     configuration, _, warnings = load_with_settings_report(tmp_path / "node.toml")
     assert not warnings
-    assert bool(configuration.policies[0].id_selectors) == bool(row.window)
+    assert bool(configuration.policies[0].idempotency_selectors) == bool(row.window)
 
 
 @each_row

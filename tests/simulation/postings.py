@@ -63,9 +63,9 @@ def routes(key_plan):
 def route_options(path):
     """Return the replicated options of a route, which raise the log format for provider ids."""
     return tuple(
-        (options.PROVIDER_ID.name, msgspec.json.encode(policy.id_selectors).decode())
+        (options.PROVIDER_ID.name, msgspec.json.encode(policy.idempotency_selectors).decode())
         for policy in POLICIES
-        if policy.path == path and policy.id_selectors
+        if policy.path == path and policy.idempotency_selectors
     )
 
 

@@ -101,7 +101,7 @@ def sqs_over_http_warning(consumer: ConsumerDefinition) -> WarningWithAdvice | N
 
 
 def check_destination_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
-    """Report a consumer's settings that do not apply to its type of destination, or that are missing."""
+    """Report a consumer's settings that its type of destination forbids, or needs and lacks."""
     if not consumer.url:  # already reported; the destination is unknown
         return
     destination = destination_of(consumer.url)

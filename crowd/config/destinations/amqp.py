@@ -69,7 +69,7 @@ def _is_amqp_name(value: Any) -> bool:
     return type(value) is str and value.isprintable() and 0 < len(value.encode()) <= _NAME_BYTES_MAX
 
 
-def _check_amqp_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
+def _report_invalid_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
     amqp = table.subtable("amqp")
     if amqp.has("queue") == amqp.has("exchange"):
         amqp.add_problem("queue", "either a queue or an exchange")
@@ -90,6 +90,6 @@ ROUTING_KEY: Final = options.CONSUMER.add_option("amqp.routing_key", _NAME, None
 
 AMQP: Final = Destination(
     "RabbitMQ", ("amqp", "amqps"), "amqp://rabbit.internal:5672", _normalize_url,
-    (QUEUE, EXCHANGE, ROUTING_KEY), _check_amqp_settings, "pika", "amqp",
+    (QUEUE, EXCHANGE, ROUTING_KEY), _report_invalid_settings, "pika", "amqp",
     feature_needing_log_format_3=_feature_needing_log_format_3,
 )  # fmt: skip

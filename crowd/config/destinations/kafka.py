@@ -37,7 +37,7 @@ def _normalize_url(text: str) -> str:
     return text
 
 
-def _check_kafka_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
+def _report_invalid_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
     if TOPIC.value_in(consumer) is None and not table.subtable("kafka").has("topic"):
         table.subtable("kafka").add_problem("topic", _TOPIC.expected)
     if consumer.proof != TlsFiles() and not consumer.url.startswith(TLS_SCHEME):
@@ -82,5 +82,5 @@ EXTENSIONS: Final = options.CONSUMER.add_option("kafka.oauth2_extensions", _EXTE
 
 KAFKA: Final = Destination(
     "Kafka", ("kafka", TLS_SCHEME), "kafka://k1:9092,k2:9092", _normalize_url,
-    (TOPIC, MECHANISM, EXTENSIONS), _check_kafka_settings, "confluent_kafka", "kafka",
+    (TOPIC, MECHANISM, EXTENSIONS), _report_invalid_settings, "confluent_kafka", "kafka",
 )  # fmt: skip

@@ -55,7 +55,7 @@ def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
     return "the AWS credential chain" if uses_credential_chain(consumer) else ""
 
 
-def _check_sqs_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
+def _report_invalid_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
     if SESSION_TOKEN.value_in(consumer) and not table.has("auth"):
         table.subtable("sqs").add_problem("session_token", "no value, because auth is not set")
     if consumer.order != "none" and not consumer.url.endswith(".fifo"):
@@ -79,6 +79,6 @@ SESSION_TOKEN: Final = options.CONSUMER.add_option("sqs.session_token", value_ty
 
 SQS: Final = Destination(
     "Amazon SQS", ("sqs",), "sqs://eu-central-1/123456789012/leads.fifo", validator(_URL.match),
-    (ENDPOINT, SESSION_TOKEN), _check_sqs_settings, "botocore", "aws",
+    (ENDPOINT, SESSION_TOKEN), _report_invalid_settings, "botocore", "aws",
     uses_credential_chain, _feature_needing_log_format_3,
 )  # fmt: skip

@@ -360,7 +360,7 @@ class _BrokerChannel:
             self._fail_over(AttemptFailure(FailureKind.CONNECT, reason))
 
     def _reject_largest_message(self, reason: str) -> None:
-        """Handle a size error. The broker names no message, but if any is too large, the largest is."""
+        """Fail the largest message: the broker says only that some message is too large."""
         sizes = {
             tag: len(batch.items[index].body) for tag, (batch, index) in self._unconfirmed.items()
         }

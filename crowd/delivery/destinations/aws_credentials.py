@@ -142,7 +142,7 @@ class CredentialChain:
         threading.Thread(target=self._run_lookup, args=arguments, name="aws", daemon=True).start()
 
     def _run_lookup(self, lookup_timer: Any, botocore_credentials: Any, started_s: float) -> None:
-        """Get an AWS key in a thread, renewing the previous lookup's credentials if there are any."""
+        """Get an AWS key in a thread, by renewing the previous lookup's credentials, if any."""
         result: _KeyLookupResult | AttemptFailedError
         try:
             result = _look_up_key(self._region, botocore_credentials)

@@ -127,7 +127,7 @@ class KafkaSender(RecordSender):
         self._is_closed = self._is_aborted = False
 
     def _broker_egress_denial_reason(self) -> str | None:
-        """Return why the egress filter forbids a broker in the URL, or None. Blocks on DNS lookups."""
+        """Return why the egress filter forbids a bootstrap broker, or None. Blocks on DNS lookups."""
         for host, port in self._brokers:
             try:
                 found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)

@@ -103,8 +103,8 @@ class BatchEntry(msgspec.Struct, frozen=True):
     size: int
 
 
-def to_sqs_batch_entry(record: QueueRecord, *, is_fifo: bool, replay: str) -> BatchEntry:
-    """Convert a record to an SQS entry. A replayed one adds `replay` to its deduplication id."""
+def to_sqs_batch_entry(record: QueueRecord, *, is_fifo: bool, consumer_name: str) -> BatchEntry:
+    """Convert a record to an SQS entry. In a replay, `consumer_name` extends the deduplication id."""
     attributes = combine_repeated_headers(
         (name.lower(), _FORBIDDEN_CHARACTERS.sub("\ufffd", header_value_as_utf8(value)))
         for name, value in record.headers
@@ -135,7 +135,9 @@ def to_sqs_batch_entry(record: QueueRecord, *, is_fifo: bool, replay: str) -> Ba
     }
     if is_fifo:
         # SQS drops messages that repeat a deduplication id within five minutes.
-        fields["MessageDeduplicationId"] = f"{record.id}-{replay}" if record.replay else record.id
+        fields["MessageDeduplicationId"] = (
+            f"{record.id}-{consumer_name}" if record.replay else record.id
+        )
         fields["MessageGroupId"] = _fifo_group_id(record)
     counted = "".join((text, *attributes, *attributes.values())).encode("utf-8")
     return BatchEntry(fields, len(counted) + len("String") * len(attributes))
@@ -189,13 +191,12 @@ class SQSSender(RecordSender):
             self.holds_leader_lease,
             self.record_reactor_time_s,
         )
-        self._keys = (
-            CredentialChain(self.reactor, self._queue.region)
-            if uses_credential_chain(definition)
-            else ConfiguredAWSKey(
-                definition, SESSION_TOKEN.value_in(definition), self.reactor.seconds
-            )
-        )
+        self._keys: CredentialChain | ConfiguredAWSKey
+        if uses_credential_chain(definition):
+            self._keys = CredentialChain(self.reactor, self._queue.region)
+        else:
+            token_reference = SESSION_TOKEN.value_in(definition)
+            self._keys = ConfiguredAWSKey(definition, token_reference, self.reactor.seconds)
         self._client = Client(self._pool)
         self._host = destination.authority.decode("ascii")
         self._path = destination.prefix.decode("ascii") + "/"
@@ -203,8 +204,10 @@ class SQSSender(RecordSender):
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         """Send a batch in as many requests as the SQS limits require."""
         is_fifo, name = self._queue.is_fifo, self.definition.name
-        records = (self._encoder.encode(*item) for item in items)
-        entries = [to_sqs_batch_entry(record, is_fifo=is_fifo, replay=name) for record in records]
+        entries = [
+            to_sqs_batch_entry(self._encoder.encode(*item), is_fifo=is_fifo, consumer_name=name)
+            for item in items
+        ]
         requests = [
             Deferred.fromCoroutine(self._send(each))
             for each in split_entries_into_requests(entries)

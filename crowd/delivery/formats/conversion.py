@@ -46,7 +46,7 @@ def convert_body(message: Message, template: str | BodyTemplate) -> Message:
 
 
 def form_body_to_json(view: MessageView) -> bytes | None:
-    """Convert an HTML form body to a JSON object; None for other bodies. Raises UnreadableBodyError."""
+    """Convert an HTML form to a JSON object; None for other bodies. Raises UnreadableBodyError."""
     if not view.is_form or _is_json_labelled_as_form(view):
         return None
     if view.form_has_files():

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.delivery.formats.batch import BatchItems
-    from crowd.delivery.formats.signing import Key
+    from crowd.delivery.formats.signing import SigningKey
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.definition import ConsumerDefinition
@@ -68,7 +68,7 @@ class RequestEncoder:
 
     @property
     def sends_original_request(self) -> bool:
-        """Whether each message is sent as the request it arrived in, not as a CloudEvent or in a batch."""
+        """Whether a message is sent as the request it arrived in, not as a CloudEvent or batch."""
         return self._to_event is None and not self._batch_format
 
     @property
@@ -84,8 +84,8 @@ class RequestEncoder:
         return batches.batch_request_target(self._batch_format, self._destination)
 
     def encode_message(
-        self, message: Message, metadata: DeliveryMetadata, signing_keys: Sequence[Key] = (), signature_time_s: int = 0,
-        credential_headers: Headers = (),
+        self, message: Message, metadata: DeliveryMetadata, signing_keys: Sequence[SigningKey] = (),
+        signature_time_s: int = 0, credential_headers: Headers = (),
     ) -> EncodedRequest:  # fmt: skip
         """Return the HTTP request for one message, signed with each key at the given Unix time."""
         if self._to_event is not None:
@@ -107,7 +107,7 @@ class RequestEncoder:
         return EncodedRequest(head, message.body)
 
     def _filter_headers(self, message: Message, names: frozenset[bytes]) -> Message:
-        """Return `message` with only the headers in the lowercase `names` and those that crowd added."""
+        """Return `message` with only the headers in the lowercase `names`, and crowd's own."""
         own = (b"crowd-",) if self._to_event is None else (b"crowd-", b"ce-")
         kept = [
             header
@@ -119,11 +119,11 @@ class RequestEncoder:
     def encode_batch(
         self,
         items: BatchItems,
-        signing_keys: Sequence[Key] = (),
+        signing_keys: Sequence[SigningKey] = (),
         signature_time_s: int = 0,
         credential_headers: Headers = (),
     ) -> EncodedRequest:
-        """Return the HTTP request for a non-empty batch, signed with each key at the given Unix time."""
+        """Return the request for a non-empty batch, signed with each key at the given Unix time."""
         assert self._batch_format, "batching is not enabled"
         if self._to_event is not None and self._batch_format != "cloudevents":
             # The "cloudevents" batch format does its own conversion.

@@ -75,11 +75,11 @@ class AsymmetricKey:
         return b"v1a," + b64encode(self._key.sign(content))
 
 
-Key: TypeAlias = SymmetricKey | AsymmetricKey
+SigningKey: TypeAlias = SymmetricKey | AsymmetricKey
 _ErrorText: TypeAlias = str
 
 
-def parse_signing_key(secret: Secret) -> Key:
+def parse_signing_key(secret: Secret) -> SigningKey:
     """Parse a signing key. Raises ValueError if it is invalid.
 
     The format is ``whsec_`` plus the base64 of 24 to 64 bytes, or ``whsk_`` plus the base64 of a
@@ -91,7 +91,7 @@ def parse_signing_key(secret: Secret) -> Key:
     raise ValueError(key_or_error)  # raised here, where no local variable exposes the secret
 
 
-def _parse_signing_key_or_error(secret: Secret) -> Key | _ErrorText:
+def _parse_signing_key_or_error(secret: Secret) -> SigningKey | _ErrorText:
     text = secret.reveal().strip()
     for prefix, parse in ((SYMMETRIC, _parse_hmac_key), (ASYMMETRIC, _parse_ed25519_key)):
         if text.startswith(prefix):
@@ -105,14 +105,14 @@ def _parse_signing_key_or_error(secret: Secret) -> Key | _ErrorText:
     return "expected a secret that starts with whsec_ or whsk_"
 
 
-def _parse_hmac_key(content: bytes) -> Key | _ErrorText:
+def _parse_hmac_key(content: bytes) -> SigningKey | _ErrorText:
     minimum, maximum = KEY_BYTES
     if not minimum <= len(content) <= maximum:
         return f"expected base64 of {minimum} to {maximum} bytes after whsec_"
     return SymmetricKey(Secret(content))
 
 
-def _parse_ed25519_key(content: bytes) -> Key | _ErrorText:
+def _parse_ed25519_key(content: bytes) -> SigningKey | _ErrorText:
     if len(content) not in {_SEED_BYTES, 2 * _SEED_BYTES}:
         return "expected base64 of 32 or 64 bytes after whsk_"
     key = Ed25519PrivateKey.from_private_bytes(content[:_SEED_BYTES])
@@ -123,7 +123,7 @@ def _parse_ed25519_key(content: bytes) -> Key | _ErrorText:
 
 
 def signature_headers(
-    keys: Sequence[Key], webhook_id: bytes, timestamp_s: int, body: bytes
+    keys: Sequence[SigningKey], webhook_id: bytes, timestamp_s: int, body: bytes
 ) -> tuple[tuple[bytes, bytes], ...]:
     """Return the three signature headers for `body`, which must be the bytes as sent.
 
@@ -140,7 +140,7 @@ def signature_headers(
 
 
 def sign_message(
-    message: Message, keys: Sequence[Key], webhook_id: bytes, timestamp_s: int
+    message: Message, keys: Sequence[SigningKey], webhook_id: bytes, timestamp_s: int
 ) -> Message:
     """Return the message with signature headers, replacing any from the producer."""
     kept = (pair for pair in message.headers if pair[0].lower() not in _HEADERS)

@@ -51,9 +51,16 @@ class CheckedBody(msgspec.Struct, frozen=True, gc=False):
 
 def body_check_settings(policy: AdmissionPolicy) -> BodyCheckSettings:
     by_event = policy.idempotency == "event"
-    route = policy.path if policy.id_selectors else ""  # other routes may share a compiled check
+    route = (
+        policy.path if policy.idempotency_selectors else ""
+    )  # other routes may share a compiled check
     return BodyCheckSettings(
-        policy.content, policy.many, by_event, policy.decoded_bytes_max, policy.id_selectors, route
+        policy.content,
+        policy.many,
+        by_event,
+        policy.decoded_bytes_max,
+        policy.idempotency_selectors,
+        route,
     )
 
 

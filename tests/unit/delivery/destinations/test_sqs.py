@@ -114,7 +114,7 @@ def test_a_changed_key_is_used_a_minute_later(tmp_path):
 
 def entry(body=b"{}", key=None, headers=(), *, replay=False, is_fifo=True):
     queue_record = QueueRecord(ID, Position(9), key, headers, body, replay)
-    made = to_sqs_batch_entry(queue_record, is_fifo=is_fifo, replay="leads-replay")
+    made = to_sqs_batch_entry(queue_record, is_fifo=is_fifo, consumer_name="leads-replay")
     attributes = made.fields["MessageAttributes"]
     return made.fields, {name: value["StringValue"] for name, value in attributes.items()}
 
@@ -147,7 +147,7 @@ def test_attributes_beyond_the_tenth_share_one_json_attribute(count):
     )
     request = dict.fromkeys(names, "é")
     record = QueueRecord(ID, Position(9), None, headers, b"\xff", True, (*request.items(),))
-    sent = to_sqs_batch_entry(record, is_fifo=True, replay="r").fields["MessageAttributes"]
+    sent = to_sqs_batch_entry(record, is_fifo=True, consumer_name="r").fields["MessageAttributes"]
     attributes = {name: value["StringValue"] for name, value in sent.items()}
     assert (len(attributes), "crowd-overflow" in attributes) == (10, count > 1)
     attributes |= json.loads(attributes.pop("crowd-overflow", "{}"))

@@ -289,9 +289,8 @@ class Node(Service):
             self._exit_on_fatal_error(error)
         if self._admin_port is not None:
             await self._admin_port.stopListening()
-        self._writer.close()
-        self._background.close()
-        self._letters.close()
+        for thread in (self._writer, self._background, self._letters):
+            thread.close()
         if self._pid_file is not None:
             self._pid_file.remove()
         self._log.info("stopped")
@@ -428,8 +427,8 @@ class Node(Service):
         accept = self._server_endpoint(node.peer)
         return lambda listener, hello: PeerTransport(
             reactor,
-            name=node.name,
-            hello=hello,
+            node_name=node.name,
+            build_hello=hello,
             dial=partial(client_endpoint, reactor),
             accept=accept,
             security=security,

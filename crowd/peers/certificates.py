@@ -77,8 +77,8 @@ def create_node_certificate(
 ) -> tuple[bytes, bytes]:
     """Create a certificate and private key for node `name` of `cluster`, and return them as PEM.
 
-    The CA's certificate and key are PEM, as returned by `create_cluster_ca`. `hosts` are additional IP
-    addresses or host names for other tools; crowd ignores them. Raises ValueError for an invalid
+    The CA's certificate and key are PEM, as returned by `create_cluster_ca`. `hosts` are additional
+    IP addresses or host names for other tools; crowd ignores them. Raises ValueError for an invalid
     name or host, or for a host that would identify a node.
     """
     issuer = x509.load_pem_x509_certificate(authority_certificate)

@@ -100,7 +100,6 @@ class PeerConnection(TwistedProtocol):
         self.address: IAddress | None = None
         self.name: str | None = None
         """The peer's name, once its certificate is verified."""
-        self.peer_hello: Hello | None = None
         self.close_reason = ""
         self.opened_at_s: float | None = None
         """When the owner accepted the peer's `Hello`."""
@@ -156,8 +155,7 @@ class PeerConnection(TwistedProtocol):
             if frame:  # an empty frame is a keep-alive
                 self._owner.on_message_received(self, decode_peer_message(frame))
         elif self.state is PeerConnectionState.AWAITING_HELLO:
-            self.peer_hello = decode_hello(frame)
-            self._owner.on_hello_received(self, self.peer_hello)
+            self._owner.on_hello_received(self, decode_hello(frame))
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:  # noqa: N802 - Twisted's
         self._mark_closed(describe_failure(reason))

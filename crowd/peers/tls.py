@@ -122,8 +122,8 @@ class MutualTLS:
     def verify_peer_name(self, transport: Any, candidates: Iterable[str]) -> str:
         """Return the name in `candidates` that the peer's TLS certificate identifies.
 
-        Call it after the handshake. Raises PeerRejectedError unless the certificate matches exactly
-        one candidate. Wildcards never match.
+        Call it after the handshake, before reading any data. Raises PeerRejectedError unless the
+        certificate matches exactly one candidate. Wildcards never match.
         """
         expected = {name: node_dns_name(self._cluster, name) for name in candidates}
         description = " or ".join(expected.values()) or "no node"

@@ -17,6 +17,7 @@ Ordering: a connection delivers messages in the order of `send`. The listener al
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from twisted.application.service import Service
@@ -34,12 +35,13 @@ from crowd.sockets.error_text import describe_failure
 from crowd.sockets.frames import encode_frame
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from twisted.internet.interfaces import IAddress
 
     from crowd.model.clock import Clock
     from crowd.peers.dialer import PeerEndpoint
+    from crowd.peers.tls import MutualTLS
     from crowd.peers.wire import Hello, PeerMessage
 
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -93,78 +95,39 @@ class PeerListener(Protocol):
     def on_peer_message(self, peer: str, message: PeerMessage) -> None: ...
 
 
-class ServerEndpoint(Protocol):
-    """The subset of Twisted's IStreamServerEndpoint that crowd uses."""
-
-    def listen(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803
-        """Start listening, and return a Deferred that has already fired with the port."""
-
-
-class PeerAuthenticator(Protocol):
-    """Mutual authentication of peers, implemented by ``crowd.peers.tls.MutualTLS``."""
-
-    def wrap_server_factory(self, factory: Any) -> Any: ...
-
-    def wrap_client_endpoint(self, endpoint: PeerEndpoint) -> PeerEndpoint: ...
-
-    def verify_peer_name(self, transport: Any, candidates: Iterable[str]) -> str:
-        """Return the candidate named in the peer's certificate, or raise PeerRejectedError.
-
-        Called when the wrapped transport reports the completed handshake through
-        IHandshakeListener, before any data.
-        """
-
-    def authenticate_cluster_node(self, transport: Any) -> str:
-        """Return the name of the node at the other end, whether or not it is a known member.
-
-        Raises PeerRejectedError unless it authenticates as exactly one node of this cluster.
-        """
-
-
+@dataclass(eq=False)
 class PeerTransport(Service):
-    """Service that keeps this node connected to its peers.
-
-    `hello` returns this node's handshake message. `dial` returns a plain endpoint for
-    ``host:port``, or raises ValueError if the address is invalid. `accept` is the listening
-    endpoint. `rng` returns a random number in [0, 1). There are no peers until `set_peers`.
-    """
+    """Service that keeps this node connected to its peers. There are none until `set_peers`."""
 
     log = Logger()
 
-    def __init__(
-        self,
-        clock: Clock,
-        *,
-        name: str,
-        hello: Callable[[], Hello],
-        dial: Callable[[str], PeerEndpoint],
-        accept: ServerEndpoint,
-        security: PeerAuthenticator,
-        listener: PeerListener,
-        rng: Callable[[], float],
-    ) -> None:
-        self._clock = clock
-        self._name = name
-        self._dial = dial
-        self._rng = rng
-        self._security = security
-        self._listener = listener
-        self._accept = accept
+    clock: Clock
+    node_name: str
+    build_hello: Callable[[], Hello]
+    dial: Callable[[str], PeerEndpoint]
+    """Returns a plain endpoint for ``host:port``, or raises ValueError if that is invalid."""
+    accept: Any
+    """The Twisted server endpoint on which peers connect."""
+    security: MutualTLS
+    listener: PeerListener
+    rng: Callable[[], float]
+    """Returns a random number in [0, 1)."""
+
+    def __post_init__(self) -> None:
         self._port: Any = None
-        self.build_hello = hello
         self._peers: dict[str, str] = {}  # addresses by name
         self._dialers: dict[str, Dialer] = {}  # fallback dialers for peers that should dial us
         self._connections: dict[PeerConnection, None] = {}  # every live connection, oldest first
         self._active: dict[str, PeerConnection] = {}  # the active connection, by peer name
         self._warned_at_s: dict[tuple[str, str], float] = {}  # last warning time, by peer and text
         self._ticker = LoopingCall(self._check_connection_timeouts)
-        self._ticker.clock = clock  # type: ignore[assignment]  # of the interface's type
+        self._ticker.clock = self.clock  # type: ignore[assignment]  # of the interface's type
         self._all_closed: Deferred[None] | None = None
         self._encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # the last message sent
 
     def _create_dialer(self, peer: str, address: str, *, is_fallback: bool) -> Dialer:
         try:
-            endpoint = self._dial(address)
+            endpoint = self.dial(address)
         except ValueError as error:
             endpoint = InvalidAddressEndpoint(ValueError(f"invalid address: {error}"))
 
@@ -175,11 +138,11 @@ class PeerTransport(Service):
             self._log_connection_error(peer, detail)
 
         return Dialer(
-            self._clock,
-            self._security.wrap_client_endpoint(endpoint),
+            self.clock,
+            self.security.wrap_client_endpoint(endpoint),
             PeerConnectionFactory(self, peer),
             on_failure=on_failure,
-            rng=self._rng,
+            rng=self.rng,
             is_fallback=is_fallback,
         )
 
@@ -189,7 +152,7 @@ class PeerTransport(Service):
         self._all_closed = None
         factory = PeerConnectionFactory(self)
         results: list[Any] = []
-        self._accept.listen(self._security.wrap_server_factory(factory)).addBoth(results.append)
+        self.accept.listen(self.security.wrap_server_factory(factory)).addBoth(results.append)
         # Twisted's endpoints listen synchronously, so any failure is known by now.
         port = results[0] if results else "the endpoint did not start listening synchronously"
         if not hasattr(port, "stopListening"):
@@ -237,13 +200,13 @@ class PeerTransport(Service):
         first; an existing outbound connection to them is kept.
 
         Connections to removed peers are closed after flushing the socket transport, and
-        `on_peer_disconnected` follows in a later reactor iteration. A connection accepted from a node that
-        was never a peer is kept. This node's own name is ignored in both arguments.
+        `on_peer_disconnected` follows in a later reactor iteration. A connection accepted from a
+        node that was never a peer is kept. This node's own name is ignored in both arguments.
 
         May be called at any time on the reactor thread, including from a listener method.
         """
         before = self._peers
-        self._peers = {name: peers[name] for name in sorted(peers) if name != self._name}
+        self._peers = {name: peers[name] for name in sorted(peers) if name != self.node_name}
         close_reasons = {
             name: "removed from the cluster" for name in before if name not in self._peers
         }
@@ -324,9 +287,9 @@ class PeerTransport(Service):
     def authenticate_peer(self, connection: PeerConnection) -> str:
         """Return the peer's authenticated name: the dialed peer, or any node of this cluster."""
         if connection.dialed_peer is not None:
-            return self._security.verify_peer_name(connection.transport, (connection.dialed_peer,))
-        name = self._security.authenticate_cluster_node(connection.transport)
-        if name == self._name:
+            return self.security.verify_peer_name(connection.transport, (connection.dialed_peer,))
+        name = self.security.authenticate_cluster_node(connection.transport)
+        if name == self.node_name:
             raise PeerRejectedError(f"the peer presented this node's own name, {name}")
         return name
 
@@ -363,7 +326,7 @@ class PeerTransport(Service):
             if connection.state is PeerConnectionState.CLOSED:
                 return  # closed by the listener while it handled the older one's disconnect
         self._active[peer] = connection
-        connection.opened_at_s = self._clock.seconds()
+        connection.opened_at_s = self.clock.seconds()
         self._clear_logged_errors(peer)
         connection.mark_handshake_complete()
         dialer = self._dialers.get(peer)
@@ -372,30 +335,30 @@ class PeerTransport(Service):
         self.log.info(
             "connected to peer {peer}", peer=peer, dialled=connection.dialed_peer is not None
         )
-        self._listener.on_peer_connected(peer, hello)
+        self.listener.on_peer_connected(peer, hello)
 
     def _is_simultaneous_dial(self, older: PeerConnection, connection: PeerConnection) -> bool:
         """Return whether both nodes dialed each other at once and the older connection is kept."""
         is_own, was_own = connection.dialed_peer is not None, older.dialed_peer is not None
-        is_lower = self._name < (connection.name or "")
+        is_lower = self.node_name < (connection.name or "")
         return not self._is_stable(older) and is_own is not was_own and was_own is is_lower
 
     def _is_stable(self, connection: PeerConnection) -> bool:
         since_s = connection.opened_at_s
-        return since_s is not None and self._clock.seconds() - since_s >= STABLE_CONNECTION_S
+        return since_s is not None and self.clock.seconds() - since_s >= STABLE_CONNECTION_S
 
     def on_transfer_progress(self, connection: PeerConnection) -> None:
         assert connection.name is not None, "data before authentication"
-        self._listener.on_large_message_progress(connection.name)
+        self.listener.on_large_message_progress(connection.name)
 
     def on_message_received(self, connection: PeerConnection, message: PeerMessage) -> None:
         """Pass a peer's message to the listener synchronously, as there are thousands per second."""
         assert connection.name is not None, "data before authentication"
-        self._listener.on_peer_message(connection.name, message)
+        self.listener.on_peer_message(connection.name, message)
 
     def on_connection_closing(self, connection: PeerConnection) -> None:
         """Report the disconnect in a later reactor iteration, as this may run inside `send`."""
-        self._clock.callLater(0, self._notify_listener_of_disconnect, connection)
+        self.clock.callLater(0, self._notify_listener_of_disconnect, connection)
 
     def on_connection_lost(self, connection: PeerConnection) -> None:
         """Forget the connection, and redial the peer if it has no other."""
@@ -414,18 +377,18 @@ class PeerTransport(Service):
         self._finish_stop_if_disconnected()
 
     def _notify_listener_of_disconnect(self, connection: PeerConnection) -> None:
-        """Report a disconnect to the listener, once, if `connection` is the peer's active connection."""
+        """Report a disconnect to the listener, once, if `connection` is the peer's active one."""
         peer = connection.name
         if peer is not None and self._active.get(peer) is connection:
             del self._active[peer]
             self.log.info(
                 "disconnected from peer {peer}: {why}", peer=peer, why=connection.close_reason
             )
-            self._listener.on_peer_disconnected(peer, connection.close_reason)
+            self.listener.on_peer_disconnected(peer, connection.close_reason)
 
     def _log_connection_error(self, peer_label: str, detail: str, address: str = "") -> None:
         """Log why there is no connection to `peer_label`, demoting recent repeats to debug level."""
-        now_s, key = self._clock.seconds(), (peer_label, detail)
+        now_s, key = self.clock.seconds(), (peer_label, detail)
         is_new = now_s - self._warned_at_s.get(key, float("-inf")) >= WARNING_INTERVAL_S
         if is_new:
             self._warned_at_s.pop(key, None)

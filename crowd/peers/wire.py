@@ -52,7 +52,7 @@ AWAIT_TIMEOUT_MS_MAX: Final = 60_000
 
 RESPONSE_HEADERS_MAX: Final = 256
 INLINE_BODY_BYTES_MAX: Final = 1 << 20
-"""Limits on a consumer's response in one `DeliveryResultNotice` (see `crowd.delivery.response_waiters`)."""
+"""Limits on a consumer's response in one message (see `crowd.delivery.response_waiters`)."""
 
 LEGACY_BODY_BYTES_MAX: Final = 64 << 10
 """Maximum response body accepted by a node that supports only log format 1 (version 0.1.0)."""
@@ -70,8 +70,8 @@ class AppendEntries(CborStruct, frozen=True, tag=1):
     """The leader's entries after (`prev_index`, `prev_term`), or a heartbeat if there are none.
 
     Each entry is (command, index, term). Indices are consecutive from `prev_index`, and terms never
-    decrease. `sent_us` is the leader's monotonic send time in microseconds if the message counts as a
-    heartbeat, and otherwise 0.
+    decrease. `sent_us` is the leader's monotonic send time in microseconds if the message counts as
+    a heartbeat, and otherwise 0.
     """
 
     term: Amount
@@ -85,9 +85,9 @@ class AppendEntries(CborStruct, frozen=True, tag=1):
 class AppendResponse(CborStruct, frozen=True, tag=2):
     """Response to AppendEntries, with the next index that the leader should send.
 
-    `sent_us` echoes the request's send time, from which the leader computes its lease. `config_index`
-    is the index of the follower's last durable configuration change. `has_all_payloads` means that
-    it stores the payload of every dead letter that it knows of.
+    `sent_us` echoes the request's send time, from which the leader computes its lease.
+    `config_index` is the index of the follower's last durable configuration change.
+    `has_all_payloads` means that it stores the payload of every dead letter that it knows of.
     """
 
     term: Amount

@@ -166,9 +166,10 @@ def install_clock_and_rng(clock: Callable[[], float], rng: random.Random) -> Non
 class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     """One member's Raft consensus: a pysyncobj subclass that fixes its durability defects.
 
-    The caller drives it with :meth:`tick` and passes it peers' messages with :meth:`receive_message`.
-    `applied_index` is the index of the checkpoint that the ledger was restored from, or 1.
-    `batch_delay_s` limits how long a proposal is buffered behind uncommitted entries.
+    The caller drives it with :meth:`tick` and passes it peers' messages with
+    :meth:`receive_message`. `applied_index` is the index of the checkpoint that the ledger was
+    restored from, or 1. `batch_delay_s` limits how long a proposal is buffered behind uncommitted
+    entries.
     """
 
     def __init__(
@@ -772,7 +773,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._update_match_index(node.id)
 
     def _update_match_index(self, peer: str) -> None:
-        """Set a voter's match index in pysyncobj to what is durable both there and here (invariant I1)."""
+        """Set pysyncobj's match index to what is durable on both `peer` and here (invariant I1)."""
         progress = self._replication.followers.get(peer)
         acked = progress.acked if progress is not None and self._members.is_voter(peer) else 0
         durable = min(acked, self._log.durable_index)
@@ -783,7 +784,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return self.is_leader and max(matched, default=0) > self.commit_index
 
     def _send_once_hard_state_is_durable(self, peer: str, message: TermMessage) -> None:
-        """Send a message, or hold it until this node's term and vote are durable (defects D7, D8)."""
+        """Send a message as soon as this node's term and vote are durable (defects D7, D8)."""
         if self._log.vote_pending:
             self._deferred.append((peer, message))
         else:

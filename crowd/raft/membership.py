@@ -262,8 +262,8 @@ class Membership:
     ) -> bool:
         """Record a peer's handshake, and adopt its Raft configuration if this node needs one.
 
-        Return True if its configuration was adopted; then persist `encoded_config`.
-        `has_no_data` means that this node has no entries and has not been contacted by a leader. Its
+        Return True if its configuration was adopted; then persist `encoded_config`. `has_no_data`
+        means that this node has no entries and has not been contacted by a leader. Its
         configuration is then provisional: it may have come from a leftover node of an earlier
         cluster, and is replaced by that of any peer that has data.
 

@@ -24,8 +24,8 @@ BATCH_BYTES_MAX: Final = 1 << 20
 """Maximum bytes of entries in one message after its first entry, to keep messages near 1 MiB."""
 WINDOW_MESSAGES: Final = 64
 WINDOW_BYTES: Final = 8 << 20
-"""Limits on unacknowledged entries per follower (defect L3): enough to cover a slow fsync, but little to
-lose on a dead connection.
+"""Limits on unacknowledged entries per follower (defect L3): enough to cover a slow fsync, but
+little to lose on a dead connection.
 """
 
 
@@ -73,23 +73,17 @@ class FollowerProgress:
         return sum(size for _, size in self.in_flight)
 
 
+@dataclass(eq=False)
 class Replication:
-    """Sender of the leader's entries and heartbeats to followers. `now` is monotonic seconds."""
+    """Sender of the leader's entries and heartbeats to followers. `_now` is monotonic seconds."""
 
-    def __init__(
-        self,
-        log: Log,
-        outbox: Outbox,
-        host: RaftNodeCallbacks,
-        now: Callable[[], float],
-        window: FlowControlWindow,
-    ) -> None:
-        self._log = log
-        self._outbox = outbox
-        self._host = host
-        self._members = host.membership
-        self._now = now
-        self._window = window
+    _log: Log
+    _outbox: Outbox
+    _host: RaftNodeCallbacks
+    _now: Callable[[], float]
+    _window: FlowControlWindow
+
+    def __post_init__(self) -> None:
         self.connected: set[str] = set()
         self._cached_message: AppendEntries
         self._cached_key: tuple[int, ...] = ()
@@ -102,7 +96,7 @@ class Replication:
         """Start leading in `term`, and reset every follower's progress."""
         self.term = term
         self.followers = {}
-        self.set_followers(self._members.followers)
+        self.set_followers(self._host.membership.followers)
 
     def set_followers(self, peers: Iterable[str]) -> None:
         """Set the members to replicate to, keeping the progress of those already known."""
@@ -148,8 +142,8 @@ class Replication:
             progress.probe_sent = False
         if not message.success:
             if message.next_index <= progress.acked_before:
-                # The follower lost entries: its log matched up to `acked_before`, and only a newer leader
-                # could have truncated it.
+                # The follower lost entries: its log matched up to `acked_before`, and only a
+                # newer leader could have truncated it.
                 self._host.on_follower_lost_entries(
                     peer, message.next_index - 1, progress.acked_before
                 )
@@ -174,7 +168,7 @@ class Replication:
             self._replicate_to_follower(peer, heartbeat=True)
 
     def send_new_entries(self) -> None:
-        """Send followers new entries or a new commit index, without waiting for a heartbeat (defect L7)."""
+        """Send new entries or a new commit index without waiting for a heartbeat (defect L7)."""
         for peer in self.followers:
             self._replicate_to_follower(peer, heartbeat=False)
 

@@ -2,41 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.peers.wire import SNAPSHOT_CHUNK_BYTES_MAX
-from crowd.raft.interfaces import Outbox
 from crowd.raft.replication import FlowControlWindow
 from crowd.storage.compaction import CheckpointInterval
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
-    from twisted.internet.defer import Deferred
+    from collections.abc import Callable, Mapping
 
     from crowd.model.errors import FatalError
-    from crowd.peers.transport import PeerListener
+    from crowd.peers.transport import PeerListener, PeerTransport
     from crowd.peers.wire import Hello
     from crowd.storage.data_directory import NodeStorage
 
 FORMAT_UPGRADE_LOG_BYTES: Final = 1 << 30
 """Log size from which compacting it justifies a format upgrade, which rules out a downgrade."""
-
-
-class PeerNetwork(Outbox, Protocol):
-    """Interface to the Twisted service that connects this node to its peers."""
-
-    def disconnect(self, peer: str, reason: str) -> None:
-        """Close the connection to a peer. It will be redialed."""
-
-    def set_peers(self, peers: Mapping[str, str], to_dial: Collection[str]) -> None:
-        """Maintain connections to `peers` (addresses by name), dialing those in `to_dial`."""
-
-    def startService(self) -> None:  # noqa: N802  Twisted's name
-        ...
-
-    def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
-        """Close all connections. The Deferred fires when they are closed."""
 
 
 class DiskSpace(NamedTuple):
@@ -95,6 +76,6 @@ class EngineDependencies(NamedTuple):
     """
 
     open_storage: Callable[[], NodeStorage]
-    make_transport: Callable[[PeerListener, Callable[[], Hello]], PeerNetwork] | None
+    make_transport: Callable[[PeerListener, Callable[[], Hello]], PeerTransport] | None
     space: Callable[[], DiskSpace]
     on_fatal: Callable[[FatalError], None]

@@ -192,7 +192,7 @@ class Engine(Service):
         )
         self.snapshots = SnapshotTransfers(
             clock, store, peers.send, peers.has_send_capacity,
-            lambda snapshot: run_fail_stop(partial(self.installer.install, snapshot)),
+            partial(run_fail_stop, self.installer.install),
             chunk_bytes=limits.chunk_bytes,
         )  # fmt: skip
         self.backpressure = Backpressure(clock, journal, ledger, limits, self._dependencies.space)
@@ -417,7 +417,7 @@ class Engine(Service):
                 return
             self.applier.unapplied_batches.add(proposal)
         elif isinstance(command, MembershipChange) and not self._can_change_membership(command):
-            return  # another change is in progress
+            return  # one change at a time
         elif not self.formats.can_append(command):
             return
         if self._synced_term != self.raft.term:

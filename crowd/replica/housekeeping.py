@@ -1,4 +1,4 @@
-"""Periodic work of a cluster member: disk checks, backpressure, compaction and retried proposals."""
+"""Periodic work of a cluster member: disk checks, compaction, replay expiry and retries."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
-from crowd.model.command import encode_command
+from crowd.config.replays import is_replay_text_filter_erased
+from crowd.model.command import RemoveConsumer, encode_command
 from crowd.model.errors import BacklogFullError
-from crowd.replica.replay_expiry import replay_removal_commands
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Callable
 
     from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
     from crowd.model.command import BootstrapCluster, Command
     from crowd.replica.components import ReplicaComponents
     from crowd.replica.relocation import PendingMessageCopier
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 STALLED_CHECKS_MAX: Final = 2
 """Consecutive checks without disk progress before a leader steps down: one second in total."""
 _BOOTSTRAP: Final = "bootstrap"
+
+_log = Logger()
 
 
 class SlowDiskDetector:
@@ -50,8 +53,6 @@ class SlowDiskDetector:
 @dataclass(eq=False)
 class PeriodicMaintenance:
     """Runs the background tasks of a cluster member, twice a second and on demand."""
-
-    _log = Logger()
 
     _replica: ReplicaComponents
     _installer: SnapshotInstaller
@@ -90,7 +91,7 @@ class PeriodicMaintenance:
             storage.check_disk_health()
         quorum_index = replica.raft.follower_quorum_match_index
         if self._slow_disk.should_step_down(replica.journal.durable_index, quorum_index):
-            self._log.warn("stepping down as leader: the local disk is stalled and delays commits")
+            _log.warn("stepping down as leader: the local disk is stalled and delays commits")
             replica.raft.step_down()
         self.run_all_tasks()
 
@@ -184,3 +185,37 @@ class PeriodicMaintenance:
                 commands.append(make())
         for command in replica.formats.select_proposable_commands(commands):
             replica.try_append_or_forward(command, encode_command(command))
+
+
+def replay_removal_commands(ledger: Ledger, *, is_disk_nearly_full: bool) -> list[RemoveConsumer]:
+    """Return the commands that the leader should propose to remove replays.
+
+    A finished replay is kept while it has dead letters, because they are listed and redelivered
+    under its name. When the disk is nearly full, unfinished replays are dropped, so that
+    the entries they retain do not cause producers to be rejected.
+    """
+    commands = []
+    for replay in ledger.consumers.values():
+        if replay.replay_of is None:
+            continue
+        if not replay.backlog and not _has_dead_letters(ledger, replay):
+            commands.append(RemoveConsumer(consumer=replay.id, backlog="refuse"))
+        elif is_replay_text_filter_erased(replay.definition):
+            # Only in a restored backup that has the erased definition but not the entry that
+            # ended the replay.
+            _log.warn(
+                "cancelling replay {name}: its search text was erased", name=replay.definition.name
+            )
+            commands.append(RemoveConsumer(consumer=replay.id, backlog="drop"))
+        elif replay.backlog and is_disk_nearly_full:
+            _log.warn(
+                "cancelling replay {name} with {left:,} pending messages: the disk is nearly full",
+                name=replay.definition.name, left=replay.backlog,
+            )  # fmt: skip
+            commands.append(RemoveConsumer(consumer=replay.id, backlog="drop"))
+    return commands
+
+
+def _has_dead_letters(ledger: Ledger, replay: Consumer) -> bool:
+    stored = ledger.dead_letters.consumer_counters(replay.id).queued_message_count
+    return stored > 0 or bool(ledger.dead_letters.numbers_to_deliver(replay.id, 0, 1))

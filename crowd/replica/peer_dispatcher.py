@@ -25,8 +25,8 @@ from crowd.peers import wire
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from crowd.peers.transport import PeerTransport
     from crowd.replica.components import ReplicaComponents
-    from crowd.replica.dependencies import PeerNetwork
     from crowd.replica.snapshot_installer import SnapshotInstaller
 
 FORWARDABLE_COMMANDS: Final = (
@@ -49,7 +49,7 @@ class PeerDispatcher:
     def __init__(self, replica: ReplicaComponents, installer: SnapshotInstaller) -> None:
         self._replica = replica
         self._installer = installer
-        self.network: PeerNetwork | None = None
+        self.network: PeerTransport | None = None
         """None in a single-node cluster."""
         self.disconnected_at_s: dict[str, float] = {}
         self.await_hooks: list[Callable[[str, DeliveryWaitMessage], None]] = []
@@ -109,7 +109,7 @@ class PeerDispatcher:
             self._disconnect(peer, "reconnecting after cluster bootstrap")
 
     def on_peer_connected(self, peer: str, hello: wire.Hello) -> None:
-        self._replica.scheduler.run_fail_stop(lambda: self._register_peer(peer, hello))
+        self._replica.scheduler.run_fail_stop(self._register_peer, peer, hello)
 
     def _register_peer(self, peer: str, hello: wire.Hello) -> None:
         replica, membership = self._replica, self._replica.membership
@@ -166,7 +166,7 @@ class PeerDispatcher:
         replica.formats.forget_peer(peer)
         replica.log_clock.forget_peer(peer)
         replica.snapshots.on_peer_disconnected(peer)
-        replica.scheduler.run_fail_stop(lambda: self._unregister_peer(peer))
+        replica.scheduler.run_fail_stop(self._unregister_peer, peer)
 
     def _unregister_peer(self, peer: str) -> None:
         self._replica.letters.on_peer_disconnected(peer)
@@ -178,7 +178,7 @@ class PeerDispatcher:
         replica.scheduler.run_fail_stop(lambda: replica.raft.record_peer_activity(peer))
 
     def on_peer_message(self, peer: str, message: wire.PeerMessage) -> None:
-        self._replica.scheduler.run_fail_stop(lambda: self._handle_message(peer, message))
+        self._replica.scheduler.run_fail_stop(self._handle_message, peer, message)
 
     def _handle_message(self, peer: str, message: wire.PeerMessage) -> None:
         try:

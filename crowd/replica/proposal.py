@@ -6,6 +6,7 @@ split across entries. A group needs only one Deferred, whatever its size.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
@@ -75,21 +76,19 @@ def max_encoded_size_of_messages(messages: Sequence[bytes], idempotency_keys: by
     return sum(map(len, messages)) + len(messages) * MESSAGE_OVERHEAD_BYTES + len(idempotency_keys)
 
 
+@dataclass(slots=True)
 class Proposal:
     """A batch of messages proposed to Raft, and the producers waiting for it to commit.
 
     `waiters` are in message order. The first `notified` of them have a result.
     """
 
-    __slots__ = ("command", "encoded", "notified", "sent_s", "waiters", "was_sent")
-
-    def __init__(self, command: AcceptMessages, waiters: list[PendingWaiter]) -> None:
-        self.command = command
-        self.encoded = encode_command(command)
-        self.waiters = waiters
-        self.notified = 0
-        self.was_sent = False
-        self.sent_s = float("-inf")
+    command: AcceptMessages
+    encoded: bytes
+    waiters: list[PendingWaiter]
+    notified: int = 0
+    was_sent: bool = False
+    sent_s: float = float("-inf")
 
     def drop_timed_out_messages(self) -> None:
         """Remove the messages that were already reported as not stored. Only valid if never sent."""

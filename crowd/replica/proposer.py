@@ -118,7 +118,6 @@ class Proposer:
         self._nonce = b""
         self._session: SessionId | None = None
         self._number = 0
-        self._waiter_count = 0
         self._last_batch_size = 0
         self._queue: deque[QueuedMessage] = deque()
         self._groups_bytes = 0
@@ -143,7 +142,8 @@ class Proposer:
 
     @property
     def waiting_producer_count(self) -> int:
-        return self._waiter_count
+        in_flight = sum(len(each.waiters) - each.notified for each in self._in_flight.values())
+        return len(self._queue) + in_flight
 
     @property
     def retry_after_s(self) -> int:
@@ -169,7 +169,7 @@ class Proposer:
     def accept(
         self, route: RouteId, message: bytes, idempotency_digests: bytes = NO_KEY
     ) -> Deferred[Position | DuplicateResult]:
-        """Submit an encoded message. The Deferred fires with its position once committed (invariant I1).
+        """Submit an encoded message; fire with its position once it is committed (invariant I1).
 
         `idempotency_digests` are the hashes of the key and of the request, if there is a key. If
         the key is already known, the Deferred fires with `DuplicateResult` or fails with
@@ -210,9 +210,9 @@ class Proposer:
     ) -> None:
         """Submit several requests for storage in the log; each has its own result callback.
 
-        They are handled as by `accept` and `accept_bulk_request`. `already_waited_s` is deducted from
-        their timeout. Deadlines in the queue never decrease, so theirs may be extended to that of
-        the preceding message.
+        They are handled as by `accept` and `accept_bulk_request`. `already_waited_s` is deducted
+        from their timeout. Deadlines in the queue never decrease, so theirs may be extended to that
+        of the preceding message.
         """
         deadline_s = self._clock.seconds() + self._within_s - already_waited_s
         if self._queue:
@@ -234,9 +234,8 @@ class Proposer:
             if count:
                 self._groups_bytes += size
             self._queue.append((route, stored, waiter, deadline_s, keys, size, count))
-        queued = len(self._queue) - before
-        if queued:
-            self._on_requests_queued(queued)
+        if len(self._queue) > before:
+            self._on_requests_queued()
 
     def _check_group_fits(self, count: int, size_bytes: int) -> RefusedError | None:
         """Return an error if the queue has no room for a request. A lone request always fits."""
@@ -267,8 +266,7 @@ class Proposer:
             error = error.with_retry_after(with_jitter(error.retry_after_s, self.refused))
         waiter.errback(error)
 
-    def _on_requests_queued(self, request_count: int = 1) -> None:
-        self._waiter_count += request_count
+    def _on_requests_queued(self) -> None:
         if self._deadline_timer is None:
             self._deadline_timer = self._clock.callLater(DEADLINE_CHECK_S, self._check_timeouts)
         if len(self._in_flight) < IN_FLIGHT_MAX:
@@ -290,7 +288,6 @@ class Proposer:
             position = sessions.first_position_of_proposal(self._session, number)
             if position is not None:
                 batch = self._in_flight.pop(number)
-                self._waiter_count -= len(batch.waiters) - batch.notified
                 self._last_batch_size = len(batch.waiters)
                 self._record_ack_latencies(batch)
                 duplicates = sessions.packed_duplicates_of_proposal(self._session, number)
@@ -340,11 +337,11 @@ class Proposer:
         The number of proposals in flight must be below its limit.
 
         An entry costs three nodes about 0.5 ms of work regardless of its size. Under light load, a
-        message is proposed at the end of the iteration if nothing is in flight, and otherwise within
-        `BATCH_DELAY_S`; it would wait as long at the leader anyway. Under heavy load, producers arrive
-        in waves, because those acknowledged together post again together. A batch then waits up to
-        `BATCH_DELAY_S` to reach the size of the previous one, and a second batch is sent concurrently
-        only if it is large.
+        message is proposed at the end of the iteration if nothing is in flight, and otherwise
+        within `BATCH_DELAY_S`; it would wait as long at the leader anyway. Under heavy load,
+        producers arrive in waves, because those acknowledged together post again together. A batch
+        then waits up to `BATCH_DELAY_S` to reach the size of the previous one, and a second batch
+        is sent concurrently only if it is large.
         """
         count, is_wave = len(self._queue), self._last_batch_size >= WAVE_MIN
         if count >= PIPELINE_MESSAGES_MIN or self._groups_bytes >= PIPELINE_BYTES_MIN:
@@ -418,11 +415,10 @@ class Proposer:
             messages=tuple(messages),
             keys=b"".join(keys),
         )
-        self._in_flight[self._number] = Proposal(accept, waiters)
+        self._in_flight[self._number] = Proposal(accept, encode_command(accept), waiters)
 
     def _fail_oldest_queued(self, error: RefusedError) -> None:
         _, _, waiter, _, _, size_bytes, group_size = self._queue.popleft()
-        self._waiter_count -= 1
         if group_size:
             self._groups_bytes -= size_bytes
         waiter.errback(error)
@@ -466,7 +462,6 @@ class Proposer:
         while batch.notified < len(batch.waiters) and batch.waiters[batch.notified][1] <= now_s:
             waiter = batch.waiters[batch.notified][0]
             batch.notified += 1
-            self._waiter_count -= 1
             if batch.was_sent:
                 reason = f"{detail}; the message may have been stored"
                 waiter.errback(OutcomeUnknownError(reason, retry_after_s=retry_after_s))

@@ -70,7 +70,7 @@ class PendingMessageCopier:
         self._in_flight_index = 0
 
     def is_copying_worthwhile(self, last_position: Position) -> bool:
-        """Return whether copying the undelivered messages up to `last_position` would free disk space."""
+        """Return whether copying the undelivered messages up to a position frees disk space."""
         messages, size_bytes = self._max_size_to_copy(last_position)
         return messages <= RELOCATED_MAX and self._does_copying_free_enough_space(size_bytes)
 
@@ -127,7 +127,7 @@ class PendingMessageCopier:
         return command
 
     def _position_to_resume_copying_from(self, compact_to: Checkpoint) -> Position:
-        """Return the last message that the current copying pass has covered; 0 to start a new pass."""
+        """Return the last message that the current copying pass covered; 0 to start a new pass."""
         relocations = self._ledger.relocations
         if compact_to.index >= relocations.started_index:  # its copies would be released, too
             return Position(0)

@@ -39,7 +39,7 @@ MARGIN_S: Final = 10.0
 JITTER_SLOTS: Final = 16
 """Number of groups over which the retries of simultaneously rejected producers are spread."""
 _JITTER_STRIDE: Final = 5
-"""Coprime with `JITTER_SLOTS`, so that consecutive producers land far apart and every group is used."""
+"""Coprime with `JITTER_SLOTS`, so consecutive producers land far apart and every slot is used."""
 
 
 class _Sample(msgspec.Struct, frozen=True, gc=False):

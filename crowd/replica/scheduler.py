@@ -7,7 +7,6 @@ inconsistent.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.task import LoopingCall
@@ -73,14 +72,14 @@ class TickScheduler:
         self.run_fail_stop(self._tick)
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any) -> Timer:  # noqa: A002, N802
-        return self._clock.callLater(delay, self.run_fail_stop, partial(callable, *args))
+        return self._clock.callLater(delay, self.run_fail_stop, callable, *args)
 
-    def run_fail_stop(self, call: Callable[[], None]) -> None:
-        """Run `call` unless the engine has stopped, and stop the node if it raises."""
+    def run_fail_stop(self, call: Callable[..., object], *args: Any) -> None:
+        """Run `call(*args)` unless the engine has stopped, and stop the node if it raises."""
         if self.is_stopped:
             return
         try:
-            call()
+            call(*args)
         except FatalError as error:
             self.on_fatal_error(error)
         except Exception as error:  # noqa: BLE001  every error is fatal

@@ -71,7 +71,7 @@ class Connection:
 
 
 class SimulatedLinks:
-    """One process's peer transport; replaces `PeerNetwork`."""
+    """One process's peer transport; replaces `PeerTransport`."""
 
     def __init__(self, network, process, _listener, hello):
         self.network = network

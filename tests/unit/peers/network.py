@@ -19,6 +19,10 @@ from crowd.peers.wire import PROTOCOL_VERSION, Hello
 class InspectableTransport(PeerTransport):
     """The real transport, with read access to its port and connections."""
 
+    def on_hello_received(self, connection, hello):
+        connection.peer_hello = hello
+        super().on_hello_received(connection, hello)
+
     @property
     def listen_address(self):
         return self._port.getHost()
@@ -264,8 +268,8 @@ class Node:
         self.hello = hello or hello_of(name, members)
         self.links = InspectableTransport(
             network.clock,
-            name=name,
-            hello=lambda: self.hello,
+            node_name=name,
+            build_hello=lambda: self.hello,
             dial=lambda address: network.endpoint(name, address),
             accept=Endpoint(network, name, None),
             security=FakeAuthenticator(),

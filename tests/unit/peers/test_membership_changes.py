@@ -199,7 +199,7 @@ def test_updated_hello_arrives_despite_concurrent_connection(network, make_node)
 def test_simultaneous_dials_converge_to_one_connection(network, make_node):
     """Each side may drop the other's connection; jitter breaks the tie."""
     a, b = make_node("a"), make_node("b")
-    a.links._rng, b.links._rng = (lambda: 0.9), (lambda: 0.1)
+    a.links.rng, b.links.rng = (lambda: 0.9), (lambda: 0.1)
     a.follow({}, dialled="")
     network.settle()
     a.follow({"b": "b"}, dialled="b")
@@ -366,7 +366,7 @@ def test_invalid_address_is_logged_and_treated_as_unreachable(network, trio, log
             raise ValueError("no port")
         return network.endpoint("a", address)
 
-    a.links._dial = dial
+    a.links.dial = dial
     a.follow({"b": "b", "c": "c", "d": "nonsense"})
     network.advance_s(10)
     assert set(a.links.connected_peers) == {"b", "c"}
@@ -482,7 +482,7 @@ def test_two_nodes_converge_to_one_stable_connection_if_either_dials(changes, di
     network = Network()
     nodes = {name: Node(network, name, members=("a", "b")) for name in "ab"}
     for node in nodes.values():
-        node.links._rng = chance.random
+        node.links.rng = chance.random
         node.links.startService()
     last = [(name, name in dials, 0) for name in "ab"]
     for name, calls, turns in [*changes, *last]:

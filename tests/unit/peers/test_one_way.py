@@ -139,7 +139,7 @@ def test_two_nodes_converge_to_one_connection_with_one_way_reachability(
     network.latency_s = latency_s
     nodes = {name: Node(network, name, members="ab") for name in "ab"}
     for name, node in nodes.items():
-        node.links._rng = chance.random
+        node.links.rng = chance.random
         if name == older:
             node.links._is_simultaneous_dial = lambda *_: False
         node.links.startService()

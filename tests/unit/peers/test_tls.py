@@ -80,8 +80,8 @@ def start(reactor, run_reactor_until, authority, make_recorder, make_hello, hell
         )
         links = InspectableTransport(
             reactor,
-            name=name,
-            hello=lambda: hellos.get(name) or make_hello(name, members=MEMBERS),
+            node_name=name,
+            build_hello=lambda: hellos.get(name) or make_hello(name, members=MEMBERS),
             dial=lambda port: TCP4ClientEndpoint(reactor, "127.0.0.1", int(port)),
             accept=TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1"),
             security=security,

@@ -312,7 +312,7 @@ def test_address_in_use_is_fatal(network):
             return fail(CannotListenError("", 2105, OSError(98, "Address already in use")))
 
     links = PeerTransport(
-        network.clock, name="a", hello=None, dial=None, accept=Busy(), security=PassThroughAuthenticator(),
+        network.clock, node_name="a", build_hello=None, dial=None, accept=Busy(), security=PassThroughAuthenticator(),
         listener=None, rng=None,
     )  # fmt: skip
     with pytest.raises(FatalError, match=r"cannot listen for peers: .*in use"):

@@ -11,7 +11,7 @@ from crowd.model.command import (
     ReplayDeadLetters,
     UpgradeLogFormat,
 )
-from crowd.replica.replay_expiry import replay_removal_commands
+from crowd.replica.housekeeping import replay_removal_commands
 from tests.unit.ledger.history import History, consumer, route
 
 CRM = consumer("crm", from_="beginning")

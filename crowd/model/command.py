@@ -435,19 +435,23 @@ class RelocateMessages(CborStruct, frozen=True, tag=26):
     messages: Annotated[tuple[bytes, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
 
 
+OperatorCommand = (
+    ApplyConfig
+    | PauseOrResumeConsumer
+    | ReplayDeadLetters
+    | PurgeDeadLetters
+    | RemoveConsumer
+    | SkipMessages
+    | EraseMessages
+)
+"""The log commands that an operator can request."""
+
+
 class OperatorRequest(CborStruct, frozen=True, tag=20):
     """Log command that wraps an operator's command with an id, so that repeats have no effect."""
 
     request_id: Bytes16
-    command: (
-        ApplyConfig
-        | PauseOrResumeConsumer
-        | ReplayDeadLetters
-        | PurgeDeadLetters
-        | RemoveConsumer
-        | SkipMessages
-        | EraseMessages
-    )
+    command: OperatorCommand
 
 
 Command: TypeAlias = (

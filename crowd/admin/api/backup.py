@@ -6,7 +6,7 @@ frames (docs/internals/backup-format.md), sent at the reader's pace. The log is 
 meanwhile.
 
 Invariant: a backup marked ``current`` holds every write that the cluster acknowledged before the
-request. A node that cannot prove this (``crowd/raft/read_index``) rejects the request, unless it
+request. A node that cannot prove this (``crowd.raft.read_index``) rejects the request, unless it
 allows stale data.
 """
 
@@ -72,7 +72,7 @@ class BackupVerifiedRequest(msgspec.Struct, frozen=True):
 
 
 async def wait_until_up_to_date(clock: Clock, engine: Engine) -> None:
-    """Wait until this node has all writes that were acknowledged before the call. Raises BackupUnavailableError."""
+    """Wait until this node has all writes acknowledged so far. Raises BackupUnavailableError."""
     began_s = clock.seconds()
     rounds: list[tuple[int, ReadIndexRound]] = []
     while (waited_s := clock.seconds() - began_s) < CONFIRM_TIMEOUT_S:
@@ -215,19 +215,19 @@ class BackupStream:
         self._idle_timer = self._clock.callLater(
             IDLE_TIMEOUT_S, self._abort, "the client stopped reading"
         )
-        chunk_bytes = bytearray()
+        chunk = bytearray()
         try:
-            while len(chunk_bytes) < CHUNK_BYTES:
+            while len(chunk) < CHUNK_BYTES:
                 frame = next(self._frames, _END)
                 if frame is _END:
-                    self._request.write(bytes(chunk_bytes))
+                    self._request.write(bytes(chunk))
                     self._finish_response()
                     return
                 if frame is None:
                     self._schedule_payload_poll()
                     break
                 self._waiting_since_s = None
-                chunk_bytes += encode_frame(_pack(frame))
+                chunk += encode_frame(_pack(frame))
         except CrowdError as error:
             if isinstance(error, CorruptEntryError):
                 # The entry is repaired from a peer, so a retry can succeed.
@@ -237,8 +237,8 @@ class BackupStream:
         except IndexError:
             self._abort("the log was truncated during the backup")
             return
-        if chunk_bytes:
-            self._request.write(bytes(chunk_bytes))
+        if chunk:
+            self._request.write(bytes(chunk))
 
     def _schedule_payload_poll(self) -> None:
         """Poll again for a dead letter's payload from a peer; BackupUnavailableError on timeout."""

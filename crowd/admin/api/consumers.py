@@ -42,7 +42,7 @@ class ConsumerApi:
     @route("GET", "/api/consumers")
     def list_consumers(self, request: Any) -> Deferred[Reply]:
         def render(_: None) -> Reply:
-            report = {"consumers": self.consumers.describe_all()}
+            report = {"consumers": self.consumers.describe_consumers()}
             return json_response(200, self.auth.redact_consumer_secrets(request, report))
 
         return self.refresh_delivery_progress().addCallback(render)
@@ -50,7 +50,7 @@ class ConsumerApi:
     @route("POST", "/api/consumers", BAD_CHANGE)
     def create_or_update(self, request: Any) -> Reply:
         table = self.auth.read_json_body(request, dict[str, Any], _EXAMPLE)
-        return json_response(202, {"asked": "apply", **self.consumers.create_or_update(table)})
+        return json_response(202, {"asked": "apply", **self.consumers.propose_definition(table)})
 
     @route("POST", "/api/consumers/<name>/<action>", BAD_CHANGE)
     def pause_resume_skip_or_remove(self, request: Any, name: str, action: str) -> Reply:

@@ -36,7 +36,7 @@ class ReplayApi:
     @route("GET", "/api/replays")
     def list_replays(self, request: Any) -> Deferred[Reply]:
         def render(_: None) -> Reply:
-            report = self.replays.describe_all()
+            report = self.replays.describe_replays()
             if not self.auth.is_authenticated(request):
                 for replay in report["replays"]:
                     replay["text"] = replay["text"] and REDACTED

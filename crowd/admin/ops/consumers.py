@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 class ConsumerAdmin:
     """Describes consumers and proposes changes to them. Reactor thread only.
 
-    Methods return as soon as the change is proposed; `describe_all` shows whether it took effect.
+    Methods return as soon as the change is proposed; `describe_consumers` shows whether it took effect.
     They raise ChangeRefusedError if the current state rules the change out, and
     UnknownConsumerError if the consumer does not exist.
 
@@ -45,7 +45,7 @@ class ConsumerAdmin:
     delivery_progress: Callable[[], Iterable[DeliveryProgress]]
     own_routes: Callable[[], Iterable[str]]
 
-    def describe_all(self) -> list[dict[str, Any]]:
+    def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
         ledger = self.commands.ledger
         return [
@@ -54,7 +54,7 @@ class ConsumerAdmin:
             for consumer in ledger.consumers.values()
         ]
 
-    def create_or_update(self, consumer_config: dict[str, Any]) -> dict[str, Any]:
+    def propose_definition(self, consumer_config: dict[str, Any]) -> dict[str, Any]:
         """Propose adding or changing a consumer, given as a ``[[consumer]]`` table.
 
         Returns its ``name``. For a new consumer, ``left_behind`` counts the earlier messages that

@@ -67,9 +67,7 @@ class DeadLetterJob:
 
     def queue_next_batch(self) -> None:
         """Examine the next dead letters, and add the log commands for them to `unproposed`."""
-        size = (
-            BATCH_MAX if self.rate_per_s is None else max(1, min(BATCH_MAX, int(self.rate_per_s)))
-        )
+        size = max(1, min(BATCH_MAX, int(self.rate_per_s or BATCH_MAX)))
         numbers = self.dead_letter_numbers[self.examined_count : self.examined_count + size]
         self.examined_count += len(numbers)
         existing = filter(None, map(self.ledger.dead_letters.get, numbers))

@@ -81,16 +81,16 @@ class DeadLetterAdmin:
         engine.letter_hooks.append(self._recheck_awaited_payloads)
 
     def list_dead_letter_page(
-        self, selection: DeadLetterFilter, after: int, limit: int
+        self, selection: DeadLetterFilter, after_number: int, limit: int
     ) -> tuple[list[dict[str, Any]], int | None]:
-        """Return up to `limit` JSON-ready dead letters numbered above `after`, and a cursor.
+        """Return up to `limit` JSON-ready dead letters numbered above `after_number`, and a cursor.
 
-        Dead letters are in ascending order. The cursor is the next `after`, or None at the end. A
-        short or empty page can still have a cursor. Raises UnknownConsumerError.
+        Dead letters are in ascending order. The cursor is the next `after_number`, or None at the
+        end. A short or empty page can still have a cursor. Raises UnknownConsumerError.
         """
         matches = self._build_filter_predicate(selection)
         found: list[dict[str, Any]] = []
-        numbers = self._ledger.dead_letters.numbers_after(after, SCANNED_MAX)
+        numbers = self._ledger.dead_letters.numbers_after(after_number, SCANNED_MAX)
         for number in numbers:
             letter = self._ledger.dead_letters[number]
             if matches(letter):
@@ -106,18 +106,18 @@ class DeadLetterAdmin:
     def describe_dead_letter_by_number(self, number: int) -> dict[str, Any]:
         return self._dead_letter_to_json(self._get_dead_letter_or_raise(number))
 
-    def fetch_payload(self, number: int) -> Deferred[bytes | None]:
+    def fetch_payload(self, dead_letter_number: int) -> Deferred[bytes | None]:
         """Fire with a dead letter's encoded message, or None if this node does not have it.
 
         Waits up to `FETCH_TIMEOUT_S` for a read from the disk or a fetch from a peer.
         """
-        stored = self._engine.letters.get_or_load_payload(number)
+        stored = self._engine.letters.get_or_load_payload(dead_letter_number)
         if stored is not None or len(self._payload_waiters) >= WAITING_MAX:
             return succeed(stored)
         fetched: Deferred[bytes | None] = Deferred()
 
         def check_payload() -> None:
-            message = self._engine.letters.get_or_load_payload(number)
+            message = self._engine.letters.get_or_load_payload(dead_letter_number)
             if message is not None or self._clock.seconds() >= until_s:
                 self._payload_waiters.remove(check_payload)
                 if timer.active():
@@ -197,10 +197,8 @@ class DeadLetterAdmin:
                 self._require_replayable(self._get_dead_letter_or_raise(number), target)
         elif target is None:
             assert letters.consumer is not None
-            if (
-                not consumer_ids_by_name(self._ledger, letters.consumer)
-                & self._ledger.consumers.keys()
-            ):
+            consumer_ids = consumer_ids_by_name(self._ledger, letters.consumer)
+            if consumer_ids.isdisjoint(self._ledger.consumers):
                 raise ChangeRefusedError(
                     f'consumer {letters.consumer} was removed; choose another one with --to ("to" in the API)'
                 )

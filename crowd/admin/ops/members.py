@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from crowd.replica.engine import Engine
 
 
+@dataclass(frozen=True)
 class MemberAdmin:
     """Proposes membership changes and log format upgrades. Reactor thread only.
 
@@ -25,8 +27,7 @@ class MemberAdmin:
     voters reachable. The ledger validates it again when it applies the entry.
     """
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    engine: Engine
 
     def add_member(self, name: str, address: str) -> None:
         """Propose adding a member or changing its address. Raises ChangeRefusedError."""
@@ -45,7 +46,7 @@ class MemberAdmin:
                 f"the members' names and addresses would total {size_bytes:,} bytes, but the "
                 f"limit is {MEMBERSHIP_BYTES_MAX:,}; use shorter ones"
             )
-        self._engine.reconfiguration.add_member(name, address)
+        self.engine.reconfiguration.add_member(name, address)
 
     def remove_member(self, name: str) -> None:
         """Propose removing a member. Raises UnknownMemberError or ChangeRefusedError."""
@@ -56,13 +57,13 @@ class MemberAdmin:
         left = {other for other, member in members.items() if member.is_voter} - {name}
         if not left:
             raise ChangeRefusedError(f"cannot remove {name}: it is the last voting member")
-        reachable = {other for other in left if self._engine.membership.is_voter(other)}
+        reachable = {other for other in left if self.engine.membership.is_voter(other)}
         if members[name].is_voter and len(reachable) <= len(left) // 2:
             raise ChangeRefusedError(
                 f"removing {name} would lose the quorum: only {len(reachable)} of the {len(left)} "
                 "remaining voters would be reachable; start or remove the unreachable voters first"
             )
-        self._engine.reconfiguration.remove_member(name)
+        self.engine.reconfiguration.remove_member(name)
 
     def upgrade_log_format(self) -> int:
         """Propose the newest log format that this node supports; return its version.
@@ -70,7 +71,7 @@ class MemberAdmin:
         Raises ChangeRefusedError if a member does not support it. The proposal is abandoned if such
         a member appears later.
         """
-        engine, formats = self._engine, self._engine.formats
+        engine, formats = self.engine, self.engine.formats
         require_cluster_bootstrapped(engine.ledger)
         command = UpgradeLogFormat(formats.newest)
         if reason := formats.rejection_reason(command):
@@ -85,9 +86,9 @@ class MemberAdmin:
         return command.version
 
     def _get_members_or_raise(self) -> Mapping[str, MemberState]:
-        if not self._engine.member.peers:
+        if not self.engine.member.peers:
             raise ChangeRefusedError(
                 "this is a single-node cluster; changing members requires a [cluster] section in the configuration file"
             )
-        require_cluster_bootstrapped(self._engine.ledger)
-        return self._engine.ledger.members
+        require_cluster_bootstrapped(self.engine.ledger)
+        return self.engine.ledger.members

@@ -18,15 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from crowd.ledger import Consumer, Ledger
-    from crowd.model.command import (
-        ApplyConfig,
-        EraseMessages,
-        PauseOrResumeConsumer,
-        PurgeDeadLetters,
-        RemoveConsumer,
-        ReplayDeadLetters,
-        SkipMessages,
-    )
+    from crowd.model.command import OperatorCommand
     from crowd.model.message import ConsumerId
     from crowd.replica.engine import Engine
 
@@ -61,20 +53,14 @@ class OperatorCommandProposer:
     def propose(
         self,
         proposal_name: str,
-        command: ApplyConfig
-        | PauseOrResumeConsumer
-        | ReplayDeadLetters
-        | PurgeDeadLetters
-        | RemoveConsumer
-        | SkipMessages
-        | EraseMessages,
+        command: OperatorCommand,
         is_redundant: Callable[[], bool] = lambda: False,
     ) -> bytes:
         """Propose `command` until it is applied, `is_redundant` is true or it times out.
 
-        Returns the request id, for `Ledger.has_applied_request`. Replaces any pending proposal with
-        the same `proposal_name`. Raises ChangeRefusedError if the command is invalid, or a member would not
-        understand it.
+        Returns the request ID, for `Ledger.has_applied_request`. Replaces any pending proposal with
+        the same `proposal_name`. Raises ChangeRefusedError if the command is invalid, or a member
+        would not understand it.
         """
         request = OperatorRequest(self._rng.randbytes(REQUEST_ID_BYTES), command)
         try:

@@ -81,7 +81,7 @@ class ReplayAdmin:
     """Previews, starts, controls and describes replays. Reactor thread only.
 
     Invalid requests raise ValueError or ChangeRefusedError. Methods return as soon as the change is
-    proposed; `describe_all` shows whether it took effect.
+    proposed; `describe_replays` shows whether it took effect.
 
     `rng` generates the names of replays, and `searches` counts a text filter's matches.
     """
@@ -374,7 +374,7 @@ class ReplayAdmin:
     def _message_id(self, position: int) -> str:
         return self.engine.ledger.ids.id_for_position(Position(position))
 
-    def describe_all(self) -> dict[str, Any]:
+    def describe_replays(self) -> dict[str, Any]:
         """Return JSON-ready descriptions of the current and the recently ended replays."""
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
         ledger = self.engine.ledger

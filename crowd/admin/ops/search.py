@@ -125,10 +125,8 @@ class MessageSearch:
         self._ledger = ledger = engine.ledger
         self._spawn, self._criteria = spawn, criteria
         self._hits_left, self._write_line = limit, write_line
-        self._consumers, self._removed_consumers = (
-            list(ledger.consumers),
-            list(ledger.removed_consumers),
-        )
+        self._consumers = list(ledger.consumers)
+        self._removed_consumers = list(ledger.removed_consumers)
         if criteria.consumer is not None:
             ids = consumer_ids_by_name(ledger, criteria.consumer)
             self._consumers = sorted(ids & ledger.consumers.keys())
@@ -139,15 +137,15 @@ class MessageSearch:
         self._letter_numbers: list[int] = []
         self._letter_cursor = 0  # index into `_letter_numbers`
         # The last position searched outside the log, and the last one searched anywhere.
-        self._letters_through = self._through = criteria.after
+        self._outside_log_through = self._through = criteria.after
         self._last_position: int = max(0, min(ledger.last_position, criteria.before - 1))
         self._log_start = self._log_from_us = self._through_us = self._unreadable_count = 0
         self._process: Any = None
         self._kill_process: Callable[[], None] = lambda: None
-        self._ending: tuple[str, str] | None = None
+        self._ending: tuple[str, str] | None = None  # reason and error, if it ended early
         self._waiter: Deferred[Any] | None = None
         self._paused = self._is_yielding = self._has_client = False
-        self._slice_s = self._reported_s = 0.0
+        self._slice_started_s = self._reported_s = 0.0
 
     def start(self, timeout_s: float) -> Deferred[None]:
         """Start the search; return a Deferred that fires when it ends."""
@@ -189,7 +187,7 @@ class MessageSearch:
             self._resume_search_coroutine(None)
 
     async def _suspend_until_callback(self, start_operation: Callable[[], object]) -> Any:
-        """Call `start_operation`, then suspend the search until it is woken; return the value it is woken with.
+        """Call `start_operation`, suspend the search, and return the value that resumes it.
 
         Raises _SearchEndedError if the search has ended.
         """
@@ -199,7 +197,7 @@ class MessageSearch:
         value = await waiter
         if self._ending is not None:
             raise _SearchEndedError
-        self._slice_s = self._clock.seconds()
+        self._slice_started_s = self._clock.seconds()
         return value
 
     async def _sleep(self, delay_s: float) -> None:
@@ -221,7 +219,7 @@ class MessageSearch:
         now_s = self._clock.seconds()
         if now_s - self._reported_s >= PROGRESS_EVERY_S:
             self._emit_progress(None)
-        if now_s - self._slice_s > TIME_SLICE_S:
+        if now_s - self._slice_started_s > TIME_SLICE_S:
             await self._sleep(0)
 
     def _on_search_process_exited(self) -> None:
@@ -255,7 +253,7 @@ class MessageSearch:
         if until_us < INTEGER_MAX:  # the first window extends from `end` to the end of the period
             end = min(end, self._ledger.position_before_time(until_us))
         while self._last_position > lowest:
-            self._through = self._letters_through = after = max(lowest, end - size)
+            self._through = self._outside_log_through = after = max(lowest, end - size)
             self._letter_cursor = 0
             await self._search_oldest_first()
             while self._window_hits:
@@ -290,7 +288,7 @@ class MessageSearch:
         first = self._first_readable_position()
         if first > self._log_start:
             self._log_start = first
-            self._letters_through = max(self._letters_through, self._through)
+            self._outside_log_through = max(self._outside_log_through, self._through)
             self._load_dead_letter_numbers()
 
     def _load_dead_letter_numbers(self) -> None:
@@ -409,11 +407,13 @@ class MessageSearch:
             await self._yield_to_reactor_if_due()
             if (
                 letter is None
-                or letter.position <= self._letters_through
+                or letter.position <= self._outside_log_through
                 or not self._is_dead_letter_outside_log_scan(letter)
             ):
                 continue
-            self._letters_through = letter.position  # several dead letters may share one message
+            self._outside_log_through = (
+                letter.position
+            )  # several dead letters may share one message
             stored = await self._suspend_until_callback(
                 partial(self._fetch_dead_letter_payload, number)
             )
@@ -432,10 +432,12 @@ class MessageSearch:
         last = min(before_position, self._log_start) - 1
         while self._scans_log:
             await self._yield_to_reactor_if_due()
-            position = next(relocations.positions_on_routes(self._letters_through + 1, last), None)
+            position = next(
+                relocations.positions_on_routes(self._outside_log_through + 1, last), None
+            )
             if position is None:
                 return
-            self._letters_through, copy = position, relocations.get(position)
+            self._outside_log_through, copy = position, relocations.get(position)
             if copy is not None and criteria.since_us <= copy.accepted_us < criteria.until_us:
                 try:
                     stored = self._engine.reader.read_message(copy.entry, copy.offset)

@@ -339,15 +339,17 @@ class _BackupRun:
             return read_cluster_ancestors(self.temporary_file, header)
         return read_cluster_ancestors(chain[0].path, chain[0].header)
 
-    def _warnings_about_other_clusters(self, tag: str, ancestors: ClusterAncestors) -> list[str]:
+    def _warnings_about_other_clusters(
+        self, cluster_id: str, ancestors: ClusterAncestors
+    ) -> list[str]:
         folder, warnings = self.folder, []
         for other in folder.latest_cluster_ids:
-            if other != tag and other not in ancestors:
+            if other != cluster_id and other not in ancestors:
                 warnings.append(
                     f"{folder.path} also holds backups of the unrelated cluster {folder.describe_cluster(other)}. "
                     "They are never pruned, and `crowd restore` needs --tag; consider a new folder"
                 )
-            elif other != tag and folder.last_log_index(other) >= ancestors[other] - 1:
+            elif other != cluster_id and folder.last_log_index(other) >= ancestors[other] - 1:
                 warnings.append(
                     f"{folder.path} holds entries of the previous cluster {other} that are missing from this cluster; "
                     f"to save them, run `crowd restore --tag {other}` elsewhere before they expire"

@@ -236,9 +236,9 @@ def _change_consumer_and_wait(
         consumer = {each["name"]: each for each in _fetch_consumers_from_node(endpoint)}.get(name)
         if action in {"pause", "resume"}:
             return consumer is not None and consumer["paused"] == (action == "pause")
-        return consumer is None or (
-            action == "skip" and consumer["watermark"] >= response["through"]
-        )
+        if action == "skip":
+            return consumer is None or consumer["watermark"] >= response["through"]
+        return consumer is None
 
     poller.wait_until(endpoint, is_applied)
     return response

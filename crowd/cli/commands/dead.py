@@ -18,7 +18,11 @@ from crowd.cli.arguments import LIMIT_DEFAULT, STATES, CommandParser, parse_rate
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import escape_unprintable, format_message, format_time
-from crowd.cli.freshness import get_json_with_node_failover, require_node_up_to_date, warn_if_stale
+from crowd.cli.freshness import (
+    detect_staleness_and_warn,
+    get_json_with_node_failover,
+    require_node_up_to_date,
+)
 from crowd.cli.output import CommandOutput, fetch_and_print, print_output, text_printer
 from crowd.cli.terminal import (
     ProgressLine,
@@ -120,7 +124,7 @@ def _run_list(options: argparse.Namespace) -> int:
 
     def fetch() -> CommandOutput:
         endpoint = select_leader_or_freshest_node(endpoints)
-        is_stale = warn_if_stale(endpoint)
+        is_stale = detect_staleness_and_warn(endpoint)
         items, cursor = fetch_dead_letters(endpoint, filters, after=after, limit=limit)
         is_partial = is_stale or (cursor is not None and options.limit is None)
         value = {"letters": items, "next": cursor}

@@ -271,8 +271,8 @@ def _fetch_erase_progress(
             return endpoint.request("GET", f"/api/erase/{request_id}")
     if relayed_status is None or relayed_status.get("erasing") is None:
         return None
+    is_applied = relayed_status["applied_index"] >= erase_log_index
     return {
-        "done": relayed_status["applied_index"] >= erase_log_index
-        and not relayed_status["erasing"],
+        "done": is_applied and not relayed_status["erasing"],
         "unreadable_entries": relayed_status["unerased_entries"],
     }

@@ -20,7 +20,7 @@ from crowd.cli.formatting import (
     format_message,
     format_time,
 )
-from crowd.cli.freshness import get_json_with_node_failover, warn_if_stale
+from crowd.cli.freshness import detect_staleness_and_warn, get_json_with_node_failover
 from crowd.cli.terminal import ProgressLine, print_error, print_line
 from crowd.model.errors import UsageError
 from crowd.model.units import format_count
@@ -109,7 +109,7 @@ def search_messages(
     """
     endpoint = select_leader_or_freshest_node(endpoints)
     token = endpoint.read_token()
-    is_stale = warn_if_stale(endpoint)
+    is_stale = detect_staleness_and_warn(endpoint)
     query = criteria | {"limit": min(criteria["limit"] or LIMIT_MAX, LIMIT_MAX)}
     printed_max = LIMIT_MAX
     if criteria["limit"] is None and not as_json:

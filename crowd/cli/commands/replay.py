@@ -23,7 +23,7 @@ from crowd.cli.arguments import CommandParser, parse_rate
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import format_log_start_time, format_time
-from crowd.cli.freshness import require_node_up_to_date, warn_if_stale
+from crowd.cli.freshness import detect_staleness_and_warn, require_node_up_to_date
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import (
     CLEAR_LINE,
@@ -93,7 +93,7 @@ def run_replay(options: argparse.Namespace) -> int:
 
     def fetch() -> CommandOutput:
         endpoint = select_leader_or_freshest_node(endpoints)
-        is_stale = warn_if_stale(endpoint)
+        is_stale = detect_staleness_and_warn(endpoint)
         replays = fetch_replays(endpoint)
         return CommandOutput(replays, format_replay_table(replays), int(is_stale))
 

@@ -13,15 +13,7 @@ from crowd.model.errors import (
     ConfigurationError,
     UnknownConsumerError,
 )
-from tests.unit.admin.port import (
-    AUTH,
-    BEARER,
-    JSON,
-    admin_site,
-    http_client,
-    no_refresh,
-    problem,
-)
+from tests.unit.admin.port import AUTH, BEARER, JSON, admin_site, http_client, no_refresh, problem
 
 
 class Consumers:
@@ -30,10 +22,10 @@ class Consumers:
     def __init__(self):
         self.calls = []
 
-    def describe_all(self):
+    def describe_consumers(self):
         return [{"name": "audit", "backlog": 12}]
 
-    def create_or_update(self, table):
+    def propose_definition(self, table):
         if "url" not in table:
             raise ConfigurationError(("the body: url: found nothing", "the body: name: no"))
         self.calls.append(("apply", table))
@@ -93,7 +85,7 @@ def test_url_paths_and_user_names_are_redacted_without_a_token(send, consumers):
             "options": {"auth.user": "hush", "auth.password": "env:P"},
         },
     }
-    consumers.describe_all = lambda: [full]
+    consumers.describe_consumers = lambda: [full]
     for headers in ((), ("Authorization: Bearer 00",), ("Authorization: Basic 00",)):
         (seen,) = json.loads(send("/api/consumers", headers=headers)[2])["consumers"]
         assert "hush" not in json.dumps(seen)

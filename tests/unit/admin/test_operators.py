@@ -138,11 +138,11 @@ def consumers(node, clock):
 
 def test_adding_a_consumer_leaves_file_hashes_unchanged(node, consumers):
     table = {"name": "second", "url": "http://h", "routes": ["/leads"], "rate": "5/s"}
-    assert consumers.create_or_update(table) == {"name": "second", "left_behind": 0}
+    assert consumers.propose_definition(table) == {"name": "second", "left_behind": 0}
     node.commit()
     (command,) = node.applied
     assert (command.file_hash, command.routes, len(command.consumers)) == (NO_FILE_HASH, (), 1)
-    assert [one["name"] for one in consumers.describe_all()] == ["first", "second"]
+    assert [one["name"] for one in consumers.describe_consumers()] == ["first", "second"]
     assert node.ledger.config_hash_by_node == {"a": b"h" * 32}
     assert node.wanted == {}
 
@@ -152,25 +152,25 @@ def test_consumer_of_a_route_missing_from_the_file_is_added_with_a_warning(clock
     operator_commands = OperatorCommandProposer(node, clock.seconds, random.Random(1))
     consumers = ConsumerAdmin(operator_commands, "a", list, lambda: ["/other"])
     table = {"name": "second", "url": "http://h", "routes": ["/leads"]}
-    assert consumers.create_or_update(table)["unserved"] == ["/leads"]
+    assert consumers.propose_definition(table)["unserved"] == ["/leads"]
     node.commit()
-    assert [one["name"] for one in consumers.describe_all()] == ["second"]
+    assert [one["name"] for one in consumers.describe_consumers()] == ["second"]
 
 
 def test_new_consumer_reports_earlier_undelivered_messages(clock):
     node = Node()
     consumers = consumers_of(OperatorCommandProposer(node, clock.seconds, random.Random(1)))
     node.accept(3)
-    assert consumers.create_or_update({"name": "new", "url": "http://h"})["left_behind"] == 3
+    assert consumers.propose_definition({"name": "new", "url": "http://h"})["left_behind"] == 3
     node.commit()
-    assert "left_behind" not in consumers.create_or_update({"name": "new", "url": "http://h2"}), (
+    assert "left_behind" not in consumers.propose_definition({"name": "new", "url": "http://h2"}), (
         "it is known"
     )
-    assert consumers.create_or_update({"name": "other", "url": "http://h"})["left_behind"] == 3
+    assert consumers.propose_definition({"name": "other", "url": "http://h"})["left_behind"] == 3
 
 
 def test_restart_with_unchanged_file_keeps_operator_changes(node, consumers):
-    consumers.create_or_update({"name": "first", "url": "http://h", "rate": "5/s"})
+    consumers.propose_definition({"name": "first", "url": "http://h", "rate": "5/s"})
     node.commit()
     node.apply(ApplyConfig("a", b"h" * 32, (LEADS,), (definition("first"),)))
     (first,) = node.ledger.consumers.values()
@@ -179,25 +179,25 @@ def test_restart_with_unchanged_file_keeps_operator_changes(node, consumers):
 
 def test_change_is_proposed_even_if_already_in_effect(node, consumers):
     """Another command may be in flight, and the last one issued must win."""
-    consumers.create_or_update({"name": "first", "url": "http://h"})
+    consumers.propose_definition({"name": "first", "url": "http://h"})
     node.commit()
     assert (len(node.applied), node.wanted) == (1, {})
 
 
 def test_duplicate_add_does_not_restore_a_removed_consumer(node, consumers):
     """The add command is proposed twice, and its second copy is applied after the removal."""
-    consumers.create_or_update({"name": "second", "url": "http://h"})
+    consumers.propose_definition({"name": "second", "url": "http://h"})
     ((added, make),) = node.wanted.values()
     node.apply(make())
     consumers.remove("second", drop=False)
     node.apply(node.wanted["removal of second"][1]())
     node.apply(make())
-    assert [one["name"] for one in consumers.describe_all()] == ["first"]
+    assert [one["name"] for one in consumers.describe_consumers()] == ["first"]
     assert added(node.ledger), "it is not proposed again"
     node.commit()
-    consumers.create_or_update({"name": "second", "url": "http://h"})
+    consumers.propose_definition({"name": "second", "url": "http://h"})
     node.commit()
-    assert [one["name"] for one in consumers.describe_all()] == ["first", "second"]
+    assert [one["name"] for one in consumers.describe_consumers()] == ["first", "second"]
 
 
 def test_duplicate_pause_does_not_override_a_later_resume(node, consumers):
@@ -208,7 +208,7 @@ def test_duplicate_pause_does_not_override_a_later_resume(node, consumers):
     node.apply(pause)
     node.commit()
     node.apply(pause)
-    assert consumers.describe_all()[0]["paused"] is False
+    assert consumers.describe_consumers()[0]["paused"] is False
 
 
 def test_resume_takes_effect_while_the_pause_is_uncommitted(node, consumers):
@@ -219,7 +219,7 @@ def test_resume_takes_effect_while_the_pause_is_uncommitted(node, consumers):
     assert not node.wanted["control of first"][0](node.ledger)
     node.apply(pause)
     node.commit()
-    assert consumers.describe_all()[0]["paused"] is False
+    assert consumers.describe_consumers()[0]["paused"] is False
 
 
 @pytest.mark.parametrize(
@@ -235,7 +235,7 @@ def test_resume_takes_effect_while_the_pause_is_uncommitted(node, consumers):
 )
 def test_invalid_definition_proposes_nothing(node, consumers, table, text):
     with pytest.raises(ConfigurationError, match=text.replace("[", r"\[")):
-        consumers.create_or_update(table)
+        consumers.propose_definition(table)
     assert node.wanted == {}
 
 
@@ -252,15 +252,15 @@ def test_number_of_consumers_is_limited_by_the_log_format(clock, version):
         ChangeRefusedError,
         match="b runs an older version of crowd" if version == 1 else f" and {most + 1} consumers",
     ):
-        consumers.create_or_update({"name": "one-more", "url": "http://h"})
-    consumers.create_or_update({"name": "c7", "url": "http://other"})
+        consumers.propose_definition({"name": "one-more", "url": "http://h"})
+    consumers.propose_definition({"name": "c7", "url": "http://other"})
     assert len(node.wanted) == 1
 
 
 def test_a_consumer_is_paused_and_resumed(node, consumers):
     consumers.pause_or_resume("first", "pause")
     node.commit()
-    assert consumers.describe_all()[0]["paused"] is True
+    assert consumers.describe_consumers()[0]["paused"] is True
     consumers.pause_or_resume("first", "resume")
     node.commit()
     assert node.applied == [
@@ -324,20 +324,20 @@ def test_changes_are_rejected_before_bootstrap(clock):
     node = Node(bootstrapped=False)
     consumers = consumers_of(OperatorCommandProposer(node, clock.seconds, random.Random(1)))
     for change in (
-        lambda: consumers.create_or_update({"name": "x", "url": "http://h"}),
+        lambda: consumers.propose_definition({"name": "x", "url": "http://h"}),
         lambda: consumers.pause_or_resume("x", "pause"),
     ):
         with pytest.raises(ChangeRefusedError, match="not been bootstrapped"):
             change()
-    assert consumers.describe_all() == []
+    assert consumers.describe_consumers() == []
 
 
 def test_definition_is_shown_with_secret_references_only(node, consumers):
-    consumers.create_or_update(
+    consumers.propose_definition(
         {"name": "first", "url": "http://h", "secrets": ["env:X"], "retry": {"schedule": ["5 s"]}}
     )
     node.commit()
-    described = json.loads(json.dumps(consumers.describe_all()))[0]["definition"]
+    described = json.loads(json.dumps(consumers.describe_consumers()))[0]["definition"]
     assert (described["from"], described["secrets"]) == ("now", ["env:X"])
     assert described["retry"]["schedule_us"] == [5_000_000]
 
@@ -622,7 +622,7 @@ def test_letter_jobs_run_against_a_real_ledger(clock):
         assert jobs.describe_jobs()[-1]["problem"] is None
 
     assert numbers(consumer="first", state="dead") == [1, 2, 3, 4, 5]
-    assert consumers.describe_all()[0]["letters"]["dead"] == 5
+    assert consumers.describe_consumers()[0]["letters"]["dead"] == 5
     letters.start_replay_job((1, 2), to="second", rate=None)
     work()
     assert (numbers(state="replay"), letters.describe_dead_letter_by_number(1)["target"]) == (
@@ -631,13 +631,13 @@ def test_letter_jobs_run_against_a_real_ledger(clock):
     )
     letters.start_purge_job((3,), rate=None)
     work()
-    assert consumers.describe_all()[0]["letters"]["purged"] == 1
+    assert consumers.describe_consumers()[0]["letters"]["purged"] == 1
     consumers.skip_messages("second", 5)
     node.commit()
-    assert consumers.describe_all()[1]["letters"]["skipped"] == 5
+    assert consumers.describe_consumers()[1]["letters"]["skipped"] == 5
     consumers.remove("second", drop=True)
     node.commit()
-    assert [one["name"] for one in consumers.describe_all()] == ["first"]
+    assert [one["name"] for one in consumers.describe_consumers()] == ["first"]
     assert numbers(state="dead") == [1, 2, 4, 5]
     consumers.remove("first", drop=True)
     node.commit()

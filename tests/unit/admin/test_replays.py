@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import random
 
@@ -81,13 +82,13 @@ def test_replay_can_be_started_paused_cancelled_and_restarted(replays, cluster):
     ledger = replays.engine.ledger
     cluster.run_until(lambda: ledger.consumer_id(name))
     replays.pause_or_resume(name, "pause")
-    cluster.run_until(lambda: replays.describe_all()["replays"][0]["state"] == "paused")
-    (described,) = replays.describe_all()["replays"]
+    cluster.run_until(lambda: replays.describe_replays()["replays"][0]["state"] == "paused")
+    (described,) = replays.describe_replays()["replays"]
     assert (described["consumer"], described["messages"], described["left"]) == (NAME, 12, 12)
     assert described["rate"] == "30/min"
     again = replays.cancel(name)["again"]
-    cluster.run_until(lambda: not replays.describe_all()["replays"])
-    (ended,) = replays.describe_all()["ended"]
+    cluster.run_until(lambda: not replays.describe_replays()["replays"])
+    (ended,) = replays.describe_replays()["ended"]
     assert (ended["name"], ended["left"]) == (name, 12)
     assert preview(replays, ReplayRequest(**json.loads(json.dumps(again))))["messages"] == 12
     with pytest.raises(UnknownConsumerError):
@@ -99,7 +100,7 @@ def test_text_filter_is_kept_in_the_replay_and_its_restart_request(replays, clus
     assert (begun["messages"], begun["text"]) == (12, 'Ana\'s "lead"')
     ledger, name = replays.engine.ledger, begun["name"]
     cluster.run_until(lambda: ledger.consumer_id(name))
-    (described,) = replays.describe_all()["replays"]
+    (described,) = replays.describe_replays()["replays"]
     assert described["text"] == 'Ana\'s "lead"'
     assert replays.cancel(name)["again"]["text"] == 'Ana\'s "lead"'
     for wrong in ("", "two\nlines", "x" * 4096, "\udcff"):
@@ -133,7 +134,7 @@ class Searches:
 def test_filter_match_count_is_reported_if_the_search_ends_in_time(
     replays, searches, routes, meant
 ):
-    replays.searches = searches
+    replays = dataclasses.replace(replays, searches=searches)
     ids = replays.engine.ledger.ids.id_for_position
     selection = ReplayRequest(NAME, ids(5), ids(9), routes, "2/s", "anna")
     found = preview(replays, selection)
@@ -167,7 +168,7 @@ def test_messages_from_before_the_consumer_existed_are_counted_as_new(replays, c
     assert "late will receive 8 messages for the first time" in warning
     assert risks(replays, "late", since=ledger.ids.id_for_position(9)) == ((5, 0, 0, 0), [])
     assert "up to 8 messages for the first time" in risks(replays, "late", text="anna")[1][0]
-    replays.searches = Searches(2, 7, 12, 13)
+    replays = dataclasses.replace(replays, searches=Searches(2, 7, 12, 13))
     assert risks(replays, "late", text="anna")[0] == (13, 2, 0, 3)
 
 
@@ -220,7 +221,7 @@ def test_the_search_text_is_shown_only_with_the_token_and_never_logged(replays, 
     with capturedLogs() as events:
         post("/api/replays/count", consumer=NAME, text="anna\n")
         name = json.loads(post("/api/replays", consumer=NAME, text="anna"))["name"]
-        cluster.run_until(lambda: replays.describe_all()["replays"])
+        cluster.run_until(lambda: replays.describe_replays()["replays"])
         assert b"anna" not in send("/api/replays")[2]
         assert b"anna" in send("/api/replays", headers=(BEARER,))[2]
         assert b"anna" in post(f"/api/replays/{name}/cancel")

@@ -9,13 +9,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.api.consumers import ConsumerApi
 from crowd.admin.api.why import MessageExplanationApi
-from tests.unit.admin.port import (
-    AUTH,
-    BEARER,
-    admin_site,
-    http_client,
-    problem,
-)
+from tests.unit.admin.port import AUTH, BEARER, admin_site, http_client, problem
 
 MESSAGE = {
     "state": "retrying",
@@ -69,7 +63,7 @@ def test_unknown_or_compacted_message_returns_a_problem_with_advice(send, known,
 def test_consumer_list_waits_for_the_leaders_response():
 
     class Consumers:
-        def describe_all(self):
+        def describe_consumers(self):
             return []
 
     waiting = [Deferred(), succeed(None)]

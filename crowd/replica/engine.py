@@ -159,11 +159,17 @@ class Engine(Service):
     def _create_storage_components(self, storage: NodeStorage) -> None:
         clock, ledger, limits, peers = self.clock, self.ledger, self.limits, self.peers
         member, run_fail_stop = self.member, self.scheduler.run_fail_stop
-        journal, store = self.journal, self.store = storage.journal, storage.store
+        journal, store = self.journal, self.store = storage.journal, storage.checkpoints
         journal.on_durable = partial(run_fail_stop, self._on_journal_durable)
-        journal.on_fatal = store.on_fatal = storage.letters.on_fatal = self.scheduler.on_fatal_error
+        journal.on_fatal = store.on_fatal = storage.dead_letters.on_fatal = (
+            self.scheduler.on_fatal_error
+        )
         self.membership = Membership(
-            member.cluster, member.node, journal.journal_id, member.peers, journal.bootstrap_record
+            member.cluster,
+            member.node,
+            journal.journal_id,
+            member.peers,
+            journal.encoded_raft_config,
         )
         self.reconfiguration = MembershipManager(
             self.membership, journal, ledger, self._activate_durable_raft_config, self.housekeeper.propose_until
@@ -172,11 +178,11 @@ class Engine(Service):
             ledger, journal, store,
             interval=limits.checkpoints, retention_us=limits.retention_us,
             retention_bytes=limits.retention_bytes,
-            are_side_effects_durable=lambda index: storage.letters.is_durable_through(index) and self.eraser.are_erasures_done_up_to_index(index),
+            are_side_effects_durable=lambda index: storage.dead_letters.is_durable_through(index) and self.eraser.are_erasures_done_up_to_index(index),
         )  # fmt: skip
-        self.letter_store = storage.letters
+        self.letter_store = storage.dead_letters
         self.letters = DeadLetterPayloads(
-            clock, storage.letters, ledger, peers.send, peers.connected_peers,
+            clock, storage.dead_letters, ledger, peers.send, peers.connected_peers,
             partial(run_fail_stop, self._on_dead_letter_io_done),
         )  # fmt: skip
         self.repairs = CorruptEntryFetcher(

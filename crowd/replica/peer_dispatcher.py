@@ -93,7 +93,7 @@ class PeerDispatcher:
             journal_id=replica.journal.journal_id,
             members=replica.membership.member_names,
             config_index=replica.membership.config.index,
-            raft_config=replica.journal.bootstrap_record,
+            raft_config=replica.journal.encoded_raft_config,
             empty=replica.journal.last_index == 1,
         )
 

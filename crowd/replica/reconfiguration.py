@@ -49,13 +49,13 @@ class MembershipManager:
             self._after.append(on_done)
         if not self._persisting:
             self._persisting = True
-            self._journal.save_bootstrap_record(
+            self._journal.save_raft_config(
                 self._membership.encoded_config, self._on_config_persisted
             )
 
     def _on_config_persisted(self) -> None:
         self._persisting = False
-        if self._journal.bootstrap_record != self._membership.encoded_config:
+        if self._journal.encoded_raft_config != self._membership.encoded_config:
             self.persist_config()  # it changed again during the write
             return
         self._membership.activate_persisted_config()

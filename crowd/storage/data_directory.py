@@ -32,8 +32,8 @@ class NodeStorage(NamedTuple):
     """A node's open log, checkpoints and dead letters, and the checkpoint to start from, if any."""
 
     journal: Journal
-    store: CheckpointStore
-    letters: DeadLetterStore
+    checkpoints: CheckpointStore
+    dead_letters: DeadLetterStore
     restored: _LoadedCheckpoint | None
 
 

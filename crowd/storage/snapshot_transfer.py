@@ -90,7 +90,7 @@ class SnapshotSender:
         self._next_offset = max(self._next_offset, self.offset)
 
     def chunk_ranges_to_send(self, now_s: float) -> list[tuple[int, int]]:
-        """Return (offset, size) of each chunk to send now. Call after every ack, and every 100 ms."""
+        """Return (offset, size) of each chunk to send now. Call after each ack and every 100 ms."""
         if not self._pinned:
             return []
         if self._has_new_ack:

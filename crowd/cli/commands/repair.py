@@ -275,7 +275,7 @@ class DataDirectoryRepairer:
         if metadata is None:
             return False
         try:
-            members = decode_raft_config(metadata.cluster, metadata.bootstrap_record).names
+            members = decode_raft_config(metadata.cluster, metadata.encoded_raft_config).names
         except MalformedError:
             return False
         return members == {metadata.node}
@@ -482,7 +482,7 @@ class DataDirectoryRepairer:
     def _read_voters_from_metadata(self, directory: str) -> tuple[str, frozenset[str]] | None:
         try:
             metadata = self._read_metadata(directory)
-            raft_config = decode_raft_config(metadata.cluster, metadata.bootstrap_record)
+            raft_config = decode_raft_config(metadata.cluster, metadata.encoded_raft_config)
         except (CorruptDataError, MalformedError):
             return None  # corrupt metadata cannot be trusted for membership either
         return metadata.node, raft_config.voters

@@ -45,9 +45,9 @@ class IoThreadJobRunner:
         self.closed = False
 
     def submit_job(
-        self, operation: str, job: Callable[[], T], done: Callable[[T], None] = lambda _: None
+        self, operation: str, job: Callable[[], T], on_result: Callable[[T], None] = lambda _: None
     ) -> None:
-        """Run `job` in the thread, then pass its result to `done`. `operation` names it in errors."""
+        """Run `job` in the thread and pass on its result. `operation` names it in errors."""
 
         def report(result: tuple[T] | BaseException) -> None:
             if self.closed:
@@ -57,7 +57,7 @@ class IoThreadJobRunner:
                 fatal.__cause__ = result
                 self._on_fatal_error(fatal)
             else:
-                done(result[0])
+                on_result(result[0])
 
         if not self.closed:
             # The tuple distinguishes a returned exception from a raised one.
@@ -86,7 +86,7 @@ class StepwiseBackgroundTask(Generic[T]):
         self._submit_step()
 
     def stop(self) -> None:
-        """Stop after the current step. If that is the last step, `on_done` still gets the result."""
+        """Stop after the current step. If that is the last, `on_done` still gets the result."""
         self._stopped = True
 
     def _submit_step(self) -> None:

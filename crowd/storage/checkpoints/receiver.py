@@ -93,11 +93,11 @@ class CheckpointReceiver:
             partial(self._on_chunk_written, self.offset, on_written),
         )
 
-    def finish(self, done: Callable[[ReceiveResult], None]) -> None:
-        """Verify the file, durably rename it, and call `done`. Requires `is_complete`.
+    def finish(self, on_verified: Callable[[ReceiveResult], None]) -> None:
+        """Verify the complete file and durably rename it.
 
         If the file does not match the announcement, or has the wrong cluster or format, it is
-        deleted and `done` receives a MalformedError.
+        deleted and `on_verified` receives a MalformedError.
         """
         assert self.is_complete
         assert self._task is None
@@ -105,7 +105,7 @@ class CheckpointReceiver:
             self._background,
             "verify a received checkpoint",
             self._verify_and_rename(),
-            partial(self._on_checkpoint_verified, done),
+            partial(self._on_checkpoint_verified, on_verified),
         )
 
     def cancel(self) -> None:
@@ -134,7 +134,7 @@ class CheckpointReceiver:
         on_written(offset if result is None else result)
 
     def _on_checkpoint_verified(
-        self, done: Callable[[ReceiveResult], None], result: ReceiveResult | None
+        self, on_verified: Callable[[ReceiveResult], None], result: ReceiveResult | None
     ) -> None:
         if self._cancelled:
             self._schedule_file_removal()
@@ -145,7 +145,7 @@ class CheckpointReceiver:
             self._on_received(result)
         else:
             self._schedule_file_removal()
-        done(result)
+        on_verified(result)
 
     def _schedule_file_removal(self) -> None:
         self._background.submit_job("remove a received checkpoint", self._remove_file)

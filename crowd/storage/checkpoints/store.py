@@ -109,7 +109,7 @@ class CheckpointStore:
         self.on_fatal: Callable[[FatalError], None] = lambda _: None
         try:
             self._scan_directory()
-            # A killed process may have left unsynced names. Make them durable before relying on them.
+            # A killed process may have left unsynced names. Sync before relying on them.
             filesystem.sync_directory(directory)
         except OSError as error:
             raise StorageFailedError(f"{directory}: could not open checkpoints: {error}") from error
@@ -301,7 +301,7 @@ class CheckpointStore:
             raise StorageFailedError(f"could not read a checkpoint: {error}") from error
 
     def start_receiving(self, digest: bytes, total_bytes: int) -> CheckpointReceiver:
-        """Start receiving a checkpoint and cancel any other. Raises MalformedError for a bad size."""
+        """Start receiving a checkpoint, instead of any other. MalformedError for a bad size."""
         incoming = CheckpointReceiver(
             self._files, self._background, digest, total_bytes, self._on_checkpoint_received
         )
@@ -367,6 +367,7 @@ class CheckpointStore:
         )
 
     def _verify_on_disk(self, checkpoint: Checkpoint) -> Generator[None, None, str]:
+        """Verify a checkpoint file step by step; return a description of its corruption, or ""."""
         path = self._files.path(checkpoint.index, CHECKPOINT_SUFFIX)
         try:
             file, path = self._files.open(checkpoint)

@@ -25,10 +25,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.model.clock import Clock
     from crowd.peers.wire import PeerMessage
-    from crowd.storage.dead_letters.interfaces import (
-        DeadLetterNumber,
-        NumberedPayload,
-    )
+    from crowd.storage.dead_letters.interfaces import DeadLetterNumber, NumberedPayload
     from crowd.storage.dead_letters.store import DeadLetterStore
 
 REQUESTS_IN_FLIGHT_MAX: Final = 64
@@ -68,7 +65,7 @@ class DeadLetterPayloads:
     _log = Logger()
 
     def __post_init__(self) -> None:
-        self._reconciler = DeadLetterReconciler(self._store, self._ledger, self._mark_missing)
+        self._reconciler = DeadLetterReconciler(self._store, self._ledger, self._start_fetching)
         self._reading: dict[int, int] = {}  # the size of each payload being read from disk
         self._missing: set[int] = set()
         self._due: deque[tuple[int, set[str]]] = deque()  # with the peers already tried
@@ -82,14 +79,11 @@ class DeadLetterPayloads:
 
     def start_payload_consistency_check(self) -> None:
         """Start looking for payloads that are missing on disk, or belong to no dead letter."""
-        for pending in (
-            self._missing,
-            self._due,
-            self._requests,
-            self._backing_off,
-            self._prioritized,
-        ):
-            pending.clear()
+        self._missing.clear()
+        self._due.clear()
+        self._requests.clear()
+        self._backing_off.clear()
+        self._prioritized.clear()
         self._reconciler.restart()
 
     def apply_changes(
@@ -113,11 +107,11 @@ class DeadLetterPayloads:
         record = self._ledger.dead_letters.get(number)
         if record is None:
             return None
-        message = self._store.cached_payload(number)
-        if message is not None:
-            return message
+        payload = self._store.cached_payload(number)
+        if payload is not None:
+            return payload
         if number in self._missing:
-            self._fetch_first(number)
+            self._prioritize_payload_fetch(number)
         elif number not in self._reading and self._fits_in_read_cache(record.size):
             on_read = partial(self._on_payload_read, number)
             if self._store.try_start_read(number, record.sha256, on_read):
@@ -136,8 +130,8 @@ class DeadLetterPayloads:
             and number in self._ledger.dead_letters
             and not self._store.is_write_pending(number)
         ):
-            self._mark_missing([number])
-            self._fetch_first(number)
+            self._start_fetching([number])
+            self._prioritize_payload_fetch(number)
         self._on_changed()
 
     def _on_payloads_durable(self, numbers: Iterable[DeadLetterNumber]) -> None:
@@ -178,13 +172,13 @@ class DeadLetterPayloads:
 
     # --- Fetching from peers ------------------------------------------------------------------
 
-    def _mark_missing(self, numbers: Iterable[DeadLetterNumber]) -> None:
+    def _start_fetching(self, numbers: Iterable[DeadLetterNumber]) -> None:
         new = [number for number in numbers if number not in self._missing]
         self._missing.update(new)
         self._due.extend((number, set()) for number in new)
         self._send_due_requests()
 
-    def _fetch_first(self, number: DeadLetterNumber) -> None:
+    def _prioritize_payload_fetch(self, number: DeadLetterNumber) -> None:
         """Move a missing payload to the front of the queue because a reader is waiting for it."""
         if number in self._missing and number not in self._prioritized:
             self._prioritized.add(number)
@@ -276,7 +270,6 @@ class DeadLetterPayloads:
             raise PeerRejectedError(
                 f"the peer sent {len(message.message):,} bytes for dead letter {number}; expected {record.size:,}"
             )
-
         done = partial(self._on_payload_hash_checked, peer, number, message.message)
         self._store.compare_hash(message.message, record.sha256, done)
 
@@ -317,7 +310,7 @@ class DeadLetterPayloads:
             self._served_bytes -= record.size
             self._send(peer, DeadLetterFetched(number=number, message=payload or b""))
             if payload is None and number in self._ledger.dead_letters:
-                self._mark_missing([number])
+                self._start_fetching([number])
 
         if self._store.try_start_read(number, record.sha256, read):
             self._served_bytes += record.size

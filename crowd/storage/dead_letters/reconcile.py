@@ -16,10 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from crowd.ledger import Ledger
-    from crowd.storage.dead_letters.interfaces import (
-        DeadLetterNumber,
-        NumberedHash,
-    )
+    from crowd.storage.dead_letters.interfaces import DeadLetterNumber, NumberedHash
     from crowd.storage.dead_letters.store import DeadLetterStore
 
 STORED_PER_STEP: Final = 128

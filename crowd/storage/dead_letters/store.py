@@ -186,9 +186,12 @@ class DeadLetterStore:
             self._buffered[number] = payload
 
     def _submit_io_job(
-        self, operation: str, job: Callable[[], T], done: Callable[[T | CorruptDataError], None]
+        self,
+        operation: str,
+        job: Callable[[], T],
+        on_result: Callable[[T | CorruptDataError], None],
     ) -> None:
-        """Run `job` in the I/O thread. Corruption is passed to `done`, since it is not fatal."""
+        """Run `job` in the I/O thread. Corruption is passed to `on_result`, since it is not fatal."""
 
         def run() -> T | CorruptDataError:
             try:
@@ -196,7 +199,7 @@ class DeadLetterStore:
             except CorruptDataError as error:
                 return error
 
-        self._background.submit_job(operation, run, done)
+        self._background.submit_job(operation, run, on_result)
 
     def _on_corruption(self, error: CorruptDataError) -> None:
         if self._busy:
@@ -319,7 +322,7 @@ class DeadLetterStore:
         )
 
     def close(self) -> None:
-        """Stop new jobs and callbacks. Submitted jobs still run; close the I/O thread afterwards."""
+        """Stop new jobs and callbacks. Submitted jobs still run; then close the I/O thread."""
         self._background.submit_job("close the dead-letter database", self._backend.close)
         self._background.closed = True
 

@@ -144,7 +144,7 @@ class Appender:
         if file.is_still_at_path(path):
             return
         _log.error(_RECREATING_FILE, path=path)
-        # The open file is the only copy. On a full disk, acknowledge nothing until a retry succeeds.
+        # The open file is the only copy. On a full disk, acknowledge nothing until this succeeds.
         with translate_disk_full_error(f"a new copy of {path}"):
             copy = self._filesystem.open(path + TEMP_SUFFIX, create=True)
             try:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from crowd.storage.journal.metadata_file import BOOTSTRAP_BYTES_MAX
+from crowd.storage.journal.metadata_file import RAFT_CONFIG_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from crowd.storage.journal.appender import Appender
     from crowd.storage.journal.metadata_file import JournalMetadata
 
-    _PendingRecord = tuple[bytes, Callable[[], object]]
+    _PendingConfig = tuple[bytes, Callable[[], object]]
     SubmitJob = Callable[[Callable[[], None], Callable[[], object]], None]
 
 
@@ -37,8 +37,8 @@ class HardState:
 
     def __post_init__(self) -> None:
         self.term, self.vote = self.stored = (self._initial.term, self._initial.vote)
-        self.bootstrap_record = self._initial.bootstrap_record
-        self._pending_record: _PendingRecord | None = None
+        self.encoded_raft_config = self._initial.encoded_raft_config
+        self._pending_config: _PendingConfig | None = None
         self._writing = False
 
     @property
@@ -49,32 +49,32 @@ class HardState:
         self.term, self.vote = term, vote
         self._write_if_changed()
 
-    def save_bootstrap_record(self, encoded: bytes, on_durable: Callable[[], object]) -> None:
+    def save_raft_config(self, encoded: bytes, on_durable: Callable[[], object]) -> None:
         """Start persisting the encoded Raft configuration (the cluster membership)."""
-        assert len(encoded) <= BOOTSTRAP_BYTES_MAX
-        assert self._pending_record is None, "only one bootstrap record can be saved at a time"
-        self._pending_record = (encoded, on_durable)
+        assert len(encoded) <= RAFT_CONFIG_BYTES_MAX
+        assert self._pending_config is None, "only one Raft configuration can be saved at a time"
+        self._pending_config = (encoded, on_durable)
         self._write_if_changed()
 
     def _write_if_changed(self) -> None:
-        if self._writing or not (self.has_unsynced_changes or self._pending_record):
+        if self._writing or not (self.has_unsynced_changes or self._pending_config):
             return
         self._writing = True
-        term_and_vote, pending = (self.term, self.vote), self._pending_record
+        term_and_vote, pending_config = (self.term, self.vote), self._pending_config
         fields: dict[str, object] = {"term": term_and_vote[0], "vote": term_and_vote[1]}
-        if pending is not None:
-            fields["bootstrap_record"] = pending[0]
+        if pending_config is not None:
+            fields["encoded_raft_config"] = pending_config[0]
         job = partial(self._appender.update_metadata, **fields)
-        self._submit(job, partial(self._on_term_and_vote_written, term_and_vote, pending))
+        self._submit(job, partial(self._on_term_and_vote_written, term_and_vote, pending_config))
 
     def _on_term_and_vote_written(
-        self, term_and_vote: tuple[int, str | None], pending: _PendingRecord | None
+        self, term_and_vote: tuple[int, str | None], pending_config: _PendingConfig | None
     ) -> None:
         self._writing = False
         self.stored = term_and_vote
-        if pending is not None:
-            self.bootstrap_record, done = pending
-            self._pending_record = None
-            done()
+        if pending_config is not None:
+            self.encoded_raft_config, on_durable = pending_config
+            self._pending_config = None
+            on_durable()
         self._write_if_changed()
         self._on_stored()

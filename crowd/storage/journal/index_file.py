@@ -61,7 +61,7 @@ def encode_index(summary: SegmentSummary) -> bytes:
 def read_index_header(
     filesystem: FileSystem, directory: str, segment_number: int
 ) -> SegmentSummary | None:
-    """Return a segment's summary without the offsets; None if its index file is missing or invalid."""
+    """Return a segment's summary without offsets; None if its index file is missing or invalid."""
     try:
         with closing(filesystem.open(f"{directory}/{index_file_name(segment_number)}")) as file:
             return _parse_index_file(file, with_offsets=False)

@@ -76,14 +76,14 @@ class FileSystem(Protocol):
         """Make the directory's entries durable."""
 
     def lock(self, path: str) -> Lock:
-        """Lock a file and write the PID to it. Raises DataDirectoryError if it is already locked."""
+        """Lock a file and write the PID to it. Raises DataDirectoryError if already locked."""
 
 
 class IoExecutor(Protocol):
     """A single thread that runs jobs in submission order."""
 
-    def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
-        """Run `job` in the thread; later, pass its result or exception to `done` in the reactor."""
+    def submit(self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]) -> None:
+        """Run `job` in the thread; later, pass on its result or exception in the reactor."""
 
     def call_soon(self, call: Callable[[], object]) -> None:
         """Schedule `call` in the reactor's next iteration, so that log appends can be batched."""

@@ -31,14 +31,14 @@ class IoThread:
         self._thread: threading.Thread | None = None
         self._closed = False
 
-    def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
+    def submit(self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]) -> None:
         if self._closed:
             raise RuntimeError("cannot submit a job: the I/O thread is closed")
         if self._thread is None:
             # A daemon thread, so that a stalled disk cannot delay a fatal exit (invariant I8).
             self._thread = threading.Thread(target=self._run_jobs, name=self._name, daemon=True)
             self._thread.start()
-        self._jobs.put((job, done))
+        self._jobs.put((job, on_result))
 
     def call_soon(self, call: Callable[[], object]) -> None:
         self._reactor.callLater(0, call)
@@ -53,11 +53,11 @@ class IoThread:
 
     def _run_jobs(self) -> None:
         while (work := self._jobs.get()) is not None:
-            job, done = work
+            job, on_result = work
             result: Any
             try:
                 result = job()
-            except BaseException as error:  # noqa: BLE001  passed to `done`, so it is never lost
+            except BaseException as error:  # noqa: BLE001  passed to `on_result`, so it is never lost
                 result = error
-            self._reactor.callFromThread(done, result)
-            del work, job, done, result  # do not keep a batch alive while idle
+            self._reactor.callFromThread(on_result, result)
+            del work, job, on_result, result  # do not keep a batch alive while idle

@@ -147,9 +147,9 @@ class Journal:
         return self._appender.next_segment.has_disk_space
 
     @property
-    def bootstrap_record(self) -> bytes:
+    def encoded_raft_config(self) -> bytes:
         """The encoded Raft configuration with which this node starts; empty before bootstrap."""
-        return self._hard_state.bootstrap_record
+        return self._hard_state.encoded_raft_config
 
     # --- Reading the log ----------------------------------------------------------------------
 
@@ -319,9 +319,9 @@ class Journal:
         """Return the latest vote, even if it is not yet durable."""
         return self._hard_state.vote
 
-    def save_bootstrap_record(self, encoded: bytes, on_durable: Callable[[], object]) -> None:
+    def save_raft_config(self, encoded: bytes, on_durable: Callable[[], object]) -> None:
         """Persist the encoded Raft configuration (the cluster membership). One call at a time."""
-        self._hard_state.save_bootstrap_record(encoded, on_durable)
+        self._hard_state.save_raft_config(encoded, on_durable)
 
     # --- Scrubbing and repair -----------------------------------------------------------------
 

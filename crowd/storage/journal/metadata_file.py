@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 FILE_NAME: Final = "memory"
 SLOT_BYTES: Final = 8192
 """Size of each of the two copies of the metadata: two pages, so that they never share a page."""
-BOOTSTRAP_BYTES_MAX: Final = 7 << 10
+RAFT_CONFIG_BYTES_MAX: Final = 7 << 10
 """Maximum size of the stored Raft configuration, which in practice stays below 6 KiB."""
 
 _MAGIC: Final = b"\x89crowdM\n"
@@ -42,7 +42,7 @@ class JournalMetadata(msgspec.Struct, frozen=True, array_like=True):
 
     ``first_segment`` and ``last_segment`` give the segments that must exist, so that a missing one
     is detected. A later segment may also exist if it was created just before a crash.
-    ``bootstrap_record`` is the encoded Raft configuration, which is opaque to the journal.
+    ``encoded_raft_config`` is the cluster membership, which is opaque to the journal.
     """
 
     journal_id: bytes
@@ -52,7 +52,7 @@ class JournalMetadata(msgspec.Struct, frozen=True, array_like=True):
     vote: str | None = None
     first_segment: int = 1
     last_segment: int = 0
-    bootstrap_record: bytes = b""
+    encoded_raft_config: bytes = b""
 
 
 class MetadataCopy(NamedTuple):

@@ -50,7 +50,7 @@ class PreallocatedSegment:
         return self._zeroed_bytes < self._segment_bytes and not self._is_disk_full
 
     def allocate_disk_space(self) -> None:
-        """Allocate the segment's space, if available. Not synced: only this process relies on it."""
+        """Allocate the segment's space, if available. Not synced: no restart relies on it."""
         if self.has_disk_space:
             return
         try:

@@ -178,7 +178,7 @@ def recover(
                 found.add_segment(path, indexed, has_index_file=True)
                 continue
             scan = SegmentScan(path, header)
-            scan.verify_batches(file, is_last=is_last)
+            scan.verify_batches(file, is_last_segment=is_last)
         found.torn_bytes = scan.torn_bytes
         found.confirmed, found.last_start = scan.confirmed, scan.last_start
         stored = indexed and load_index(filesystem, directory, header)
@@ -227,8 +227,8 @@ class SegmentScan:
         self.confirmed = False
         self.last_start = self.torn_bytes = 0
 
-    def verify_batches(self, file: File, *, is_last: bool) -> None:
-        """Scan the file, or raise CorruptDataError. Only the last segment may end in a torn write."""
+    def verify_batches(self, file: File, *, is_last_segment: bool) -> None:
+        """Scan the file; raise CorruptDataError. Only the last segment may end in a torn write."""
         summary = self.summary
         for batch in iter_valid_batches(file, summary.header):
             self._offset = self.last_start = batch.start
@@ -237,7 +237,7 @@ class SegmentScan:
         torn_bytes = _torn_tail_bytes(file, summary)
         if torn_bytes is None:
             raise self._corruption_error("checksum mismatch in the middle of the log")
-        if torn_bytes and not is_last:
+        if torn_bytes and not is_last_segment:
             raise self._corruption_error("checksum mismatch in a sealed log segment")
         self.torn_bytes = torn_bytes
 
@@ -276,12 +276,12 @@ def scan_segment(filesystem: FileSystem, directory: str, header: SegmentHeader) 
     path = f"{directory}/{segment_name(header.number)}"
     scan = SegmentScan(path, header)
     with closing(filesystem.open(path)) as file:
-        scan.verify_batches(file, is_last=False)
+        scan.verify_batches(file, is_last_segment=False)
     return scan.summary
 
 
 def iter_valid_batches(file: File, segment_header: SegmentHeader) -> Iterator[VerifiedBatch]:
-    """Yield the log writes in a segment file, up to the first that is corrupt or out of sequence."""
+    """Yield the log writes in a segment file until one is corrupt or out of sequence."""
     start, salt = SEGMENT_HEADER_BYTES, segment_header.salt
     for number in count(segment_header.first_batch):
         data = file.read(BATCH_HEADER_BYTES, start)

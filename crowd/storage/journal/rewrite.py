@@ -8,10 +8,11 @@ The order is: write, fdatasync, evict from the page cache, read back. A crash du
 a mixture of corrupt and correct bytes. The checksum covers the whole record, so the result is
 either corrupt or correct, never a different entry.
 
-A torn erasure would destroy an intact record, permanently in a single-node cluster. So the new bytes
-are first saved in a redo file, which startup replays before it reads the log. The order is: write
-and sync the redo file, rename it, sync the directory, overwrite the segment, delete the redo file. If
-it reappears after a crash, replaying it is harmless: the segment has only been appended to since.
+A torn erasure would destroy an intact record, permanently in a single-node cluster. So the new
+bytes are first saved in a redo file, which startup replays before it reads the log. The order is:
+write and sync the redo file, rename it, sync the directory, overwrite the segment, delete the redo
+file. If it reappears after a crash, replaying it is harmless: the segment has only been appended to
+since.
 
 Bytes outside the range are not changed. The log's last batch is never overwritten, because a tear
 there would look like a torn append and be truncated.

@@ -74,7 +74,7 @@ def salvage_segments(
         with closing(filesystem.open(path)) as file:
             data = file.read(file.size(), 0)
             try:
-                scan.verify_batches(file, is_last=is_last)
+                scan.verify_batches(file, is_last_segment=is_last)
                 data = data[: scan.summary.used_bytes]  # drop any torn tail
             except CorruptDataError:
                 is_corrupt = True

@@ -69,15 +69,15 @@ class DiskStallDetector:
                 words=self.stall_description, work=self._purpose,
             )  # fmt: skip
 
-    def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
+    def submit(self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]) -> None:
         self._jobs_in_flight += 1
-        self._executor.submit(job, partial(self._on_job_done, done))
+        self._executor.submit(job, partial(self._on_job_done, on_result))
 
     def call_soon(self, call: Callable[[], object]) -> None:
         self._executor.call_soon(partial(self._call_and_treat_errors_as_fatal, call))
 
     def close(self) -> None:
-        """Stop the thread. If it is stalled, raise StorageFailedError instead of waiting forever."""
+        """Stop the thread. If it is stalled, raise StorageFailedError instead of waiting."""
         if self.is_stalled:
             raise StorageFailedError(
                 f"{self.stall_description}; exiting without waiting for the disk"
@@ -85,13 +85,13 @@ class DiskStallDetector:
         self._executor.close()
 
     def _on_job_done(
-        self, done: Callable[[T | BaseException], None], result: T | BaseException
+        self, on_result: Callable[[T | BaseException], None], result: T | BaseException
     ) -> None:
         self._jobs_in_flight -= 1
         if self.is_stalled:
             self._log.warn("the disk is responding again; {work} has resumed", work=self._purpose)
         self._checks = 0
-        self._call_and_treat_errors_as_fatal(partial(done, result))
+        self._call_and_treat_errors_as_fatal(partial(on_result, result))
 
     def _call_and_treat_errors_as_fatal(self, call: Callable[[], object]) -> None:
         try:

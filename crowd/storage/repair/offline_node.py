@@ -83,13 +83,13 @@ class SynchronousIoExecutor:
     def __init__(self) -> None:
         self._callbacks: deque[Callable[[], object]] = deque()
 
-    def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
+    def submit(self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]) -> None:
         result: Any
         try:
             result = job()
-        except BaseException as error:  # noqa: BLE001  passed to `done`
+        except BaseException as error:  # noqa: BLE001  passed to `on_result`
             result = error
-        self._callbacks.append(partial(done, result))
+        self._callbacks.append(partial(on_result, result))
 
     def call_soon(self, call: Callable[[], object]) -> None:
         self._callbacks.append(call)
@@ -162,8 +162,8 @@ class OfflineNode:
         else:
             ledger.restore(self._restored[1].sections)
         raft_config = RaftConfiguration(0, 0, ())
-        if journal.bootstrap_record:
-            raft_config = decode_raft_config(self._cluster, journal.bootstrap_record)
+        if journal.encoded_raft_config:
+            raft_config = decode_raft_config(self._cluster, journal.encoded_raft_config)
         is_voter = any(each.journal_id == journal.journal_id for each in raft_config.members)
         commit_index = max(journal.getRaftCommitIndex(), ledger.applied_index)
         if is_voter and len(raft_config.voters) == 1:
@@ -211,7 +211,7 @@ class OfflineNode:
         raft_config = RaftConfiguration(
             index, term, tuple(sorted(configured, key=lambda each: each.name))
         )
-        journal.save_bootstrap_record(encode_raft_config(self._cluster, raft_config), lambda: None)
+        journal.save_raft_config(encode_raft_config(self._cluster, raft_config), lambda: None)
         self._writer.run_callbacks()
 
 

@@ -145,7 +145,7 @@ class LogSalvage:
         return planner.losses
 
     def rewrite_without_lost_entries(self, back_up: Callable[[str, bytes], None]) -> None:
-        """Rewrite the log without the lost data. `back_up` first receives each file's name and bytes.
+        """Rewrite the log without the lost data. `back_up` first gets each file's name and bytes.
 
         Segments are rewritten from last to first, which makes an interruption safe: the node
         refuses to start until the first corruption is gone, and examining the log again gives the
@@ -164,7 +164,7 @@ class LogSalvage:
 
 
 class _SalvagePlanner:
-    """Planner that applies a corrupt log entry by entry and builds replacements for lost entries."""
+    """Planner that replays a corrupt log and builds replacements for its lost entries."""
 
     def __init__(
         self, metadata: JournalMetadata, checkpoints: Sequence[IntactCheckpoint], first_index: int,

@@ -37,7 +37,7 @@ class StoppedNode:
         storage = self.open()
         journal = storage.journal
         if members is not None:
-            journal.save_bootstrap_record(members, lambda: None)
+            journal.save_raft_config(members, lambda: None)
         for index in range(2, 60):
             journal.add(b"%03d" % index * 200, index, 1)
             self.finish_writes()
@@ -64,9 +64,9 @@ class StoppedNode:
         return storage
 
     def close(self, storage):
-        storage.letters.close()
+        storage.dead_letters.close()
         self.finish_writes()
-        storage.store.close()
+        storage.checkpoints.close()
         storage.journal.close()
 
     def finish_writes(self):
@@ -78,7 +78,7 @@ class StoppedNode:
         """Take a checkpoint as a node would and return its file."""
         storage = self.open()
         taken = []
-        storage.store.write_checkpoint(
+        storage.checkpoints.write_checkpoint(
             LastIncludedEntry(index, 1, 0, 0),
             storage.journal.entry(index),
             (b"head", b"chunk"),
@@ -128,7 +128,7 @@ def test_corrupt_log_is_quarantined_and_the_node_starts_empty(stopped, capsys):
     assert (folder / "memory").is_file()
     storage = stopped.open()
     assert storage.journal.last_index == 1
-    assert storage.journal.bootstrap_record == b""
+    assert storage.journal.encoded_raft_config == b""
     stopped.close(storage)
     assert (stopped.path / "token").read_text() == "5e" * 32 + "\n"
 

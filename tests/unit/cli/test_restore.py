@@ -151,7 +151,7 @@ def survivor(directory, commit_index, voters="abd"):
             ConfiguredMember(n, "", node.journal.journal_id if n == "a" else b"other", 2)
             for n in voters
         ]
-        node.journal.save_bootstrap_record(
+        node.journal.save_raft_config(
             encode_raft_config("crowd", RaftConfiguration(2, 1, tuple(members))), lambda: None
         )
         node.append_entries((command, index, term) for _, index, term, command in LOG)

@@ -216,8 +216,8 @@ def stall_config_writes(cluster, names):
     kept = []
     for name in names:
         journal = cluster.journals[name]
-        journal.save_bootstrap_record = lambda data, done, go=journal.save_bootstrap_record: (
-            kept.append(lambda: go(data, done))
+        journal.save_raft_config = lambda data, done, go=journal.save_raft_config: kept.append(
+            lambda: go(data, done)
         )
     return kept
 
@@ -242,7 +242,7 @@ def test_d14_configuration_takes_effect_only_when_durable(cluster):
     assert engine.ledger.members.keys() == {"a", "b", "c", "d"}
     assert engine.membership.voters == {"a", "b", "c"}
     assert "d" not in engine.peers.network.peers
-    vars(engine.journal).pop("save_bootstrap_record")
+    vars(engine.journal).pop("save_raft_config")
     for call in kept:
         call()
     cluster.run(2)

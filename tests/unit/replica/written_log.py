@@ -41,7 +41,7 @@ class Log:
             segment_bytes=SEGMENT_BYTES, monotonic_s=lambda: 0.0,
         )  # fmt: skip
         seat = ConfiguredMember("a", "", self.journal.journal_id, 0)
-        self.journal.save_bootstrap_record(
+        self.journal.save_raft_config(
             encode_raft_config("leads", RaftConfiguration(1, 0, (seat,))), lambda: None
         )
         self.ledger = Ledger()

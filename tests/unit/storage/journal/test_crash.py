@@ -253,7 +253,7 @@ def closed_journal() -> tuple[Rig, list]:
     rig.add(b"after the cut", term=2)
     rig.write()
     rig.journal.setCurrentTerm(7, "b")
-    rig.journal.save_bootstrap_record(b"config", lambda: None)
+    rig.journal.save_raft_config(b"config", lambda: None)
     rig.write()
     model = rig.log
     rig.journal.close()
@@ -303,7 +303,7 @@ def test_every_flipped_bit_in_term_and_vote_is_repaired():
         rig.flip("memory", bit)
         rig.open()
         assert (rig.journal.getCurrentTerm(), rig.journal.getVotedForNodeId()) == (7, "b")
-        assert rig.journal.bootstrap_record == b"config"
+        assert rig.journal.encoded_raft_config == b"config"
         repaired = bytes(rig.inode("memory").disk)
         assert repaired[:8192] == repaired[8192:]
         rig.system.kill()

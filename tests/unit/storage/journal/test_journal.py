@@ -324,13 +324,13 @@ def test_bootstrap_record_is_visible_once_durable_and_after_restart():
     rig = Rig()
     done = []
     rig.journal.setCurrentTerm(1, "a")
-    rig.journal.save_bootstrap_record(b"config", lambda: done.append(rig.journal.bootstrap_record))
-    assert rig.journal.bootstrap_record == b""
+    rig.journal.save_raft_config(b"config", lambda: done.append(rig.journal.encoded_raft_config))
+    assert rig.journal.encoded_raft_config == b""
     rig.write()
     assert done == [b"config"]
     journal_id = rig.journal.journal_id
     rig.kill_and_open()
-    assert (rig.journal.bootstrap_record, rig.journal.journal_id) == (b"config", journal_id)
+    assert (rig.journal.encoded_raft_config, rig.journal.journal_id) == (b"config", journal_id)
     assert len(journal_id) == 16
     assert rig.journal._hard_state.stored == (1, "a")
 

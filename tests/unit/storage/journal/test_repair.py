@@ -403,7 +403,7 @@ def test_d9_flipped_bit_is_never_returned_as_valid_data(part):
     """D9: 1,600 bit positions across all files, with and without a checkpoint."""
     rig, model = old_log()
     rig.journal.setCurrentTerm(99, "b")
-    rig.journal.save_bootstrap_record(b"config", lambda: None)
+    rig.journal.save_raft_config(b"config", lambda: None)
     rig.settle()
     files = {name: bytes(rig.inode(name).seen) for name in [*rig.segments(), *rig.indexes()]}
     files["memory"] = bytes(rig.inode("memory").seen)
@@ -428,7 +428,7 @@ def test_d9_flipped_bit_is_never_returned_as_valid_data(part):
             continue
         journal = rig.journal
         assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (99, "b")
-        assert journal.bootstrap_record == b"config"
+        assert journal.encoded_raft_config == b"config"
         if journal.last_index != model[-1][1]:
             CHECKED["torn"] += 1
             assert name == rig.segments()[-1]

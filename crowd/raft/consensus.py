@@ -94,8 +94,7 @@ _LEADER: Final = Role.LEADER.value
 class _TransportAdapter:
     """Stub transport that converts pysyncobj's RequestVote and TimeoutNow to peer messages.
 
-    Utility callbacks are discarded, so the engine cannot be controlled over the network (defect
-    D16).
+    Utility callbacks are discarded, so nobody can control Raft over the network (defect D16).
     """
 
     ready = True
@@ -850,7 +849,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     ) -> list[LogEntry]:
         """Return a list of the one entry at `fromIDx`, without reading its command from disk.
 
-        pysyncobj's commit rule, the only caller, needs just the term (defect L10).
+        pysyncobj needs only the entry's term, for its commit rule (defect L10).
         """
         assert count == 1
         return [(b"", fromIDx, self._log.term_at(fromIDx))]

@@ -180,7 +180,8 @@ class Proposer:
         """
         waiter: Deferred[Any] = Deferred()
         if self.refusal is not None or route in self.refusals:
-            self.accept_requests([(route, message, idempotency_digests, waiter)])
+            refusal = self.refusal or self.refusals[route]
+            self._reject_unless_duplicate(waiter, refusal, idempotency_digests, 0)
             return waiter
         deadline_s = self._clock.seconds() + self._within_s
         size = len(message) + len(idempotency_digests) + MESSAGE_OVERHEAD_BYTES

@@ -73,9 +73,8 @@ from crowd.sockets.error_text import describe_failure
 from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore, SqliteDeadLetterBackend
 from crowd.storage.journal import DiskFileSystem, IoThread
-from crowd.workers.process import WorkerSpawner
-from crowd.workers.state import build_engine_state
-from crowd.workers.supervisor import WorkerSupervisor
+from crowd.workers.process import spawn_worker
+from crowd.workers.supervisor import WorkerSupervisor, build_engine_state
 from crowd.workers.worker_handle import EngineServices
 
 if TYPE_CHECKING:
@@ -484,10 +483,10 @@ class Node(Service):
             self._reactor,
             configuration,
             endpoints,
-            spawn=WorkerSpawner(self._reactor, configuration.node.name),
-            engine=EngineServices(engine.proposer.accept_requests, log, self._waits),
-            state=partial(build_engine_state, engine, self._waits),
-            name=name,
+            spawn=partial(spawn_worker, self._reactor, configuration.node.name),
+            services=EngineServices(engine.proposer.accept_requests, log, self._waits),
+            build_state=partial(build_engine_state, engine, self._waits),
+            node_id=name,
             tls=self._tls,
         )
 

@@ -71,7 +71,7 @@ class NodeStatusView:
         return {
             **build_status_document(engine),
             "ready": all(ok for _, ok, _ in self.readiness_checks()),
-            "connections": self.ingress.connections,
+            "connections": self.ingress.connection_count,
             "workers": self.ingress.worker_statuses(),
             "unclaimed": "; ".join(each.one_line_text for each in self.sources.config_warnings()),
             "consumers": [
@@ -223,7 +223,7 @@ class NodeStatusView:
         ages_s = self._backlog_ages.backlog_age_s_by_consumer()
         values: dict[str, float | LatencyHistogram] = {
             "crowd_node_ready": all(ok for _, ok, _ in self.readiness_checks()),
-            **node_metrics(self.engine, self.ingress.counters()),
+            **node_metrics(self.engine, self.ingress.metric_samples()),
             "crowd_last_backup_timestamp_seconds": self.sources.last_backup_s(),
             **waiting_producer_metrics(self.waits),
             **consumer_metrics(self.engine, self.dispatcher, ages_s),

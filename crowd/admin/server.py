@@ -100,7 +100,7 @@ class AdminServer:
             node.history,
             self.status.readiness_checks,
             config.warnings_including_config_drift,
-            lambda: node.ingress.connections,
+            lambda: node.ingress.connection_count,
         )
         explainer = DeliveryStateExplainer(reactor, engine, node.dispatcher, queries)
         explain = explainer.explain_from_local_state

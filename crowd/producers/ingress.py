@@ -72,9 +72,9 @@ class Ingress(Protocol):
     def draining(self) -> bool: ...
 
     @property
-    def connections(self) -> int: ...
+    def connection_count(self) -> int: ...
 
-    def counters(self) -> Mapping[str, float]: ...
+    def metric_samples(self) -> Mapping[str, float]: ...
 
     def readiness_checks(self) -> list[ReadinessCheck]: ...
 
@@ -273,10 +273,10 @@ class LocalIngress(Service):
         return self._producers.draining
 
     @property
-    def connections(self) -> int:
+    def connection_count(self) -> int:
         return self._producers.connection_count
 
-    def counters(self) -> dict[str, float]:
+    def metric_samples(self) -> dict[str, float]:
         producers, in_use = self._producers, self._limiter.in_use
         rejected = {
             f'crowd_door_refused_total{{reason="{reason.value}"}}': count

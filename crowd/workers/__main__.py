@@ -1,8 +1,8 @@
-"""Entry point of a worker process, which the engine process starts.
+"""Entry point of a worker process, which the main process starts.
 
 Sets up the inherited file descriptors, logging and signals. The worker exits when its link to the
-engine closes. SIGTERM drains it. SIGINT and SIGHUP are ignored: a terminal sends them to the whole
-process group, and the engine process handles them.
+main process closes. SIGTERM drains it. SIGINT and SIGHUP are ignored: a terminal sends them to the whole
+process group, and the main process handles them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Serve requests until the worker is drained or the engine process exits."""
+    """Serve requests until the worker is drained or the main process exits."""
     options = _parse_arguments(arguments)
     observer: Any = json_lines(sys.stderr)
     globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)

@@ -1,10 +1,11 @@
-"""Framed IPC connection between a worker and the engine process.
+# ruff: noqa: N802 - Twisted's names
+"""Framed IPC connection between a worker and the main process.
 
-``crowd.workers.wire`` defines the frames. The engine process creates the socket pair before it
+``crowd.workers.wire`` defines the frames. The main process creates the socket pair before it
 starts the worker. It has no address, so no other process can connect.
 
 The transport buffers writes while the other end is not reading. The work in flight limits that
-buffer: a worker proposes nothing while `writable` is false, and the engine process only responds to
+buffer: a worker proposes nothing while `writable` is false, and the main process only responds to
 proposals.
 """
 
@@ -32,13 +33,13 @@ if TYPE_CHECKING:
 
 
 class WorkerLinkListener(Protocol):
-    """Listener for events on the engine-worker connection, called in the reactor thread."""
+    """Receives the events of the link between a worker and the main process, in the reactor."""
 
     def on_frame(self, data: bytes) -> None:
         """Handle a frame. Raise MalformedFrameError if it is invalid, which closes the link."""
 
     def on_link_writable(self) -> None:
-        """Handle the end of backpressure."""
+        """Resume sending: the link's write buffer was full and has drained."""
 
     def on_link_lost(self, reason: str) -> None:
         """Handle the link's closure. Called once, as the last event."""
@@ -46,7 +47,7 @@ class WorkerLinkListener(Protocol):
 
 @implementer(IPushProducer)
 class WorkerLink(TwistedProtocol):
-    """One end of the framed connection between the engine process and a worker.
+    """One end of the framed connection between the main process and a worker.
 
     `writable` is false while the other end is not keeping up.
     """
@@ -95,10 +96,10 @@ class WorkerLink(TwistedProtocol):
 
     # --- Transport callbacks ---
 
-    def connectionMade(self) -> None:  # noqa: N802 - Twisted's
+    def connectionMade(self) -> None:
         self.transport.registerProducer(self, True)
 
-    def dataReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's
+    def dataReceived(self, data: bytes) -> None:
         if not self.open:
             return
         try:
@@ -107,23 +108,22 @@ class WorkerLink(TwistedProtocol):
                     return
                 self._listener.on_frame(frame)
         except MalformedFrameError as error:
-            # Log it here: the other end only sees the connection close, which also stops the
-            # worker.
+            # Log it here: the other end only sees the link close, which also stops the worker.
             self._log.error("closing the worker link after an invalid frame: {why}", why=str(error))
             self.abort(str(error))
 
-    def connectionLost(self, reason: Failure = connectionDone) -> None:  # noqa: N802 - Twisted's
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.open = self.writable = False
         self._listener.on_link_lost(self._close_reason or describe_failure(reason))
 
-    def pauseProducing(self) -> None:  # noqa: N802 - Twisted's
+    def pauseProducing(self) -> None:
         """Record that the write buffer is full (64 KiB)."""
         self.writable = False
 
-    def resumeProducing(self) -> None:  # noqa: N802 - Twisted's
+    def resumeProducing(self) -> None:
         self.writable = self.open
         if self.open:
             self._listener.on_link_writable()
 
-    def stopProducing(self) -> None:  # noqa: N802 - Twisted's
+    def stopProducing(self) -> None:
         """Do nothing; `connectionLost` follows."""

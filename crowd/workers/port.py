@@ -7,7 +7,8 @@ accepts up to a hundred, so one worker would get most of the persistent connecti
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Any, Final, cast
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.abstract import FileDescriptor
 from twisted.internet.defer import Deferred, succeed
@@ -44,6 +45,7 @@ class SharedListeningPort(FileDescriptor):
 
     def __init__(self, reactor: Any, listening: socket.socket, factory: Any) -> None:
         super().__init__(reactor)
+        self._reactor = reactor
         # Not named `socket`: a stopping port shrinks that attribute's backlog, which all workers
         # share.
         self._socket = listening
@@ -82,16 +84,14 @@ class SharedListeningPort(FileDescriptor):
                 if error.errno in _EXHAUSTED:
                     self._is_backing_off = True
                     self._pause_or_resume_accepting()
-                    cast("Any", self.reactor).callLater(ACCEPT_BACKOFF_S, self._end_accept_backoff)
+                    self._reactor.callLater(ACCEPT_BACKOFF_S, self._end_accept_backoff)
                 return  # any other error affects only this connection
             with accepted:
                 accepted.setblocking(False)
-                try:
-                    cast("Any", self.reactor).adoptStreamConnection(
+                with suppress(OSError):  # the connection was reset already
+                    self._reactor.adoptStreamConnection(
                         accepted.fileno(), accepted.family, self._factory
                     )
-                except OSError:
-                    continue  # it was reset already
 
     def _end_accept_backoff(self) -> None:
         self._is_backing_off = False

@@ -11,6 +11,7 @@ import os
 import socket
 import sys
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -40,62 +41,39 @@ LINE_BYTES_MAX: Final = 64 * 1024
 """Maximum length of a log line, enough for a traceback. Longer lines are truncated."""
 
 
-class WorkerSpawner:
-    """Starts worker processes for the node named `node`."""
+def spawn_worker(
+    reactor: Any, node_name: str, worker: WorkerHandle, worker_number: int,
+    listening_fds: Sequence[int], on_exit: Callable[[str], None],
+) -> WorkerProcess:  # fmt: skip
+    """Start a worker process that inherits `listening_fds`, and connect `worker` to it.
 
-    def __init__(self, reactor: Any, node: str) -> None:
-        self._reactor = reactor
-        self._node = node
-
-    def __call__(
-        self,
-        worker: WorkerHandle,
-        number: int,
-        listening: Sequence[int],
-        on_exit: Callable[[str], None],
-    ) -> WorkerProcess:
-        """Start a process that inherits the `listening` descriptors, and connect `worker` to it.
-
-        `on_exit` is called once, in a later reactor iteration, with the exit status or signal.
-        Raises OSError if the process cannot be started.
-        """
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            ours.setblocking(False)
-            theirs.setblocking(False)
-            devnull = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                process = WorkerProcess(number, on_exit)
-                child_fds: dict[int, int | str] = {
-                    0: devnull,
-                    1: "r",
-                    2: "r",
-                    LINK_FD: theirs.fileno(),
-                }
-                child_fds |= {LISTENING_FD + index: fd for index, fd in enumerate(listening)}
-                self._reactor.spawnProcess(
-                    process, sys.executable, self._command_line(number, len(listening)),
-                    env=child_environment(), childFDs=child_fds,
-                )  # fmt: skip
-            finally:
-                os.close(devnull)
-            worker.link = WorkerLink(worker)
-            attach_protocol_to_socket(self._reactor, ours, worker.link)
-        return process
-
-    def _command_line(self, number: int, sockets: int) -> list[str]:
-        return [
-            *python_module_command("crowd.workers"),
-            "--node", self._node, "--number", str(number), "--sockets", str(sockets),
-        ]  # fmt: skip
+    `on_exit` is called once, in a later reactor iteration, with the exit status or signal. Raises
+    OSError if the process cannot be started.
+    """
+    command = python_module_command("crowd.workers")
+    command += ["--node", node_name, "--number", str(worker_number)]
+    command += ["--sockets", str(len(listening_fds))]
+    process = WorkerProcess(worker_number, on_exit)
+    ours, theirs = socket.socketpair()
+    with ours, theirs, Path(os.devnull).open("rb") as devnull:
+        ours.setblocking(False)
+        theirs.setblocking(False)
+        fds = {0: devnull.fileno(), 1: "r", 2: "r", LINK_FD: theirs.fileno()}
+        fds |= dict(enumerate(listening_fds, LISTENING_FD))
+        reactor.spawnProcess(
+            process, sys.executable, command, env=child_environment(), childFDs=fds
+        )
+        worker.link = WorkerLink(worker)
+        attach_protocol_to_socket(reactor, ours, worker.link)
+    return process
 
 
 class WorkerProcess(ProcessProtocol):
-    """The engine's handle on a worker process, which relays its log and reports its exit."""
+    """A running worker process: relays its log to the node's log, and reports its exit."""
 
-    def __init__(self, number: int, on_exit: Callable[[str], None]) -> None:
+    def __init__(self, worker_number: int, on_exit: Callable[[str], None]) -> None:
         self.pid = 0
-        self._lines = _LogRelay(number)
+        self._lines = _LogRelay(worker_number)
         self._on_exit = on_exit
 
     def kill(self) -> None:

@@ -1,11 +1,11 @@
-"""A worker's client for proposing messages through the engine process.
+"""A worker's client for proposing messages through the main process.
 
 Implements `crowd.producers.api.MessageLog`. The messages of one reactor iteration are sent as one
-batch, with limits on its size and on the bytes in flight. The messages of one bulk request form a
-*group*, which occupies one slot of a batch and gets one result.
+batch, with limits on its size and on the bytes in flight. A bulk request is never split across
+batches, and gets one result.
 
-A message that is still unsent at its deadline, or when the engine process exits, is definitely not
-stored. A message that was sent may be stored: the worker waits `GRACE_S` beyond the engine's own
+A message that is still unsent at its deadline, or when the main process exits, is definitely not
+stored. A message that was sent may be stored: the worker waits `GRACE_S` beyond the main process's own
 deadline, then reports an unknown outcome. Deadlines count from the message's arrival at the worker.
 
 Used in the reactor thread only. `accept` is on the hot path: it allocates one Deferred and one
@@ -64,35 +64,38 @@ assert PROPOSAL_MESSAGES_MAX == BATCH_MESSAGES_MAX, (
 )
 
 WINDOW_BYTES: Final = 8 << 20
-"""Maximum unacknowledged bytes. This is twice the engine's own window (four 1 MiB entries), so the
-engine always has the next messages ready.
+"""Maximum unacknowledged bytes. This is twice the proposer's own window (four 1 MiB entries), so
+the proposer always has the next messages ready.
 """
 
 SPREAD_S: Final = 0.05
 """Maximum spread of arrival times in one batch, whose messages share the oldest one's deadline."""
 
 GRACE_S: Final = 0.5
-"""Extra wait for the engine's response. The engine checks deadlines every 50 ms, and a slow reactor
+"""Extra wait for the main process's response. It checks deadlines every 50 ms, and a slow reactor
 iteration can add about 100 ms.
 """
 
 _Waiter = Deferred[Any]
 
 
-class _QueuedRequest(msgspec.Struct):
-    """A request that has not been sent to the engine yet. ``group_size`` is 0 unless it is bulk."""
+class _UnsentRequest(msgspec.Struct):
+    """A producer's request that awaits sending to the main process.
+
+    ``bulk_count`` is the number of messages in a bulk request, otherwise 0.
+    """
 
     route: RouteId
-    stored: bytes | Sequence[bytes]
-    keys: bytes
+    encoded: bytes | Sequence[bytes]
+    idempotency_keys: bytes
     waiter: _Waiter
     deadline_s: float
     size_bytes: int
-    group_size: int
+    bulk_count: int
 
 
 class _InFlightBatch(msgspec.Struct):
-    """A batch of messages that was sent to the engine process and awaits its results.
+    """A batch of messages that was sent to the main process and awaits its results.
 
     Completed waiters become None; ``remaining`` counts the others.
     """
@@ -104,14 +107,16 @@ class _InFlightBatch(msgspec.Struct):
 
 
 class ProposalClient:
-    """A worker's client that forwards messages to the engine process to be stored."""
+    """A worker's client that forwards messages to the main process to be stored.
+
+    The node's memory limit for queued bulk requests is split among `worker_count` workers.
+    """
 
     def __init__(
         self, clock: Clock, link: WorkerLink, acknowledge_within_s: float, worker_count: int = 1
     ) -> None:
-        """Divide the node's byte limit for groups among `worker_count` workers."""
-        self._groups_bytes_max = GROUPS_BYTES_MAX // worker_count
-        self._groups_bytes = 0
+        self._bulk_bytes_max = GROUPS_BYTES_MAX // worker_count
+        self._bulk_bytes = 0
         self._clock = clock
         self._link = link
         self._timeout_s = acknowledge_within_s
@@ -121,61 +126,61 @@ class ProposalClient:
         self._refusals: dict[RouteId, ProposalError] = {}
         self.log_format = 0
         self.refused_count = 0
-        """Number of requests rejected locally, without contacting the engine."""
+        """Number of requests rejected locally, without contacting the main process."""
         self._exit_error: DrainingError | None = None
-        self._queue: deque[_QueuedRequest] = deque()
+        self._queue: deque[_UnsentRequest] = deque()
         self._in_flight: dict[int, _InFlightBatch] = {}
         self._in_flight_bytes = 0
-        self._last_batch = 0
+        self._last_batch_id = 0
         self._send_timer: Timer | None = None
         self._deadline_timer: Timer | None = None
 
     # --- crowd.producers.api.MessageLog ---
 
     def route_id(self, path: str) -> RouteId | None:
-        """Return a route's id, or None while the ledger does not have it."""
+        """Return the id of the route at `path`, or None until the cluster has committed it."""
         return self._routes.get(path)
 
     def accept(
-        self, route: RouteId, stored: bytes, digests: bytes = NO_KEY
+        self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes = NO_KEY
     ) -> Deferred[Position | DuplicateResult]:
-        """Propose a message; the Deferred fires with its position once it is durable (I1).
+        """Store a message; fire with its sequence number once it is durable on a quorum.
 
-        For a known idempotency key it fires with `DuplicateResult` or fails with KeyReusedError. It fails
-        with a RefusedError if the message is definitely not stored, and with OutcomeUnknownError if
-        it may be. It completes within `acknowledge_within_s` plus `GRACE_S`.
+        The results and errors are those of `MessageLog.accept`. The Deferred completes within
+        `acknowledge_within_s` plus `GRACE_S`.
         """
-        refusal = self._local_rejection_error(route, digests)
+        refusal = self._local_rejection_error(route, idempotency_digests)
         if refusal is not None:
             return fail(refusal)
-        return self._enqueue(
-            route, stored, digests, len(stored) + len(digests) + MESSAGE_OVERHEAD_BYTES, 0
-        )
+        size_bytes = len(encoded_message) + len(idempotency_digests) + MESSAGE_OVERHEAD_BYTES
+        return self._enqueue(route, encoded_message, idempotency_digests, size_bytes, 0)
 
     def accept_bulk_request(
-        self, route: RouteId, stored: Sequence[bytes], keys: bytes = NO_KEY
+        self, route: RouteId, encoded_messages: Sequence[bytes], idempotency_keys: bytes = NO_KEY
     ) -> Deferred[BulkRequestResult]:
-        """Propose all messages of one bulk request. Fails like `accept`."""
-        refusal = self._local_rejection_error(route, keys)
-        size_bytes = max_encoded_size_of_messages(stored, keys)
-        # One group is always admitted, however small this worker's share of the limit.
-        if refusal is None and self._groups_bytes > max(0, self._groups_bytes_max - size_bytes):
+        """Store all messages of one bulk request atomically; fire once they are durable."""
+        refusal = self._local_rejection_error(route, idempotency_keys)
+        size_bytes = max_encoded_size_of_messages(encoded_messages, idempotency_keys)
+        # One bulk request is always admitted, however small this worker's share of the limit.
+        if refusal is None and self._bulk_bytes > max(0, self._bulk_bytes_max - size_bytes):
             refusal = RefusedError(QUEUE_FULL_DETAIL, retry_after_s=1)
         if refusal is not None:
             return fail(refusal)
-        self._groups_bytes += size_bytes
-        return self._enqueue(route, stored, keys, size_bytes, len(stored))
+        self._bulk_bytes += size_bytes
+        return self._enqueue(
+            route, encoded_messages, idempotency_keys, size_bytes, len(encoded_messages)
+        )
 
-    def _local_rejection_error(self, route: RouteId, keys: bytes) -> Exception | None:
+    def _local_rejection_error(self, route: RouteId, idempotency_keys: bytes) -> Exception | None:
         """Return the error with which to reject a request locally, if any, and count it.
 
-        Retry delays are staggered, as in the engine. A request with an idempotency key is forwarded
-        anyway, unless the node is stopping: only the engine knows whether it is already stored.
+        Retry delays are staggered, as in the proposer. A request with an idempotency key is forwarded
+        anyway, unless the node is stopping: only the ledger knows whether it is already stored.
         """
         refusal: ProposalError | None = self._exit_error or self._refusal
         if refusal is None and self._refusals:
             refusal = self._refusals.get(route)
-        if refusal is None or (keys and not isinstance(refusal, DrainingError)):
+        if refusal is None or (idempotency_keys and not isinstance(refusal, DrainingError)):
             return None
         self.refused_count += 1
         if isinstance(refusal, BacklogFullError):
@@ -183,30 +188,30 @@ class ProposalClient:
         return refusal
 
     def _enqueue(
-        self, route: RouteId, stored: bytes | Sequence[bytes], keys: bytes, size_bytes: int,
-        count: int,
+        self, route: RouteId, encoded: bytes | Sequence[bytes], idempotency_keys: bytes,
+        size_bytes: int, bulk_count: int,
     ) -> _Waiter:  # fmt: skip
         accepted: _Waiter = Deferred()
         deadline_s = self._clock.seconds() + self._timeout_s
         self._queue.append(
-            _QueuedRequest(route, stored, keys, accepted, deadline_s, size_bytes, count)
+            _UnsentRequest(
+                route, encoded, idempotency_keys, accepted, deadline_s, size_bytes, bulk_count
+            )
         )
         if self._deadline_timer is None:
-            self._deadline_timer = self._clock.callLater(
-                DEADLINE_CHECK_S, self._fail_expired_requests
-            )
+            self._deadline_timer = self._clock.callLater(DEADLINE_CHECK_S, self._expire_requests)
         if self._send_timer is None:
-            self._send_timer = self._clock.callLater(0, self._send_queued_on_timer)
+            self._send_timer = self._clock.callLater(0, self._on_send_timer)
         return accepted
 
     @property
     def has_pending_requests(self) -> bool:
         return bool(self._queue or self._in_flight)
 
-    # --- Frames from the engine process ---
+    # --- Frames from the main process ---
 
     def on_engine_state(self, state: EngineState) -> None:
-        """Adopt the engine's latest state. Raises MalformedFrameError."""
+        """Adopt the latest route ids and rejection errors. Raises MalformedFrameError."""
         refusal = None if state.refusal is None else error_from_wire(state.refusal)
         refusals: dict[RouteId, ProposalError] = {
             route: error_from_wire(refusal) for route, refusal in state.refusals
@@ -217,30 +222,28 @@ class ProposalClient:
         self._refusal, self._refusals = refusal, refusals
 
     def on_accepted(self, frame: Accepted) -> None:
-        """Complete the requests of consecutive messages that are now durable."""
+        """Fire the Deferreds of the requests whose messages the frame reports as durable."""
         position = frame.position
-        for waiter in self._pop_request_deferreds(frame.batch, frame.slot, frame.count):
+        for waiter in self._pop_request_deferreds(frame.batch_id, frame.request_index, frame.count):
             if waiter is not None:
                 waiter.callback(position)
             position = Position(position + 1)
 
     def on_duplicate(self, frame: DuplicateMessage) -> None:
-        self._complete_request(frame.batch, frame.slot, DuplicateResult(frame.position))
+        self._complete_request(frame.batch_id, frame.request_index, DuplicateResult(frame.position))
 
     def on_bulk_request_accepted(self, frame: BulkRequestAccepted) -> None:
-        self._complete_request(
-            frame.batch, frame.slot, BulkRequestResult(frame.first, frame.count, frame.replayed)
-        )
+        result = BulkRequestResult(frame.first, frame.count, frame.replayed)
+        self._complete_request(frame.batch_id, frame.request_index, result)
 
-    def _complete_request(self, batch: int, slot: int, outcome: AcceptResult) -> None:
-        for waiter in self._pop_request_deferreds(batch, slot, 1):
-            if waiter is not None:
-                waiter.callback(outcome)
+    def _complete_request(self, batch_id: int, request_index: int, outcome: AcceptResult) -> None:
+        for waiter in filter(None, self._pop_request_deferreds(batch_id, request_index, 1)):
+            waiter.callback(outcome)
 
     def on_rejected(self, frame: MessagesRejected) -> None:
-        """Fail consecutive requests with the engine's error. Raises MalformedFrameError."""
+        """Fail the Deferreds of the requests that the frame names. Raises MalformedFrameError."""
         error = error_from_wire(frame.refusal)
-        for waiter in self._pop_request_deferreds(frame.batch, frame.slot, frame.count):
+        for waiter in self._pop_request_deferreds(frame.batch_id, frame.request_index, frame.count):
             if waiter is not None:
                 waiter.errback(error)
 
@@ -250,7 +253,7 @@ class ProposalClient:
             self._link.write([self._build_batch_frame()])
 
     def on_engine_exit(self, reason: str) -> None:
-        """Fail all pending and future requests, because the engine process has exited."""
+        """Fail all pending and future requests, because the main process has exited."""
         self._exit_error = DrainingError(reason)
         for timer in (self._send_timer, self._deadline_timer):
             if timer is not None and timer.active():
@@ -262,14 +265,14 @@ class ProposalClient:
 
     # --- Internals ---
 
-    def _send_queued_on_timer(self) -> None:
+    def _on_send_timer(self) -> None:
         self._send_timer = None
         self.send_queued()
 
-    def _dequeue(self) -> _QueuedRequest:
+    def _dequeue(self) -> _UnsentRequest:
         queued = self._queue.popleft()
-        if queued.group_size:
-            self._groups_bytes -= queued.size_bytes
+        if queued.bulk_count:
+            self._bulk_bytes -= queued.size_bytes
         return queued
 
     def _build_batch_frame(self) -> ProposeMessages:
@@ -285,47 +288,52 @@ class ProposalClient:
             request = self._queue[0]
             if messages and (
                 size_bytes + request.size_bytes > PROPOSAL_BYTES_MAX
-                or len(messages) + request.group_size > PROPOSAL_MESSAGES_MAX
+                or len(messages) + request.bulk_count > PROPOSAL_MESSAGES_MAX
                 or request.deadline_s > first_s + SPREAD_S
             ):
                 break
             self._dequeue()
             size_bytes += request.size_bytes
             routes.append(request.route)
-            counts.append(request.group_size)
-            keys.append(request.keys)
+            counts.append(request.bulk_count)
+            keys.append(request.idempotency_keys)
             waiters.append(request.waiter)
-            if isinstance(request.stored, bytes):
-                messages.append(request.stored)
+            if isinstance(request.encoded, bytes):
+                messages.append(request.encoded)
             else:
-                messages += request.stored
-        self._last_batch += 1
-        self._in_flight[self._last_batch] = _InFlightBatch(
+                messages += request.encoded
+        self._last_batch_id += 1
+        self._in_flight[self._last_batch_id] = _InFlightBatch(
             waiters, len(waiters), size_bytes, first_s + GRACE_S
         )
         self._in_flight_bytes += size_bytes
         waited_s = self._clock.seconds() + self._timeout_s - first_s
         return ProposeMessages(
-            self._last_batch, max(0, int(waited_s * 1e6)), tuple(routes), tuple(messages),
+            self._last_batch_id, max(0, int(waited_s * 1e6)), tuple(routes), tuple(messages),
             tuple(counts) if any(counts) else (), tuple(keys) if any(keys) else (),
         )  # fmt: skip
 
-    def _pop_request_deferreds(self, number: int, slot: int, count: int) -> list[_Waiter | None]:
-        """Remove and return the Deferreds of `count` requests of a batch; None if already fired."""
-        batch = self._in_flight.get(number)
+    def _pop_request_deferreds(
+        self, batch_id: int, first_index: int, count: int
+    ) -> list[_Waiter | None]:
+        """Remove and return the Deferreds of `count` consecutive requests of a batch in flight.
+
+        A request that already has its result is represented by None.
+        """
+        batch = self._in_flight.get(batch_id)
         if batch is None:
             return []  # the whole batch was abandoned
-        waiters = batch.waiters[slot : slot + count]
-        batch.waiters[slot : slot + count] = [None] * len(waiters)
+        waiters = batch.waiters[first_index : first_index + count]
+        batch.waiters[first_index : first_index + count] = [None] * len(waiters)
         batch.remaining -= len(waiters) - waiters.count(None)
         if not batch.remaining:
-            del self._in_flight[number]
+            del self._in_flight[batch_id]
             self._in_flight_bytes -= batch.size_bytes
             if self._queue and self._send_timer is None:
-                self._send_timer = self._clock.callLater(0, self._send_queued_on_timer)
+                self._send_timer = self._clock.callLater(0, self._on_send_timer)
         return waiters
 
-    def _fail_expired_requests(self) -> None:
+    def _expire_requests(self) -> None:
         self._deadline_timer = None
         now_s = self._clock.seconds()
         while self._queue and self._queue[0].deadline_s <= now_s:
@@ -333,17 +341,15 @@ class ProposalClient:
             self._dequeue().waiter.errback(
                 NoQuorumError(reason, retry_after_s=TIMEOUT_RETRY_AFTER_S)
             )
-        for number in [n for n, batch in self._in_flight.items() if batch.deadline_s <= now_s]:
+        for batch_id in [n for n, batch in self._in_flight.items() if batch.deadline_s <= now_s]:
             self._fail_batch(
-                number,
+                batch_id,
                 f"no response from the node's main process within {self._timeout_s:g} s; the message may have been stored",
             )
         if self.has_pending_requests:
-            self._deadline_timer = self._clock.callLater(
-                DEADLINE_CHECK_S, self._fail_expired_requests
-            )
+            self._deadline_timer = self._clock.callLater(DEADLINE_CHECK_S, self._expire_requests)
 
-    def _fail_batch(self, number: int, reason: str) -> None:
-        for waiter in self._pop_request_deferreds(number, 0, len(self._in_flight[number].waiters)):
-            if waiter is not None:
-                waiter.errback(OutcomeUnknownError(reason, retry_after_s=TIMEOUT_RETRY_AFTER_S))
+    def _fail_batch(self, batch_id: int, reason: str) -> None:
+        count = len(self._in_flight[batch_id].waiters)
+        for waiter in filter(None, self._pop_request_deferreds(batch_id, 0, count)):
+            waiter.errback(OutcomeUnknownError(reason, retry_after_s=TIMEOUT_RETRY_AFTER_S))

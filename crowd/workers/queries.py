@@ -1,7 +1,7 @@
 """A worker's client for message status queries and for waiting on consumer responses.
 
 Implements `MessageStatusSource` and `DeliveryResultSource` of `crowd.producers` by forwarding to
-the engine process. Used in the reactor thread only.
+the main process. Used in the reactor thread only.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ if TYPE_CHECKING:
 
 QUERIES_MAX: Final = 4_096
 """Maximum outstanding status queries and waits together: four times a node's wait limit
-(`crowd.node.response_waits.WAITS_MAX`). The engine process responds to status queries at once.
+(`crowd.node.response_waits.WAITS_MAX`). The main process responds to status queries at once.
 """
 
 
 class EngineQueryClient:
-    """A worker's client for asking the engine process for message status and delivery results."""
+    """A worker's client for asking the main process for message status and delivery results."""
 
     def __init__(self, link: WorkerLink) -> None:
         self.ids = MessageIds()
         self._link = link
-        self._last_number = 0
+        self._last_query_id = 0
         self._consumers: dict[RouteId, ConsumerId] = {}
         self._lookups: dict[int, tuple[Position, Deferred[MessageStatus | NotFoundReason]]] = {}
         self._waits: dict[int, Deferred[WaitResult | None]] = {}
-        self._number_by_waiter: dict[Deferred[WaitResult | None], int] = {}  # inverse of `_waits`
+        self._query_id_by_waiter: dict[Deferred[WaitResult | None], int] = {}  # inverse of `_waits`
         self._exit_error: DrainingError | None = None
 
     # --- Calls from request handlers ---
@@ -61,17 +61,16 @@ class EngineQueryClient:
         if self._exit_error is not None:
             return fail(self._exit_error)
         if self._is_at_query_limit:
-            return fail(
-                RefusedError("too many message status queries are in progress", retry_after_s=1)
-            )
+            reason = "too many message status queries are in progress"
+            return fail(RefusedError(reason, retry_after_s=1))
         found: Deferred[MessageStatus | NotFoundReason] = Deferred()
-        self._last_number += 1
-        self._lookups[self._last_number] = (position, found)
-        self._link.write([FindMessage(self._last_number, position)])
+        self._last_query_id += 1
+        self._lookups[self._last_query_id] = (position, found)
+        self._link.write([FindMessage(self._last_query_id, position)])
         return found
 
     def awaited_consumer(self, route: RouteId) -> ConsumerId | None:
-        """Return the consumer that a route's producers can wait for, if any."""
+        """Return the consumer whose responses are relayed to the producers of `route`, if any."""
         return self._consumers.get(route)
 
     def wait(
@@ -79,34 +78,32 @@ class EngineQueryClient:
     ) -> Deferred[WaitResult | None]:
         """Fire with the message's result for `consumer`, or None if it is not known in time.
 
-        The engine process enforces the timeout.
+        The main process enforces the timeout.
         """
         if self._exit_error is not None or self._is_at_query_limit:
             return succeed(None)
         waiter: Deferred[WaitResult | None] = Deferred()
-        self._last_number += 1
-        self._waits[self._last_number] = waiter
-        self._number_by_waiter[waiter] = self._last_number
-        self._link.write(
-            [AwaitConsumer(self._last_number, position, consumer, int(within_s * 1000))]
-        )
+        self._last_query_id += 1
+        query_id = self._query_id_by_waiter[waiter] = self._last_query_id
+        self._waits[query_id] = waiter
+        self._link.write([AwaitConsumer(query_id, position, consumer, int(within_s * 1000))])
         return waiter
 
     def cancel_wait(
         self, position: Position, consumer: ConsumerId, waiter: Deferred[WaitResult | None]
     ) -> None:
         """Cancel the wait of a disconnected producer; its Deferred `waiter` will not fire."""
-        del position, consumer  # the query number identifies the wait
-        number = self._number_by_waiter.pop(waiter, None)
-        if number is not None:
-            del self._waits[number]
-            self._link.write([CancelWait(number)])
+        del position, consumer  # the query id identifies the wait
+        query_id = self._query_id_by_waiter.pop(waiter, None)
+        if query_id is not None:
+            del self._waits[query_id]
+            self._link.write([CancelWait(query_id)])
 
     @property
     def _is_at_query_limit(self) -> bool:
         return len(self._lookups) + len(self._waits) >= QUERIES_MAX
 
-    # --- Frames from the engine process ---
+    # --- Frames from the main process ---
 
     def on_engine_state(self, state: EngineState) -> None:
         self.ids = state.ids
@@ -116,38 +113,35 @@ class EngineQueryClient:
 
     def on_status_response(self, frame: MessageStatusResponse) -> None:
         """Complete a status query. Raises MalformedFrameError."""
-        lookup = self._lookups.pop(frame.number, None)
+        lookup = self._lookups.pop(frame.query_id, None)
         if lookup is None:
             return
         position, found = lookup
         if frame.route is None:
-            found.callback(_parse_not_found_reason(frame.state))
+            try:
+                reason = NotFoundReason(frame.state)
+            except ValueError:
+                raise MalformedFrameError(f"unknown not-found reason {frame.state!r}") from None
+            found.callback(reason)
             return
         state: Any = frame.state  # both processes run the same build, so states are valid
         consumers = tuple(PerConsumerStatus(*each) for each in frame.consumers)  # type: ignore[arg-type]
         found.callback(MessageStatus(position, frame.route, state, consumers))
 
     def on_wait_result(self, frame: ConsumerWaitEnded) -> None:
-        waiter = self._waits.pop(frame.number, None)
+        waiter = self._waits.pop(frame.query_id, None)
         if waiter is not None:
-            del self._number_by_waiter[waiter]
+            del self._query_id_by_waiter[waiter]
             result = WaitResult(frame.state, frame.status, frame.headers, frame.body)
             waiter.callback(None if result == UNKNOWN else result)
 
     def on_engine_exit(self, reason: str) -> None:
-        """End all pending and future queries, because the engine process has exited."""
+        """End all pending and future queries, because the main process has exited."""
         self._exit_error = DrainingError(reason)
         lookups, self._lookups = self._lookups, {}
         waits, self._waits = self._waits, {}
-        self._number_by_waiter.clear()
+        self._query_id_by_waiter.clear()
         for _, found in lookups.values():
             found.errback(self._exit_error)
         for waiter in waits.values():
             waiter.callback(None)
-
-
-def _parse_not_found_reason(state: str) -> NotFoundReason:
-    try:
-        return NotFoundReason(state)
-    except ValueError:
-        raise MalformedFrameError(f"unknown not-found reason {state!r}") from None

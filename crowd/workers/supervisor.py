@@ -4,7 +4,7 @@ A worker that exits is restarted at once, or with exponential backoff if it was 
 unresponsive worker is killed. The supervisor implements `crowd.producers.ingress.Ingress` and
 aggregates the workers' metrics.
 
-The engine process listens on the endpoints but never accepts: it passes the listening sockets to
+The main process listens on the endpoints but never accepts: it passes the listening sockets to
 every worker. The sockets therefore live as long as the node, and when a worker crashes, the others
 accept the queued connections.
 """
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.application.service import Service
-from twisted.internet.defer import Deferred, FirstError, gatherResults
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.protocol import Factory
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
@@ -24,23 +24,31 @@ from crowd.http.server.listener import set_zero_listen_backlog
 from crowd.model.backoff import exponential_delay_s
 from crowd.producers.ingress import DRAIN_S, IngressBackend, ReadinessCheck, RouterBuilder
 from crowd.producers.proxy.upstream import UpstreamRegistry
-from crowd.workers.wire import Drain, RenewTLSFiles, build_configure_frame
-from crowd.workers.worker_handle import WorkerHandle, counter_samples, sum_metric_samples
+from crowd.workers.wire import (
+    Drain,
+    EngineState,
+    RenewTLSFiles,
+    build_configure_frame,
+    error_to_wire,
+)
+from crowd.workers.worker_handle import WorkerHandle, keep_only_counters, sum_metric_samples
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from twisted.python.failure import Failure
+    from twisted.internet.tcp import Port
 
     from crowd.config.loader import Configuration
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
-    from crowd.workers.process import WorkerProcess, WorkerSpawner
-    from crowd.workers.wire import Configure, EngineState
+    from crowd.node.response_waits import WaitingClientRegistry
+    from crowd.replica.engine import Engine
+    from crowd.workers.process import WorkerProcess
+    from crowd.workers.wire import Configure
     from crowd.workers.worker_handle import EngineServices
 
 STATE_PUSH_S: Final = 0.1
-"""Interval for pushing engine state changes to workers. Workers add up to this delay before a new
+"""Interval for pushing changes of routes and backpressure to workers. Workers add up to this delay before a new
 route takes effect, or before they stop rejecting requests.
 """
 
@@ -64,11 +72,10 @@ DELAY_MAX_S: Final = 5.0
 EXIT_GRACE_S: Final = 2.0
 """Time beyond `DRAIN_S` for a draining worker to exit before it is killed."""
 
-
 _ACCEPTING: Final = "crowd_http_accepting"
 
 _NO_DEPENDENCIES: Final[Any] = IngressBackend(*[None] * 3)  # type: ignore[arg-type]
-"""A placeholder: the engine process only validates routes, and the workers serve them."""
+"""A placeholder: the main process only validates routes, and the workers serve them."""
 
 
 class _WorkerRestartState(msgspec.Struct):
@@ -99,20 +106,20 @@ class WorkerSupervisor(Service):
         configuration: Configuration,
         endpoints: Sequence[Any],
         *,
-        spawn: WorkerSpawner,
-        engine: EngineServices,
-        state: Callable[[Configuration], EngineState],
-        name: bytes,
+        spawn: Callable[[WorkerHandle, int, Sequence[int], Callable[[str], None]], WorkerProcess],
+        services: EngineServices,
+        build_state: Callable[[Configuration], EngineState],
+        node_id: bytes,
         tls: ProducerTLS | None = None,
     ) -> None:
         """Create the supervisor; raise ConfigurationError if a route is invalid.
 
-        `name` identifies the node in proxied reads. `tls` has the TLS files that are sent to the
-        workers.
+        `spawn` is `spawn_worker` for this node. `node_id` is for loop detection in proxied
+        requests. `tls` has the TLS files that are sent to the workers.
         """
-        self._name = name
+        self._node_id = node_id
         self._tls = tls
-        self._upstreams = UpstreamRegistry(clock, 1, name)
+        self._upstreams = UpstreamRegistry(clock, 1, node_id)
         self._routes = RouterBuilder(_NO_DEPENDENCIES, self._upstreams)
         self._configure_frame = self._build_configure_frame(configuration)
         self.listening: Deferred[Any] = Deferred()
@@ -122,15 +129,15 @@ class WorkerSupervisor(Service):
         self._configuration = configuration
         self._endpoints = endpoints
         self._spawn = spawn
-        self._engine = engine
-        self._state = state
+        self._services = services
+        self._build_state = build_state
         self._slots = [
-            _WorkerRestartState(number + 1, WorkerHandle(clock, engine))
+            _WorkerRestartState(number + 1, WorkerHandle(clock, services))
             for number in range(configuration.node.workers)
         ]
         self._exited_counters: dict[str, float] = {}
         self._ports: list[Any] = []
-        self._all_exited: Deferred[None] | None = None
+        self._all_exited: Deferred[None] = Deferred()
         self._push_timer = LoopingCall(self._push_state_to_workers)
         self._liveness_timer = LoopingCall(self._kill_unresponsive_workers)
         for loop in (self._push_timer, self._liveness_timer):
@@ -139,10 +146,10 @@ class WorkerSupervisor(Service):
     # --- crowd.producers.ingress.Ingress ---
 
     @property
-    def connections(self) -> int:
-        return int(self.counters().get("crowd_http_connections", 0))
+    def connection_count(self) -> int:
+        return int(self.metric_samples().get("crowd_http_connections", 0))
 
-    def counters(self) -> dict[str, float]:
+    def metric_samples(self) -> dict[str, float]:
         """Return the metrics summed over all workers, plus per-worker gauges."""
         workers = [slot.worker for slot in self._slots]
         sums = sum_metric_samples([self._exited_counters, *(worker.samples for worker in workers)])
@@ -216,16 +223,18 @@ class WorkerSupervisor(Service):
         self._routes.build_router(configuration)
         self._upstreams.close_unused_upstreams(())
         files = {} if self._tls is None else self._tls.contents
-        return build_configure_frame(configuration, configuration.node.workers, self._name, files)
+        return build_configure_frame(
+            configuration, configuration.node.workers, self._node_id, files
+        )
 
     def startService(self) -> None:  # noqa: N802  Twisted's name
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
         opening = [endpoint.listen(_NeverAcceptingFactory()) for endpoint in self._endpoints]
         for each in opening:
-            each.addCallback(self._on_port_listening)
+            each.addCallback(self._hold_port_without_accepting)
         all_listening = gatherResults(opening, consumeErrors=True)
-        all_listening.addCallbacks(self._start_workers, self._unwrap_first_error)
-        all_listening.addCallbacks(self.listening.callback, self.listening.errback)
+        all_listening.addCallbacks(self._start_workers, lambda first: first.value.subFailure)
+        all_listening.chainDeferred(self.listening)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Drain the workers and wait for them to exit."""
@@ -245,10 +254,8 @@ class WorkerSupervisor(Service):
             set_zero_listen_backlog(port)
             await port.stopListening()
         kill_timer = self._clock.callLater(DRAIN_S + EXIT_GRACE_S, self._kill_remaining_workers)
-        self._all_exited = Deferred()
-        all_exited = self._all_exited
-        self._notify_if_workers_exited()
-        await all_exited
+        if any(slot.process for slot in self._slots):
+            await self._all_exited
         if kill_timer.active():
             kill_timer.cancel()
         for loop in (self._push_timer, self._liveness_timer):
@@ -257,17 +264,13 @@ class WorkerSupervisor(Service):
 
     # --- Processes ---------------------------------------------------------------------------------
 
-    def _on_port_listening(self, port: Any) -> Any:
-        port.stopReading()  # keep the socket open; only workers accept
+    def _hold_port_without_accepting(self, port: Port) -> Port:
+        port.stopReading()  # type: ignore[no-untyped-call]  # Twisted's
         self._ports.append(port)
         return port
 
-    def _unwrap_first_error(self, failure: Failure) -> Failure:
-        error = failure.value
-        assert isinstance(error, FirstError), "gatherResults fails with nothing else"
-        return error.subFailure
-
-    def _start_workers(self, ports: Any) -> Any:
+    def _start_workers(self, ports: list[Port]) -> list[Port]:
+        """Start all workers once the ports are listening, and pass `ports` to the next callback."""
         for slot in self._slots:
             self._start_worker(slot)
         self._push_timer.start(STATE_PUSH_S, now=False)
@@ -276,7 +279,7 @@ class WorkerSupervisor(Service):
 
     def _start_worker(self, slot: _WorkerRestartState) -> None:
         slot.restart_timer = None
-        worker = slot.worker = WorkerHandle(self._clock, self._engine)
+        worker = slot.worker = WorkerHandle(self._clock, self._services)
         slot.started_s = self._clock.seconds()
         listening = [port.fileno() for port in self._ports]
         try:
@@ -287,18 +290,19 @@ class WorkerSupervisor(Service):
             self._on_worker_exit(slot, str(error))
             return
         worker.send_frame(self._configure_frame)
-        worker.push_state(self._state(self._configuration))
+        worker.push_state(self._build_state(self._configuration))
 
     def _on_worker_exit(self, slot: _WorkerRestartState, exit_reason: str) -> None:
         """Handle a worker's exit: schedule a restart, unless the node is stopping."""
         worker, slot.process = slot.worker, None
         self._exited_counters = sum_metric_samples(
-            [self._exited_counters, counter_samples(worker.samples)]
+            [self._exited_counters, keep_only_counters(worker.samples)]
         )
         worker.samples = {}
         worker.ready = False
         if self.draining:
-            self._notify_if_workers_exited()
+            if not (self._all_exited.called or any(each.process for each in self._slots)):
+                self._all_exited.callback(None)
             return
         uptime_s = self._clock.seconds() - slot.started_s
         slot.failures = 0 if uptime_s >= HEALTHY_UPTIME_S else slot.failures + 1
@@ -319,15 +323,10 @@ class WorkerSupervisor(Service):
                 )
                 slot.process.kill()
 
-    def _notify_if_workers_exited(self) -> None:
-        if self._all_exited is not None and not any(slot.process for slot in self._slots):
-            all_exited, self._all_exited = self._all_exited, None
-            all_exited.callback(None)
-
     # --- Periodic tasks ---
 
     def _push_state_to_workers(self) -> None:
-        state = self._state(self._configuration)
+        state = self._build_state(self._configuration)
         for slot in self._slots:
             slot.worker.push_state(state)
 
@@ -346,3 +345,23 @@ def restart_delay_s(failures: int) -> float:
     if not failures:
         return 0.0
     return exponential_delay_s(failures, DELAY_FIRST_S, DELAY_MAX_S)
+
+
+def build_engine_state(
+    engine: Engine, waits: WaitingClientRegistry, configuration: Configuration
+) -> EngineState:
+    """Return the state that workers need: route ids, and the errors to reject requests with."""
+    ledger, proposer = engine.ledger, engine.proposer
+    routes = []
+    for path in (route.path for route in configuration.routes):
+        route_id = ledger.route_id(path)
+        if route_id is not None:
+            routes.append((path, route_id, waits.awaited_consumer(route_id) or 0))
+    refusal = proposer.refusal
+    return EngineState(
+        ids=ledger.ids,
+        log_format=ledger.format,
+        routes=tuple(routes),
+        refusal=None if refusal is None else error_to_wire(refusal),
+        refusals=tuple((route, error_to_wire(error)) for route, error in proposer.refusals.items()),
+    )

@@ -1,8 +1,11 @@
-"""Frame types of the IPC protocol between a worker and the engine process.
+"""Frame types of the IPC protocol between a worker and the main process.
 
 A frame is one CBOR array ``[kind, field, ...]``, delimited by ``crowd.sockets.frames``. Each side
 accepts only the other side's kinds, and rejects any other frame entirely (I6). The protocol has no
 version, because one process starts the other from the same build.
+
+A worker sends its requests in numbered batches. A request has one message, or several if it is a
+bulk request. Results name a request by ``batch_id`` and its ``request_index`` in that batch.
 
 Messages are sent in their stored form, and keys as digests. Neither side decodes them.
 """
@@ -61,23 +64,22 @@ CONFIGURATION_BYTES_MAX: Final = FRAME_BYTES_MAX - (1 << 20)
 FILES_MAX: Final = 3
 """A certificate, its private key, and a CA certificate."""
 
-_Slot = Annotated[int, Meta(ge=0, lt=PROPOSAL_MESSAGES_MAX)]
+_Offset = Annotated[int, Meta(ge=0, lt=PROPOSAL_MESSAGES_MAX)]
 _Count = Annotated[int, Meta(ge=1, le=PROPOSAL_MESSAGES_MAX)]
 _Position = Annotated[Position, Meta(ge=1, le=INTEGER_MAX)]
 _RouteId = Annotated[RouteId, Meta(ge=1, le=INTEGER_MAX)]
 
 
 class ProposeMessages(CborStruct, frozen=True, tag=1):
-    """Frame from a worker: a batch of messages and bulk requests to store, with their routes.
+    """Frame from a worker: a batch of producers' requests whose messages are to be stored.
 
-    ``batch`` numbers the worker's batches from 1. ``waited_us`` is the time already spent in the
-    worker. Each slot holds one message or one group. ``counts`` has each slot's group
-    size, 0 for a single message, and is empty if there are no groups. ``keys`` has each slot's
-    digests or group keys, as packed by `crowd.model.idempotency`, and is empty if there are no
-    keys.
+    ``batch_id`` counts the worker's batches from 1. ``waited_us`` is the time already spent in the
+    worker. ``routes``, ``counts`` and ``keys`` have one item per request. ``counts`` has the number
+    of messages of a bulk request, otherwise 0, and is empty if there is no bulk request. ``keys``
+    has the idempotency keys as packed by `crowd.model.idempotency`, and is empty if there are none.
     """
 
-    batch: Counted
+    batch_id: Counted
     waited_us: Amount
     routes: Annotated[tuple[_RouteId, ...], Meta(min_length=1, max_length=PROPOSAL_MESSAGES_MAX)]
     messages: Annotated[tuple[bytes, ...], Meta(min_length=1, max_length=PROPOSAL_MESSAGES_MAX)]
@@ -88,11 +90,11 @@ class ProposeMessages(CborStruct, frozen=True, tag=1):
 class FindMessage(CborStruct, frozen=True, tag=3):
     """Frame from a worker that queries the status of a message.
 
-    The response is `MessageStatusResponse`. ``number`` counts a worker's status queries and waits
+    The response is `MessageStatusResponse`. ``query_id`` counts a worker's status queries and waits
     together, from 1.
     """
 
-    number: Counted
+    query_id: Counted
     position: _Position
 
 
@@ -102,7 +104,7 @@ class AwaitConsumer(CborStruct, frozen=True, tag=4):
     The response is `ConsumerWaitEnded`.
     """
 
-    number: Counted
+    query_id: Counted
     position: _Position
     consumer: Annotated[ConsumerId, Meta(ge=1, le=INTEGER_MAX)]
     within_ms: Annotated[int, Meta(ge=0, le=WITHIN_MS_MAX)]
@@ -111,10 +113,10 @@ class AwaitConsumer(CborStruct, frozen=True, tag=4):
 class CancelWait(CborStruct, frozen=True, tag=5):
     """Frame from a worker that cancels its wait for a delivery result.
 
-    ``number`` is that of the `AwaitConsumer`. There is no response.
+    ``query_id`` is that of the `AwaitConsumer`. There is no response.
     """
 
-    number: Counted
+    query_id: Counted
 
 
 class MetricSamples(CborStruct, frozen=True, tag=2):
@@ -135,12 +137,13 @@ _Files = Annotated[tuple[tuple[str, bytes], ...], Meta(max_length=FILES_MAX)]
 class Configure(CborStruct, frozen=True, tag=16):
     """Frame to a worker with the node's configuration, sent first and after every reload.
 
-    ``workers`` is the number of workers that share the node's limits. ``via_name`` identifies the
-    node in proxied reads. ``files`` is as in `RenewTLSFiles`. Decode it with `decode_configuration`.
+    ``workers`` is the number of workers that share the node's limits. ``node_id`` is for loop
+    detection in proxied requests. ``configuration`` is JSON for `decode_configuration`. ``files``
+    has the path and contents of each TLS file.
     """
 
     workers: Annotated[int, Meta(ge=1, le=WORKERS_MAX)]
-    via_name: Annotated[bytes, Meta(max_length=64)]
+    node_id: Annotated[bytes, Meta(max_length=64)]
     configuration: bytes
     files: _Files = ()
 
@@ -149,9 +152,9 @@ class Configure(CborStruct, frozen=True, tag=16):
 
 
 class RenewTLSFiles(CborStruct, frozen=True, tag=25):
-    """Frame to a worker with new producer TLS files, as pairs of path and contents.
+    """Frame to a worker with the new certificate and private key for its HTTPS ports.
 
-    They include a private key.
+    ``files`` has the path and contents of each TLS file.
     """
 
     files: _Files
@@ -169,11 +172,11 @@ class WireError(CborStruct, frozen=True):
 
 
 class EngineState(CborStruct, frozen=True, tag=17):
-    """Frame to a worker with the engine state needed to admit requests, sent when it changes.
+    """Frame to a worker with the replicated state that it needs for requests, sent on each change.
 
-    ``routes`` has the path, id and awaitable consumer (0 for none) of each route in the ledger.
-    ``refusal`` applies to all routes, and ``refusals`` to individual ones; the engine still
-    rechecks every proposal.
+    ``routes`` has each committed route's path and id, and the consumer whose responses are relayed
+    to its producers (0 for none). ``refusal`` is the error with which to reject all requests, and
+    ``refusals`` has those for single routes; the main process still rechecks every request.
     """
 
     ids: MessageIds
@@ -184,14 +187,14 @@ class EngineState(CborStruct, frozen=True, tag=17):
 
 
 class Accepted(CborStruct, frozen=True, tag=18):
-    """Frame that reports to a worker that consecutive messages of its batch are durable (I1).
+    """Frame that reports to a worker that some of the messages that it sent are durable (I1).
 
-    They are the ``count`` messages from offset ``slot``. None of them is a group. Their positions
-    are consecutive from ``position``.
+    They belong to ``count`` consecutive single-message requests of a batch, and have consecutive
+    sequence numbers from ``position``.
     """
 
-    batch: Counted
-    slot: _Slot
+    batch_id: Counted
+    request_index: _Offset
     count: _Count
     position: _Position
 
@@ -199,37 +202,34 @@ class Accepted(CborStruct, frozen=True, tag=18):
 class DuplicateMessage(CborStruct, frozen=True, tag=21):
     """Frame that reports to a worker that a message was deduplicated by its idempotency key.
 
-    ``slot`` is its offset in the batch, and ``position`` is that of the original message.
+    ``position`` is that of the original message.
     """
 
-    batch: Counted
-    slot: _Slot
+    batch_id: Counted
+    request_index: _Offset
     position: _Position
 
 
 class BulkRequestAccepted(CborStruct, frozen=True, tag=22):
-    """Frame that reports to a worker that a bulk request is durable.
+    """Frame that reports to a worker that all messages of one of its bulk requests are durable.
 
-    ``slot`` is its offset in the batch. The other fields are a `BulkRequestResult`.
+    ``first``, ``count`` and ``replayed`` are the fields of a `BulkRequestResult`.
     """
 
-    batch: Counted
-    slot: _Slot
+    batch_id: Counted
+    request_index: _Offset
     first: _Position
     count: _Count
     replayed: Annotated[
-        tuple[tuple[_Slot, _Count, _Position], ...], Meta(max_length=PROPOSAL_MESSAGES_MAX)
+        tuple[tuple[_Offset, _Count, _Position], ...], Meta(max_length=PROPOSAL_MESSAGES_MAX)
     ]
 
 
 class MessagesRejected(CborStruct, frozen=True, tag=19):
-    """Frame that reports to a worker that consecutive messages of its batch failed.
+    """Frame that reports to a worker that ``count`` consecutive requests of a batch failed."""
 
-    They are the ``count`` messages from offset ``slot``.
-    """
-
-    batch: Counted
-    slot: _Slot
+    batch_id: Counted
+    request_index: _Offset
     count: _Count
     refusal: WireError
 
@@ -245,20 +245,20 @@ class MessageStatusResponse(CborStruct, frozen=True, tag=23):
     None, the message was not found and ``state`` is a `crowd.producers.status_api.NotFoundReason` value.
     """
 
-    number: Counted
+    query_id: Counted
     route: str | None
     state: str
     consumers: tuple[tuple[str, str, Amount], ...]
 
 
 class ConsumerWaitEnded(CborStruct, frozen=True, tag=24):
-    """Frame to a worker with the delivery result that a producer was waiting for.
+    """Frame to a worker with a message's delivery result, which a producer is waiting for.
 
-    The fields are those of `crowd.delivery.response_waiters.WaitResult`. ``unknown`` means that no result came
-    in time.
+    ``status``, ``headers`` and ``body`` are the consumer's response; ``status`` is 0 if there is
+    none. The state ``unknown`` means that no result came in time.
     """
 
-    number: Counted
+    query_id: Counted
     state: Literal["delivered", "rejected", "dead", "filtered", "settled", "unknown"]
     status: Annotated[int, Meta(ge=0, le=999)]
     headers: tuple[tuple[bytes, bytes], ...]
@@ -303,26 +303,26 @@ def decode_from_worker(data: bytes) -> FromWorker:
 
 
 def _validate_proposal(proposal: ProposeMessages) -> None:
-    """Raise MalformedFrameError if a batch's routes, counts, keys and messages are inconsistent."""
-    slots, counts, keys = len(proposal.routes), proposal.counts, proposal.keys
-    if len(counts) not in (0, slots) or len(keys) not in (0, slots):
+    """Raise MalformedFrameError unless a worker's batch has as many of each item as it says."""
+    requests, counts, keys = len(proposal.routes), proposal.counts, proposal.keys
+    if len(counts) not in (0, requests) or len(keys) not in (0, requests):
         raise MalformedFrameError(
-            f"a worker's proposal has {slots} requests, but {len(counts)} message counts and {len(keys)} keys"
+            f"a worker's proposal has {requests} requests, but {len(counts)} message counts and {len(keys)} keys"
         )
-    messages = sum([count or 1 for count in counts]) if counts else slots
+    messages = sum([count or 1 for count in counts]) if counts else requests
     if messages != len(proposal.messages):
         raise MalformedFrameError(f"found {len(proposal.messages)} messages; expected {messages}")
-    for slot, packed in enumerate(keys):
+    for index, packed in enumerate(keys):
         if not packed:
             continue
-        count = counts[slot] if counts else 0
+        count = counts[index] if counts else 0
         is_valid = are_valid_key_records(packed, count) if count else len(packed) == DIGESTS_BYTES
         if not is_valid:
             raise MalformedFrameError("invalid idempotency keys in a proposal")
 
 
 def decode_to_worker(data: bytes) -> ToWorker:
-    """Decode a frame from the engine process; raise MalformedFrameError if it is invalid."""
+    """Decode a frame from the main process; raise MalformedFrameError if it is invalid."""
     frame: ToWorker = decode_value(data, _KINDS_TO, "a frame")
     return frame
 
@@ -351,16 +351,13 @@ def error_from_wire(refusal: WireError) -> ProposalError:
 
 
 def build_configure_frame(
-    configuration: Configuration, workers: int, via_name: bytes, files: Mapping[str, bytes]
+    configuration: Configuration, worker_count: int, node_id: bytes, tls_files: Mapping[str, bytes]
 ) -> Configure:
-    """Build the `Configure` frame for a node with `workers` workers.
-
-    Raises ConfigurationError if the configuration does not fit in a frame.
-    """
+    """Build the frame that configures a worker. Raises ConfigurationError if it is too large."""
     frame = Configure(
-        workers, via_name, msgspec.json.encode(configuration), tuple(sorted(files.items()))
+        worker_count, node_id, msgspec.json.encode(configuration), tuple(sorted(tls_files.items()))
     )
-    size_bytes = len(frame.configuration) + sum(map(len, files.values()))
+    size_bytes = len(frame.configuration) + sum(map(len, tls_files.values()))
     if size_bytes > CONFIGURATION_BYTES_MAX:
         raise ConfigurationError((
             (f"node.workers: found a configuration of {size_bytes:,} bytes, including schemas; "
@@ -372,7 +369,7 @@ def build_configure_frame(
 def decode_configuration(frame: Configure) -> Configuration:
     """Decode a frame's configuration; raise MalformedFrameError if it is invalid.
 
-    It is JSON because it contains a map, which the CBOR codec does not support. The engine process
+    It is JSON because it contains a map, which the CBOR codec does not support. The main process
     has already validated it. It contains references to secrets, never their values.
     """
     try:

@@ -1,4 +1,4 @@
-"""The engine process's handle for one worker: receives its requests and returns the results.
+"""The main process's handle for one worker: receives its requests and returns the results.
 
 Messages go to the proposer without being decoded. The results of one reactor iteration are sent in
 one write, with consecutive positions merged into one frame.
@@ -58,7 +58,7 @@ never reaches it.
 
 
 class EngineServices(NamedTuple):
-    """The functions of the engine process that serve a worker's requests.
+    """The functions of the main process that serve a worker's requests.
 
     ``accept_requests`` is `Proposer.accept_requests`.
     """
@@ -75,63 +75,60 @@ class _PendingWorkerBatch(msgspec.Struct, eq=False):
     """
 
     worker: WorkerHandle
-    batch: int
+    batch_id: int
     remaining: int
     size_bytes: int
 
 
 class _ProposalResultReceiver(msgspec.Struct, eq=False):
-    """Receiver of the proposer's result for one message or bulk request in a worker's batch."""
+    """Receiver of the proposer's result for one request in a worker's batch."""
 
-    pending: _PendingWorkerBatch
-    slot: int
+    batch: _PendingWorkerBatch
+    request_index: int
 
-    def callback(self, outcome: AcceptResult, /) -> None:
-        self.pending.worker.record_result(self.pending, self.slot, outcome, None)
+    def callback(self, result: AcceptResult | Exception, /) -> None:
+        self.batch.worker.queue_result(self.batch, self.request_index, result)
 
-    def errback(self, error: Exception, /) -> None:
-        self.pending.worker.record_result(self.pending, self.slot, None, error)
+    errback = callback
 
 
-class _ConsecutiveRequestResults(msgspec.Struct):
-    """The results of consecutive requests in a batch, merged to be sent in one frame.
+class _UnsentResultFrame(msgspec.Struct):
+    """A frame for a worker under construction: the results of `count` consecutive requests.
 
-    A bulk request or a duplicate message is always a range of its own.
+    Only requests with the same error, or with consecutive message positions, share a frame.
     """
 
-    pending: _PendingWorkerBatch
-    slot: int
-    outcome: AcceptResult | None
-    error: Exception | None
+    batch: _PendingWorkerBatch
+    first_index: int
+    first_result: AcceptResult | Exception
     count: int = 1
 
-    def can_merge_next_result(self, outcome: AcceptResult | None, error: Exception | None) -> bool:
-        if outcome is None:
-            return self.error is not None and self.error is error
-        first = self.outcome
-        return isinstance(first, int) and isinstance(outcome, int) and first + self.count == outcome
+    def can_share_frame(self, next_result: AcceptResult | Exception) -> bool:
+        first = self.first_result
+        if isinstance(first, int):
+            return first + self.count == next_result
+        return first is next_result and isinstance(first, Exception)
 
     def to_frame(self) -> ToWorker:
-        batch, slot, outcome = self.pending.batch, self.slot, self.outcome
-        if outcome is None:
-            assert self.error is not None
-            return MessagesRejected(batch, slot, self.count, error_to_wire(self.error))
-        if isinstance(outcome, DuplicateResult):
-            return DuplicateMessage(batch, slot, outcome.position)
-        if isinstance(outcome, BulkRequestResult):
-            replayed: Any = outcome.replayed  # its positions are typed as plain integers
-            return BulkRequestAccepted(batch, slot, outcome.first, outcome.count, replayed)
-        return Accepted(batch, slot, self.count, outcome)
+        batch_id, index, result = self.batch.batch_id, self.first_index, self.first_result
+        if isinstance(result, Exception):
+            return MessagesRejected(batch_id, index, self.count, error_to_wire(result))
+        if isinstance(result, DuplicateResult):
+            return DuplicateMessage(batch_id, index, result.position)
+        if isinstance(result, BulkRequestResult):
+            replayed: Any = result.replayed  # its positions are typed as plain integers
+            return BulkRequestAccepted(batch_id, index, result.first, result.count, replayed)
+        return Accepted(batch_id, index, self.count, result)
 
 
 class WorkerHandle:
-    """The engine's end of the connection to one worker, which serves that worker's requests.
+    """The main process's end of the connection to one worker, which serves that worker's requests.
 
     It implements `crowd.workers.ipc.WorkerLinkListener`. `samples` has the worker's latest metrics.
     `ready` becomes true when the first ones arrive.
     """
 
-    def __init__(self, clock: Clock, engine: EngineServices) -> None:
+    def __init__(self, clock: Clock, services: EngineServices) -> None:
         self.link: WorkerLink | None = None
         self.in_flight = 0
         self.in_flight_bytes = 0
@@ -140,10 +137,9 @@ class WorkerHandle:
         self.silent_ticks = 0
         self.close_reason = ""
         self._clock = clock
-        self._engine = engine
+        self._services = services
         self._state: EngineState | None = None
-        self._results: list[_ConsecutiveRequestResults] = []
-        self._is_flush_scheduled = False
+        self._results: list[_UnsentResultFrame] = []
         self._waits: dict[int, tuple[Position, ConsumerId, Deferred[Any]]] = {}
 
     @property
@@ -159,7 +155,7 @@ class WorkerHandle:
             self.link.write([frame])
 
     def push_state(self, state: EngineState) -> None:
-        """Send the engine state to the worker if it changed, unless its link is backed up."""
+        """Send the worker `state` if it has changed, unless the link is backed up."""
         if self.link is not None and self.link.writable and state != self._state:
             self._state = state
             self.link.write([state])
@@ -167,7 +163,7 @@ class WorkerHandle:
     # --- Link callbacks ---
 
     def on_frame(self, data: bytes) -> None:
-        """Handle a frame from the worker. Raises MalformedFrameError."""
+        """Decode and serve one IPC frame from the worker. Raises MalformedFrameError."""
         frame = decode_from_worker(data)
         self.silent_ticks = 0
         if isinstance(frame, ProposeMessages):
@@ -177,7 +173,7 @@ class WorkerHandle:
         elif isinstance(frame, AwaitConsumer):
             self._start_consumer_result_wait(frame)
         elif isinstance(frame, CancelWait):
-            self._cancel_wait(frame.number)
+            self._cancel_wait(frame.query_id)
         else:
             self._store_worker_metrics(frame)
 
@@ -185,66 +181,57 @@ class WorkerHandle:
         """Do nothing: the next periodic push sends the state."""
 
     def on_link_lost(self, reason: str) -> None:
-        """Drop pending results and cancel waits: the worker's connections are gone too."""
+        """Drop unsent results and stop waiting for deliveries: the worker's clients are gone."""
         self.ready = False
         self.close_reason = reason
         self.link = None
         self._results.clear()
-        for number in list(self._waits):
-            self._cancel_wait(number)
+        for query_id in list(self._waits):
+            self._cancel_wait(query_id)
 
     # --- Messages --------------------------------------------------------------------------------
 
     def _propose_worker_batch(self, proposal: ProposeMessages) -> None:
         messages = proposal.messages
         size_bytes = sum(map(len, messages))
-        slots = len(proposal.routes)
-        pending = _PendingWorkerBatch(self, proposal.batch, slots, size_bytes)
-        waiters = [_ProposalResultReceiver(pending, slot) for slot in range(slots)]
+        request_count = len(proposal.routes)
+        batch = _PendingWorkerBatch(self, proposal.batch_id, request_count, size_bytes)
+        waiters = [_ProposalResultReceiver(batch, index) for index in range(request_count)]
         if proposal.counts or proposal.keys:
             submissions = list(_split_batch_into_requests(proposal, waiters))
         else:
             submissions = [
-                (route, stored, NO_KEY, waiter)
-                for route, stored, waiter in zip(proposal.routes, messages, waiters, strict=True)
+                (route, message, NO_KEY, waiter)
+                for route, message, waiter in zip(proposal.routes, messages, waiters, strict=True)
             ]
-        self.in_flight += slots
+        self.in_flight += request_count
         self.in_flight_bytes += size_bytes
         if self.in_flight_bytes > IN_FLIGHT_BYTES_MAX and self.link is not None:
             self.link.set_reading(False)
-        self._engine.accept_requests(submissions, proposal.waited_us / 1e6)
+        self._services.accept_requests(submissions, proposal.waited_us / 1e6)
 
-    def record_result(
-        self,
-        pending: _PendingWorkerBatch,
-        slot: int,
-        outcome: AcceptResult | None,
-        error: Exception | None,
+    def queue_result(
+        self, batch: _PendingWorkerBatch, request_index: int, result: AcceptResult | Exception
     ) -> None:
-        """Queue the result for one slot of a batch. It is sent at the end of this reactor iteration."""
-        pending.remaining -= 1
+        """Queue the result of storing one request, to be sent to the worker in the next iteration."""
+        batch.remaining -= 1
         self.in_flight -= 1
-        if not pending.remaining:
-            self.in_flight_bytes -= pending.size_bytes
+        if not batch.remaining:
+            self.in_flight_bytes -= batch.size_bytes
         if self.link is None:
             return
         results = self._results
         if results:
             last = results[-1]
-            if (
-                last.pending is pending
-                and last.slot + last.count == slot
-                and last.can_merge_next_result(outcome, error)
-            ):
+            is_next = last.batch is batch and last.first_index + last.count == request_index
+            if is_next and last.can_share_frame(result):
                 last.count += 1
                 return
-        elif not self._is_flush_scheduled:
-            self._is_flush_scheduled = True
+        else:
             self._clock.callLater(0, self._send_results_to_worker)
-        results.append(_ConsecutiveRequestResults(pending, slot, outcome, error))
+        results.append(_UnsentResultFrame(batch, request_index, result))
 
     def _send_results_to_worker(self) -> None:
-        self._is_flush_scheduled = False
         results, self._results = self._results, []
         if self.link is not None:
             self.link.write([each.to_frame() for each in results])
@@ -254,37 +241,34 @@ class WorkerHandle:
     # --- Queries ---
 
     def _respond_to_status_query(self, query: FindMessage) -> None:
-        """Respond to a status query. The local ledger lookup cannot fail."""
+        def to_frame(status: MessageStatus | NotFoundReason) -> MessageStatusResponse:
+            if isinstance(status, NotFoundReason):
+                return MessageStatusResponse(query.query_id, None, status.value, ())
+            consumers = tuple((each.name, each.state, each.attempts) for each in status.consumers)
+            return MessageStatusResponse(query.query_id, status.route, status.state, consumers)
 
-        def respond(found: MessageStatus | NotFoundReason) -> None:
-            if isinstance(found, NotFoundReason):
-                self.send_frame(MessageStatusResponse(query.number, None, found.value, ()))
-                return
-            consumers = tuple((each.name, each.state, each.attempts) for each in found.consumers)
-            self.send_frame(
-                MessageStatusResponse(query.number, found.route, found.state, consumers)
-            )
-
-        self._engine.statuses.find_status(query.position).addCallback(respond)
+        # The lookup in the local ledger cannot fail.
+        status = self._services.statuses.find_status(query.position)
+        status.addCallback(to_frame).addCallback(self.send_frame)
 
     def _start_consumer_result_wait(self, wait: AwaitConsumer) -> None:
         def respond(outcome: WaitResult | None) -> None:
-            self._waits.pop(wait.number, None)
+            self._waits.pop(wait.query_id, None)
             result = UNKNOWN if outcome is None else outcome
             self.send_frame(
                 ConsumerWaitEnded(
-                    wait.number, result.state, result.status, result.headers, result.body
+                    wait.query_id, result.state, result.status, result.headers, result.body
                 )
             )
 
-        waited = self._engine.waits.wait(wait.position, wait.consumer, wait.within_ms / 1000)
-        self._waits[wait.number] = (wait.position, wait.consumer, waited)
+        waited = self._services.waits.wait(wait.position, wait.consumer, wait.within_ms / 1000)
+        self._waits[wait.query_id] = (wait.position, wait.consumer, waited)
         waited.addCallback(respond)
 
-    def _cancel_wait(self, number: int) -> None:
-        wait = self._waits.pop(number, None)
+    def _cancel_wait(self, query_id: int) -> None:
+        wait = self._waits.pop(query_id, None)
         if wait is not None:
-            self._engine.waits.cancel_wait(*wait)
+            self._services.waits.cancel_wait(*wait)
 
     # --- Metrics ---
 
@@ -300,24 +284,24 @@ class WorkerHandle:
 
 
 def _split_batch_into_requests(
-    proposal: ProposeMessages, waiters: list[_ProposalResultReceiver]
+    proposal: ProposeMessages, result_receivers: list[_ProposalResultReceiver]
 ) -> Iterator[Submission]:
-    """Yield the proposer's input for each slot of a batch with bulk requests or idempotency keys.
+    """Yield the route, messages, idempotency keys and result receiver of each request of a batch.
 
     Raises MalformedFrameError if a bulk request does not fit in one log entry.
     """
     offset = 0
-    for slot, waiter in enumerate(waiters):
-        count = proposal.counts[slot] if proposal.counts else 0
-        keys = proposal.keys[slot] if proposal.keys else NO_KEY
+    for index, receiver in enumerate(result_receivers):
+        count = proposal.counts[index] if proposal.counts else 0
+        keys = proposal.keys[index] if proposal.keys else NO_KEY
         if not count:
-            yield proposal.routes[slot], proposal.messages[offset], keys, waiter
+            yield proposal.routes[index], proposal.messages[offset], keys, receiver
             offset += 1
             continue
-        stored = proposal.messages[offset : offset + count]
-        if count > 1 and max_encoded_size_of_messages(stored, keys) > PROPOSAL_BYTES_MAX:
+        messages = proposal.messages[offset : offset + count]
+        if count > 1 and max_encoded_size_of_messages(messages, keys) > PROPOSAL_BYTES_MAX:
             raise MalformedFrameError("a bulk request is too large for one log entry")
-        yield proposal.routes[slot], stored, keys, waiter
+        yield proposal.routes[index], messages, keys, receiver
         offset += count
 
 
@@ -329,7 +313,7 @@ def sum_metric_samples(parts: Iterable[dict[str, float]]) -> dict[str, float]:
     return sums
 
 
-def counter_samples(samples: dict[str, float]) -> dict[str, float]:
+def keep_only_counters(samples: dict[str, float]) -> dict[str, float]:
     """Return only the counter metrics, which stay in the node's totals after a worker exits."""
     return {
         sample: value

@@ -1,7 +1,7 @@
-"""The service inside a worker: runs its ingress and handles frames from the engine process.
+"""The service inside a worker: runs its ingress and handles frames from the main process.
 
 The ingress opens at the first `EngineState` frame after `Configure`. The worker drains on request, and
-exits promptly if the engine process is gone, because it could no longer store messages.
+exits promptly if the main process is gone, because it could no longer store messages.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 METRICS_EVERY_S: Final = 1.0
 
 EXIT_GRACE_S: Final = 1.0
-"""Time allowed for sending the last responses after the engine process exits."""
+"""Time allowed for sending the last responses after the main process exits."""
 
 
 class WorkerService:
-    """A worker's main service, which connects its HTTP server to the engine process.
+    """A worker's main service, which connects its HTTP server to the main process.
 
     It implements `crowd.workers.ipc.WorkerLinkListener`. `endpoints` are the producer endpoints, in
     the order of `node.http`. `on_done` is called once, when the worker can exit. `run_in_thread` is
@@ -59,6 +59,7 @@ class WorkerService:
         self._message_log: ProposalClient | None = None
         self._ingress: LocalIngress | None = None
         self._files: dict[str, bytes] = {}
+        self._frame_handlers: dict[type, Callable[[Any], None]] = {wire.Configure: self._configure}
         self._is_open = False
         self._is_exiting = False
         self._drained = False
@@ -74,32 +75,12 @@ class WorkerService:
     # --- Link callbacks ---
 
     def on_frame(self, data: bytes) -> None:
-        """Handle a frame from the engine process. Raises MalformedFrameError."""
+        """Handle a frame from the main process. Raises MalformedFrameError."""
         frame = wire.decode_to_worker(data)
-        if isinstance(frame, wire.Configure):
-            self._configure(frame)
-        elif self._message_log is None:
+        handler = self._frame_handlers.get(type(frame))
+        if handler is None:
             raise MalformedFrameError(f"found {type(frame).__name__}; expected Configure first")
-        elif isinstance(frame, wire.RenewTLSFiles):
-            self._renew_tls_files(frame)
-        elif isinstance(frame, wire.Accepted):
-            self._message_log.on_accepted(frame)
-        elif isinstance(frame, wire.DuplicateMessage):
-            self._message_log.on_duplicate(frame)
-        elif isinstance(frame, wire.BulkRequestAccepted):
-            self._message_log.on_bulk_request_accepted(frame)
-        elif isinstance(frame, wire.MessagesRejected):
-            self._message_log.on_rejected(frame)
-        elif isinstance(frame, wire.MessageStatusResponse):
-            self._queries.on_status_response(frame)
-        elif isinstance(frame, wire.ConsumerWaitEnded):
-            self._queries.on_wait_result(frame)
-        elif isinstance(frame, wire.EngineState):
-            self._queries.on_engine_state(frame)
-            self._message_log.on_engine_state(frame)
-            self._start_ingress()
-        elif isinstance(frame, wire.Drain):
-            self.drain()
+        handler(frame)
 
     def on_link_writable(self) -> None:
         """Send the messages that were queued during backpressure."""
@@ -115,9 +96,7 @@ class WorkerService:
         elif not self._is_exiting:
             self._is_exiting = True
             self._log.error("lost the connection to the node's main process: {why}", why=reason)
-            Deferred.fromCoroutine(self._exit_after_engine_link_lost()).addErrback(
-                self._on_fatal_error
-            )
+            Deferred.fromCoroutine(self._exit_after_link_lost()).addErrback(self._on_fatal_error)
 
     # --- Lifecycle ---
 
@@ -131,7 +110,7 @@ class WorkerService:
                 self._reload_lock.run(
                     self._apply_configuration, self._ingress, configuration
                 ).addErrback(self._on_fatal_error)
-        except ConfigurationError as error:  # the engine process has already validated it
+        except ConfigurationError as error:  # the main process has already validated it
             raise MalformedFrameError(str(error)) from None
 
     def _apply_configuration(
@@ -148,28 +127,34 @@ class WorkerService:
             self._ingress.reload_tls()
 
     def _create_ingress(self, configuration: Configuration, frame: wire.Configure) -> None:
-        self._message_log = ProposalClient(
+        self._message_log = message_log = ProposalClient(
             self._clock, self.link, configuration.limits.acknowledge_within_s, frame.workers
         )
-        files = configuration.node.tls
-        # The engine process sends the files' contents, because it may have read them as another
-        # user.
-        tls = (
-            None
-            if files is None
-            else ProducerTLS(files, utc_now, lambda path: self._files.get(path, b""))
-        )
+        self._frame_handlers |= {
+            wire.RenewTLSFiles: self._renew_tls_files,
+            wire.EngineState: self._adopt_state_and_start_ingress,
+            wire.Accepted: message_log.on_accepted,
+            wire.DuplicateMessage: message_log.on_duplicate,
+            wire.BulkRequestAccepted: message_log.on_bulk_request_accepted,
+            wire.MessagesRejected: message_log.on_rejected,
+            wire.MessageStatusResponse: self._queries.on_status_response,
+            wire.ConsumerWaitEnded: self._queries.on_wait_result,
+            wire.Drain: lambda _: self.drain(),
+        }
+        files, tls = configuration.node.tls, None
+        if files is not None:
+            # The main process sends the contents, because it may have read them as another user.
+            tls = ProducerTLS(files, utc_now, lambda path: self._files.get(path, b""))
+        backend = IngressBackend(message_log, self._queries, self._queries)
         self._ingress = LocalIngress(
-            self._clock,
-            configuration,
-            IngressBackend(self._message_log, self._queries, self._queries),
-            self._endpoints,
-            frame.via_name,
-            tls,
+            self._clock, configuration, backend, self._endpoints, frame.node_id, tls,
             process_count=frame.workers,
-        )
+        )  # fmt: skip
 
-    def _start_ingress(self) -> None:
+    def _adopt_state_and_start_ingress(self, state: wire.EngineState) -> None:
+        assert self._message_log is not None, "the configuration comes first"
+        self._queries.on_engine_state(state)
+        self._message_log.on_engine_state(state)
         if self._is_open or self._is_exiting or self._ingress is None:
             return
         self._is_open = True
@@ -178,7 +163,7 @@ class WorkerService:
 
     def _send_metrics(self) -> None:
         if self._ingress is not None and self.link.writable:
-            counters = self._ingress.counters()
+            counters = self._ingress.metric_samples()
             if self._message_log is not None:
                 counters["crowd_refused_requests_total"] = self._message_log.refused_count
             samples = tuple((sample, float(value)) for sample, value in counters.items())
@@ -195,7 +180,7 @@ class WorkerService:
         else:
             self._on_done()
 
-    async def _exit_after_engine_link_lost(self) -> None:
+    async def _exit_after_link_lost(self) -> None:
         if self._ingress is not None and self._is_open:
             self._metrics_timer.stop()
             await self._ingress.shut_down_within(EXIT_GRACE_S)

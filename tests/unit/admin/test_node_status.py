@@ -125,9 +125,9 @@ class Ingress:
     """Fake ingress that is accepting requests."""
 
     draining = False
-    connections = 1
+    connection_count = 1
 
-    def counters(self):
+    def metric_samples(self):
         own = (
             m for m in METRICS
             if m.name.startswith(("crowd_http_", "crowd_worker", "crowd_read", "crowd_door_", "crowd_pass_",

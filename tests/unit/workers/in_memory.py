@@ -61,8 +61,8 @@ class Node:
         self.waits = Waits()
         self.supervisor = WorkerSupervisor(
             self.clock, custom_configuration or configuration(workers), [self.port],
-            spawn=self.spawn, state=self.state, name=b"thisnode",
-            engine=EngineServices(self.proposer.accept_requests, FakeStatuses(), self.waits),
+            spawn=self.spawn, build_state=self.state, node_id=b"thisnode",
+            services=EngineServices(self.proposer.accept_requests, FakeStatuses(), self.waits),
         )  # fmt: skip
         self.supervisor.startService()
         settle(self.clock)

@@ -75,7 +75,9 @@ class Worker:
         self.clock.advance(0)
 
     def acknowledge(self, proposal, position):
-        self.message_log.on_accepted(Accepted(proposal.batch, 0, len(proposal.messages), position))
+        self.message_log.on_accepted(
+            Accepted(proposal.batch_id, 0, len(proposal.messages), position)
+        )
 
 
 @pytest.fixture
@@ -89,7 +91,7 @@ def test_messages_of_one_reactor_iteration_form_one_batch(worker):
     (proposal,) = worker.link.proposals
     assert proposal.messages == (b"0", b"1", b"2", b"3")
     assert proposal.routes == (1, 2, 1, 2)
-    assert (proposal.batch, proposal.waited_us) == (1, 0)
+    assert (proposal.batch_id, proposal.waited_us) == (1, 0)
     worker.acknowledge(proposal, 40)
     assert results == [[40], [41], [42], [43]]
     assert not worker.message_log.has_pending_requests
@@ -334,7 +336,7 @@ def test_i7_buffered_group_limit_is_shared_between_workers(worker):
     results = [worker.post_group(million) for _ in range(GROUPS_BYTES_MAX // 4 // len(million) + 2)]
     assert [isinstance(one[0], RefusedError) for one in results if one] == [True] * 2
     worker.message_log.on_engine_exit("gone")
-    assert worker.message_log._groups_bytes == 0
+    assert worker.message_log._bulk_bytes == 0
 
 
 def test_local_rejections_have_staggered_retry_after(worker):

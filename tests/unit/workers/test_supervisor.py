@@ -87,7 +87,7 @@ def test_crashed_worker_is_restarted_and_others_continue(node):
     assert node.supervisor.readiness_checks() == [("workers", True, "2 of 2")]
     node.post(2)
     node.proposer.accept_all()
-    assert node.supervisor.counters()["crowd_worker_restarts_total"] == 1
+    assert node.supervisor.metric_samples()["crowd_worker_restarts_total"] == 1
     assert [each["pid"] for each in node.supervisor.worker_statuses()] == [1002, 1001]
 
 
@@ -137,10 +137,10 @@ def test_node_without_workers_is_not_ready(node):
 def test_worker_without_routes_is_not_ready(node):
     """A new cluster's log gets its routes shortly after startup."""
     whole = node.state
-    node.supervisor._state = lambda own: msgspec.structs.replace(whole(own), routes=())
+    node.supervisor._build_state = lambda own: msgspec.structs.replace(whole(own), routes=())
     node.pass_s(1)
     assert node.supervisor.readiness_checks() == [("workers", False, "0 of 2")]
-    node.supervisor._state = whole
+    node.supervisor._build_state = whole
     node.pass_s(1)
     assert node.supervisor.readiness_checks() == [("workers", True, "2 of 2")]
 
@@ -162,21 +162,21 @@ def test_metrics_are_summed_and_counters_survive_restart(node):
     node.post(0)
     node.post(1)
     node.pass_s(1.1)
-    before = node.supervisor.counters()
+    before = node.supervisor.metric_samples()
     assert before["crowd_http_requests_total"] == 3
-    assert before["crowd_http_connections"] == node.supervisor.connections == 3
+    assert before["crowd_http_connections"] == node.supervisor.connection_count == 3
     assert before["crowd_workers"] == 2
     assert before['crowd_worker_in_flight{worker="1"}'] == 2
     for sample in before:
         parse_sample_key(sample)
     node.processes[0].end("signal 9")
     node.pass_s(2.0)
-    after = node.supervisor.counters()
+    after = node.supervisor.metric_samples()
     assert after["crowd_http_requests_total"] == 3
     assert after["crowd_http_connections"] == 1
     node.post(2)
     node.pass_s(1.1)
-    assert node.supervisor.counters()["crowd_http_requests_total"] == 4
+    assert node.supervisor.metric_samples()["crowd_http_requests_total"] == 4
 
 
 def test_workers_share_node_limits(node):
@@ -361,7 +361,9 @@ def test_each_worker_authenticates_producers(authenticated_node):
     assert known.statuses == [200]
     authenticated_node.pass_s(1.1)
     assert (
-        authenticated_node.supervisor.counters()['crowd_door_refused_total{reason="no-credential"}']
+        authenticated_node.supervisor.metric_samples()[
+            'crowd_door_refused_total{reason="no-credential"}'
+        ]
         == 1
     )
 
@@ -427,8 +429,8 @@ def test_workers_share_proxied_read_limit(node):
 
 def test_accepting_metric_is_1_while_any_worker_accepts(node):
     node.pass_s(1.1)
-    assert node.supervisor.counters()["crowd_http_accepting"] == 1
+    assert node.supervisor.metric_samples()["crowd_http_accepting"] == 1
     for process in node.processes:
         process.end("signal 9")
     settle(node.clock)
-    assert node.supervisor.counters()["crowd_http_accepting"] == 0
+    assert node.supervisor.metric_samples()["crowd_http_accepting"] == 0

@@ -32,7 +32,7 @@ from crowd.workers.worker_handle import (
     IN_FLIGHT_BYTES_MAX,
     EngineServices,
     WorkerHandle,
-    counter_samples,
+    keep_only_counters,
     sum_metric_samples,
 )
 from tests.unit.producers.conftest import FakeStatuses
@@ -207,8 +207,8 @@ def test_sample_of_unknown_metric_is_malformed(harness):
 
 def test_only_counters_of_exited_worker_are_kept():
     one = {"crowd_http_requests_total": 3.0, "crowd_http_connections": 2.0}
-    assert counter_samples(one) == {"crowd_http_requests_total": 3.0}
-    assert sum_metric_samples([one, counter_samples(one)]) == {
+    assert keep_only_counters(one) == {"crowd_http_requests_total": 3.0}
+    assert sum_metric_samples([one, keep_only_counters(one)]) == {
         "crowd_http_requests_total": 6.0,
         "crowd_http_connections": 2.0,
     }

@@ -61,7 +61,7 @@ class FilteredOutMessages:
         return position in self._positions
 
     def add_range(self, first: int, last: int) -> None:
-        """Record messages `first` to `last` as filtered out; when full, forget the oldest eighth."""
+        """Record messages `first` to `last` as filtered out; if full, forget the oldest eighth."""
         if last > self.horizon:
             self._positions.add(max(first, self.horizon + 1), last)
         if len(self._positions) > FILTERED_RANGES_MAX:
@@ -156,6 +156,7 @@ class Consumer:
 
     @property
     def route_mask(self) -> int:
+        """The routes that the consumer now receives, as one bit per route id."""
         return self._subscriptions[-1].route_mask
 
     def subscribe(self, route_mask: int, after: Position) -> None:
@@ -379,6 +380,7 @@ class Consumer:
         return next(self._own_position_ranges(position, position), None) is not None
 
     def is_marked_settled(self, position: Position) -> bool:
+        """Return whether a message of this consumer is delivered, dead, filtered out or skipped."""
         return position <= self.watermark or position in self.settled
 
     def _subscriptions_with_end_positions(

@@ -66,7 +66,7 @@ class DeadLetterRecord(CborStruct, frozen=True):
 
 
 class _RecordBlock:
-    """A block of dead-letter records: ``section`` is their CBOR array, ``ends`` their end offsets."""
+    """Some dead-letter records: ``section`` is their CBOR array, ``ends`` their end offsets."""
 
     __slots__ = ("ends", "numbers", "section", "sha256")
 
@@ -109,7 +109,7 @@ def _build_record_block(records: Sequence[DeadLetterRecord]) -> _RecordBlock:
 
 
 class DeadLetterRecords:
-    """The metadata of all dead letters by number, limited to `count_max` records and `bytes_max`."""
+    """The metadata of all dead letters by number, within `count_max` and `bytes_max`."""
 
     def __init__(self, *, count_max: int = RECORDS_MAX, bytes_max: int = RECORDS_BYTES_MAX) -> None:
         self._count_max = count_max
@@ -198,13 +198,13 @@ class DeadLetterRecords:
         return [block.section for block in self._blocks]
 
     def digest(self) -> bytes:
-        """Return a SHA-256 that covers all dead-letter records: the hash of their blocks' hashes."""
+        """Return a SHA-256 that covers all dead-letter records: a hash of their blocks' hashes."""
         if self._digest is None:
             self._digest = hashlib.sha256(b"".join(block.sha256 for block in self._blocks)).digest()
         return self._digest
 
     def restore(self, sections: Sequence[bytes]) -> Iterator[DeadLetterRecord]:
-        """Load dead-letter records from snapshot `sections`, yielding each (about 10 µs apiece)."""
+        """Load dead-letter records from a snapshot, yielding each for validation (10 µs apiece)."""
         before = 0
         for section in sections:
             records = decode_snapshot_fields(

@@ -4,8 +4,8 @@
 are unaffected. Only erased positions that a new consumer could still start before are recorded.
 
 A restarted or lagging node may apply entries whose messages were already replaced by tombstones.
-Its ledger then differs from the others until it reaches the `EraseMessages` entry, which restarts the
-message hash chain and purges the dead letters, so that all ledgers agree again.
+Its ledger then differs from the others until it reaches the `EraseMessages` entry, which restarts
+the message hash chain and purges the dead letters, so that all ledgers agree again.
 
 A replay's search text is as private as the messages that it selects, so it is erased from the log
 when the replay ends. A ledger that applies the erased definition likewise differs until it reaches

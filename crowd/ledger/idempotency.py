@@ -95,7 +95,7 @@ class IdempotencyTable:
         self.limits = IdempotencyKeyLimits()
         self.counters = IdempotencyCounters(0, 0, 0, 0)
         self.due_us = INTEGER_MAX
-        """Log time at which `seal_segments_and_expire_keys` next has work to do."""
+        """Log time at which `expire_keys` next has work to do."""
         self._is_partitioned = False
         self._segment_keys_max = self._keys_per_segment()
         self._index = IdempotencyKeyIndex()
@@ -126,7 +126,7 @@ class IdempotencyTable:
             self._is_partitioned = True
             self.set_limits(self.limits, log_time_us)
 
-    def seal_segments_and_expire_keys(self, log_time_us: int) -> None:
+    def expire_keys(self, log_time_us: int) -> None:
         """Close key segments that are old enough, and drop a limited number of expired keys.
 
         Call this before accepting a batch once the log time has reached `due_us`.

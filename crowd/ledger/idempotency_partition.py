@@ -219,9 +219,10 @@ def _find_key_record_by_position(records: bytes | bytearray, position: int) -> i
 
 
 def _validate_segment(records: bytes, previous_position: int, seen_keys: set[bytes]) -> int:
-    """Validate a segment, add its keys to `seen_keys`, and return its last position or `previous_position`.
+    """Validate a block of key records, and return its last position or `previous_position`.
 
-    Raises MalformedError if a key is a duplicate or the positions do not ascend from `previous_position`.
+    Adds the keys to `seen_keys`. Raises MalformedError if one is repeated or positions do not
+    ascend.
     """
     count, rest = divmod(len(records), RECORD_BYTES)
     require_consistent_snapshot(

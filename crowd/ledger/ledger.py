@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 import msgspec
 
+from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import RelocatedMessage
 from crowd.ledger.snapshot_header import (
@@ -42,13 +43,11 @@ from crowd.model.command import (
     ERASE_SINCE,
     FORMAT,
     AcceptMessages,
-    AddMember,
     AllowCompaction,
     ApplyConfig,
     BootstrapCluster,
     Command,
     CreateDeadLetters,
-    DemoteVoter,
     EraseMessages,
     ForkCluster,
     ForkClusterAtPosition,
@@ -56,7 +55,6 @@ from crowd.model.command import (
     OpenSession,
     OperatorRequest,
     PauseOrResumeConsumer,
-    PromoteLearner,
     PurgeDeadLetters,
     RecordRejectedWrites,
     RelocateMessages,
@@ -104,8 +102,8 @@ class Ledger(LedgerQueries):
 
         Raises AssertionError if the index is out of sequence or the term decreases, and the fatal
         UnsupportedFormatError if the command requires an unknown format. Either leaves the state
-        unchanged. Takes a few microseconds plus under 1 µs per message. `ApplyConfig`, and the digest
-        every `DIGEST_EVERY` entries, take up to a few milliseconds.
+        unchanged. Takes a few microseconds plus under 1 µs per message. `ApplyConfig`, and the
+        digest every `DIGEST_EVERY` entries, take up to a few milliseconds.
         """
         self._check_entry_is_in_sequence(index, term)
         if isinstance(command, (BootstrapCluster, UpgradeLogFormat)):
@@ -115,7 +113,7 @@ class Ledger(LedgerQueries):
         if isinstance(command, AcceptMessages):  # checked first as the most common
             self._accept_batch(command)
         elif isinstance(command, SettleMessages):
-            self._apply_consumer_command(command)
+            self._update_consumer(command)
         elif isinstance(command, RecordRejectedWrites):
             self._record_rejected_writes(command)
         else:
@@ -139,9 +137,8 @@ class Ledger(LedgerQueries):
     def compact_position_index(self, below: Index) -> None:
         """Stop indexing the messages in log entries before `below`, which this node has deleted.
 
-        This is not replicated, since each node compacts its log independently. `below` must be
-        within what the leader has allowed. The index shrinks in chunks, so some older entries may
-        stay.
+        This is not replicated, since each node compacts its log independently, within the limit set
+        by the leader. The index shrinks in chunks, so some older entries may stay.
         """
         assert below <= self.released_index + 1, (below, self.released_index)
         self.position_index.drop_chunks_below(below)
@@ -160,25 +157,28 @@ class Ledger(LedgerQueries):
         elif self.tag is None:
             return
         elif isinstance(command, OpenSession):
-            if command.node in self.members:
-                self.sessions.open(SessionId(self.applied_index), command.node, command.nonce)
+            self._open_proposal_session(command)
+        elif isinstance(command, EraseMessages):
+            self._erase_messages([each for each in command.positions if each <= self.last_position])
         elif isinstance(command, ApplyConfig):
             self._apply_config(command)
-        elif isinstance(
-            command, AddMember | PromoteLearner | DemoteVoter | RemoveMember | ForkCluster
-        ):
+        elif isinstance(command, MembershipChange | ForkCluster):
             self._apply_membership_change(command)
         elif isinstance(command, AllowCompaction):
             self._advance_compaction_index(command.floor)
         elif isinstance(command, RelocateMessages):
-            self._apply_relocation(command)
+            self._apply_forward_copies(command)
         elif isinstance(command, UpgradeLogFormat):
             self.format = max(self.format, command.version)
             self._partition_idempotency_keys_if_supported()
-        elif isinstance(command, SettleDeadLetters | PurgeDeadLetters | EraseMessages):
-            self._apply_deletion_command(command)
+        elif isinstance(command, SettleDeadLetters | PurgeDeadLetters):
+            self._delete_dead_letters(command)
         elif not isinstance(command, AcceptMessages | OperatorRequest | RecordRejectedWrites):
-            self._apply_consumer_command(command)
+            self._update_consumer(command)
+
+    def _open_proposal_session(self, command: OpenSession) -> None:
+        if command.node in self.members:
+            self.sessions.open(SessionId(self.applied_index), command.node, command.nonce)
 
     def _apply_config(self, config: ApplyConfig) -> None:
         if config.node not in self.members:
@@ -220,7 +220,7 @@ class Ledger(LedgerQueries):
             self._rejections.add(position)
             self.idempotency.free_key_of_message(position)
 
-    def _apply_consumer_command(self, command: _ConsumerCommand) -> None:
+    def _update_consumer(self, command: _ConsumerCommand) -> None:
         consumer = self.consumers.get(command.consumer)
         if isinstance(command, CreateDeadLetters):  # dead letters outlive their consumer
             self._create_dead_letters(command, consumer)
@@ -262,14 +262,8 @@ class Ledger(LedgerQueries):
             consumer.skip_ranges([(position, position) for position in positions])
         self._batch_hash = hashlib.sha256(pack([self.applied_index, positions])).digest()
 
-    def _apply_deletion_command(
-        self, command: SettleDeadLetters | PurgeDeadLetters | EraseMessages
-    ) -> None:
-        if isinstance(command, EraseMessages):
-            self._erase_messages(
-                [position for position in command.positions if position <= self.last_position]
-            )
-        elif isinstance(command, SettleDeadLetters):
+    def _delete_dead_letters(self, command: SettleDeadLetters | PurgeDeadLetters) -> None:
+        if isinstance(command, SettleDeadLetters):
             self.dead_letters.remove_delivered(command.consumer, command.letters)
         elif command.reason == "age":
             self.dead_letters.remove_expired(
@@ -312,22 +306,22 @@ class Ledger(LedgerQueries):
         if self.format >= PRODUCER_TAGS_SINCE:
             self.idempotency.enable_per_producer_partitions(self.log_time_us)
 
-    def _apply_membership_change(
-        self, command: AddMember | PromoteLearner | DemoteVoter | RemoveMember | ForkCluster
-    ) -> None:
+    def _apply_membership_change(self, command: MembershipChange | ForkCluster) -> None:
         if isinstance(command, ForkCluster):
             self._assume_new_cluster_identity(command)
             return
         changed = self._members.try_apply_change(command, self.applied_index)
         if changed and isinstance(command, RemoveMember):
-            self.sessions.remove_node_sessions(command.name)
-            self._definitions.remove_node_config(command.name)
+            self._forget_member(command.name)
+
+    def _forget_member(self, name: str) -> None:
+        self.sessions.remove_node_sessions(name)
+        self._definitions.remove_node_config(name)
 
     def _assume_new_cluster_identity(self, command: ForkCluster) -> None:
         """Replace the cluster's name, message id prefix and members after a restore or recovery."""
         for name in self.members:
-            self.sessions.remove_node_sessions(name)
-            self._definitions.remove_node_config(name)
+            self._forget_member(name)
         assert self.tag is not None
         through = self.last_position
         if isinstance(command, ForkClusterAtPosition):
@@ -341,8 +335,7 @@ class Ledger(LedgerQueries):
     def _advance_compaction_index(self, log_index: Index) -> None:
         """Allow compaction up to `log_index`, if no consumer needs the entries up to it.
 
-        Entries that were already compactable are never looked up, since some nodes have deleted
-        them.
+        Entries that were already compactable are never looked up: some nodes have deleted them.
         """
         if not self.released_index < log_index <= self.applied_index or not self.consumers:
             return
@@ -356,7 +349,7 @@ class Ledger(LedgerQueries):
             self.erasures.forget_erasures_through(through)
             self._rejections.discard_through(through)
 
-    def _apply_relocation(self, command: RelocateMessages) -> None:
+    def _apply_forward_copies(self, command: RelocateMessages) -> None:
         adopted = self._record_copy_locations(command)
         self.erasures.erase_relocated_copies(
             self.applied_index, command.positions, adopted, self.released_position
@@ -410,7 +403,7 @@ class Ledger(LedgerQueries):
                     session.forget_proposals_below(batch.low)
             return
         if self.log_time_us >= self.idempotency.due_us:
-            self.idempotency.seal_segments_and_expire_keys(self.log_time_us)
+            self.idempotency.expire_keys(self.log_time_us)
         first, duplicates = Position(self.last_position + 1), b""
         if batch.keys:
             duplicates = self.idempotency.deduplicate_batch(batch.keys, first, self.log_time_us)

@@ -12,7 +12,7 @@ Invariant: after bootstrap there is at least one voter, and at most `MEMBERS_MAX
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import MembershipSnapshot
     from crowd.model.command import Member
 
+
+MembershipChange: TypeAlias = AddMember | PromoteLearner | DemoteVoter | RemoveMember
 
 MEMBERSHIP_BYTES_MAX: Final = 6 << 10
 """Maximum size of the membership, which the journal stores in its metadata file with the vote."""
@@ -85,9 +87,7 @@ class MemberTable:
             self.states.setdefault(name, MemberState(address, b"", index))
         self.index = index
 
-    def try_apply_change(
-        self, command: AddMember | PromoteLearner | DemoteVoter | RemoveMember, index: Index
-    ) -> bool:
+    def try_apply_change(self, command: MembershipChange, index: Index) -> bool:
         """Apply the membership change at `index` and return whether it had an effect."""
         if command.after != self.index:
             return False

@@ -99,7 +99,7 @@ class UncompressedIndexChunk(msgspec.Struct):
         return count, size
 
     def estimate_bytes_up_to_position(self, row: int, position: int) -> int:
-        """Estimate the bytes of the messages in one index row up to `position`, as if equal in size.
+        """Estimate the bytes of one index row's messages up to `position`, assuming equal sizes.
 
         Rounding down makes the parts add up to the row's size.
         """

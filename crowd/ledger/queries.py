@@ -22,7 +22,7 @@ from crowd.ledger.rejections import UpstreamRejections
 from crowd.ledger.request_dedup import AppliedOperatorRequests
 from crowd.ledger.retry_states import RetryStateTable
 from crowd.ledger.sessions import ProposalSessionTable
-from crowd.ledger.time_index import TimeIndex
+from crowd.ledger.time_index import TimeToPositionIndex
 from crowd.model.command import Index, Term
 from crowd.model.definition import parse_consumer_start_point
 from crowd.model.idempotency import PackedDuplicates, PackedKeys, duplicate_offsets
@@ -75,7 +75,7 @@ class LedgerQueries:
         self.relocations = self.position_index.relocations
         self.dead_letters = DeadLetterTable()
         self._retry_states = RetryStateTable()
-        self._time_index = TimeIndex()
+        self._time_index = TimeToPositionIndex()
         self._applied_requests = AppliedOperatorRequests()
         self.idempotency = IdempotencyTable()
         self.erasures = ErasureTracker(self.position_index)

@@ -63,7 +63,7 @@ class UpstreamRejections:
             self._positions.discard_through(last)
 
     def ranges_after(self, position: Position) -> Iterator[tuple[int, int]]:
-        """Yield the position ranges of writes rejected by the upstream that end after `position`."""
+        """Yield the position ranges of writes that a consumer rejected, ending after `position`."""
         return ((first, last) for first, last in self._positions if last > position)
 
     def snapshot_state(self) -> SnapshotFields:

@@ -2,8 +2,8 @@
 
 The log can only be truncated from its start, so one old pending message would keep every later
 entry on disk. As in the cleaner of a log-structured file system (Rosenblum and Ousterhout, 1992),
-the leader copies the live messages forward in `RelocateMessages` entries, and the old entries are then
-compacted. A relocated message keeps its position and stays pending: only its location changes.
+the leader copies the live messages forward in `RelocateMessages` entries, and the old entries are
+then compacted. A relocated message keeps its position and stays pending: only its location changes.
 
 Messages are copied in *passes*, in ascending order. For example:
 

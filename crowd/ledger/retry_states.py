@@ -67,7 +67,7 @@ class RetryStateTable:
         return command
 
     def snapshot_sections(self) -> list[bytes]:
-        """Return each consumer's encoded retry state as a snapshot section, in consumer id order."""
+        """Return each consumer's encoded retry state as a snapshot section, by consumer id."""
         return [self._packed[consumer] for consumer in sorted(self._packed)]
 
     def snapshot_state(self) -> SnapshotFields:
@@ -77,7 +77,7 @@ class RetryStateTable:
     def restore(
         self, header: SnapshotHeader, sections: Sequence[bytes], consumers: Container[ConsumerId]
     ) -> None:
-        """Load each consumer's retry state from a snapshot. The caller verifies hashes and order."""
+        """Load the retry states from a snapshot. The caller verifies hashes and order."""
         for (consumer, _), section in zip(header.retry_states, sections, strict=True):
             command = decode_command(section)
             if not isinstance(command, StoreRetryStates):

@@ -93,7 +93,7 @@ class ProposalSession(msgspec.Struct):
 
 
 class ProposalSessionTable:
-    """Each node's last two proposal sessions, which keep a retried batch from being stored twice."""
+    """Each node's last two proposal sessions, so that a retried batch is stored only once."""
 
     def __init__(self) -> None:
         self._by_id: dict[SessionId, ProposalSession] = {}

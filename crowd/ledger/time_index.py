@@ -25,7 +25,7 @@ SAMPLE_EVERY_POSITIONS: Final = 4_096
 """Sampling interval for a busy log, in positions: at most a few seconds of delivery."""
 
 
-class TimeIndex:
+class TimeToPositionIndex:
     """Sparse map from acceptance time to message sequence number, coarser for older times."""
 
     def __init__(self) -> None:

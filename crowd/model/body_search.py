@@ -8,8 +8,9 @@ gzip-compressed bodies. ASCII letters match case-insensitively.
 from __future__ import annotations
 
 import json
+from collections.abc import Generator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 from urllib.parse import quote, quote_plus
 
 from crowd.model.content_encoding import (
@@ -23,9 +24,12 @@ from crowd.model.message import decode_message
 from crowd.model.tombstone import is_tombstone
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable
+    from collections.abc import Iterable
 
     from crowd.model.message import Message
+
+PausableSearch: TypeAlias = Generator[int, None, bool]
+"""Generator that yields the bytes scanned in each step, and returns whether the text was found."""
 
 DECODED_BYTES_MAX: Final = 16 << 20
 """Maximum size of a decompressed body, equal to that of a plain one. A body that expands further is
@@ -62,37 +66,30 @@ class BodySearch:
         self._needles = search_text_encodings(text)
         self._overlap = max(map(len, self._needles)) - 1
 
-    def search(self, stored: bytes) -> Generator[int, None, bool]:
-        """Search a stored message's body; the generator returns whether it contains the text.
+    def search(self, encoded_message: bytes) -> PausableSearch:
+        """Search a message's body for the text, in steps of at most about one chunk.
 
-        Each step yields the number of bytes scanned, at most about one chunk. An erased message
-        never matches. A malformed message is searched as raw bytes, so that no match is missed.
+        An erased message never matches. A malformed one is searched as raw bytes, to miss no match.
         """
-        if is_tombstone(stored):
+        if is_tombstone(encoded_message):
             return False
-        if (
-            len(stored) <= DECOMPRESS_CHUNK_BYTES
-        ):  # fast path: most messages are small and do not match
-            yield len(stored)
-            lowered = stored.lower()
+        if len(encoded_message) <= DECOMPRESS_CHUNK_BYTES:  # fast path: small and without a match
+            yield len(encoded_message)
+            lowered = encoded_message.lower()
             if CONTENT_ENCODING_HEADER not in lowered and not self._contains_search_text(lowered):
                 return False
         try:
-            message = decode_message(stored)
+            message = decode_message(encoded_message)
         except MalformedMessageError:
-            return (yield from self._search_chunks((stored,)))
-        coding = content_encoding_of(message)
-        if coding:
+            return (yield from self._search_chunks((encoded_message,)))
+        if coding := content_encoding_of(message):
             with suppress(TooLargeError, ValueError):
-                return (
-                    yield from self._search_chunks(
-                        decompress_chunks(message.body, coding, DECODED_BYTES_MAX)
-                    )
-                )
+                chunks = decompress_chunks(message.body, coding, DECODED_BYTES_MAX)
+                return (yield from self._search_chunks(chunks))
         return (yield from self._search_chunks((searchable_content(message),)))
 
-    def _search_chunks(self, parts: Iterable[bytes]) -> Generator[int, None, bool]:
-        """Search `parts` for the text, reading past a match so that decompression errors surface."""
+    def _search_chunks(self, parts: Iterable[bytes]) -> PausableSearch:
+        """Search `parts` for the text, reading past a match to detect decompression errors."""
         found, before = False, b""
         for part in parts:
             for start in range(0, len(part), DECOMPRESS_CHUNK_BYTES):

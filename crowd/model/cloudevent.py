@@ -25,8 +25,4 @@ def decode_header_value(value: bytes) -> str:
 
 
 def encode_header_value(attribute: bytes) -> bytes:
-    return _NOT_PLAIN.sub(_percent_encode, attribute)
-
-
-def _percent_encode(match: re.Match[bytes]) -> bytes:
-    return b"%%%02X" % match[0][0]
+    return _NOT_PLAIN.sub(lambda match: b"%%%02X" % match[0][0], attribute)

@@ -68,8 +68,8 @@ PREVIOUS_FORMAT: Final = 2
 """The newest format of the previous release. A node can be downgraded until the log exceeds it."""
 
 ERASE_SINCE: Final = 2
-"""The format that introduced `EraseMessages`. From this format on, messages omitted from a batch are
-excluded from the hash of all messages.
+"""The format that introduced `EraseMessages`. From this format on, messages omitted from a batch
+are excluded from the hash of all messages.
 """
 
 REJECT_SINCE: Final = 3
@@ -77,17 +77,17 @@ REJECT_SINCE: Final = 3
 RELOCATE_SINCE: Final = 3
 
 FILTER_SINCE: Final = 3
-"""The format that introduced filters, `SettleFilteredMessages`, and every selector as an ordering key."""
+"""The format that introduced consumer filters, and every selector as an ordering key."""
 
 BOOTSTRAP_FORMAT: Final = 1
 """The format of a new log. `UpgradeLogFormat` raises it when a feature first needs a later one."""
 
 MESSAGES_MAX: Final = 16_384
-"""Maximum messages per `AcceptMessages`. A 1 MiB entry holds fewer of realistic size (over 64 bytes)."""
+"""Maximum messages per batch. A 1 MiB entry holds fewer of realistic size (over 64 bytes)."""
 
 PROPOSALS_MAX: Final = 1_024
-"""Maximum distance from `AcceptMessages.low` to `AcceptMessages.number`. A node has only a few proposals in flight;
-this limits the ledger's state per session even if a proposer misbehaves.
+"""Maximum distance from ``low`` to ``number`` in `AcceptMessages`. A node has only a few proposals
+in flight; this limits the ledger's state per session even if a proposer misbehaves.
 """
 
 RANGES_MAX: Final = 16_384
@@ -97,7 +97,7 @@ DEAD_LETTER_BATCH_MAX: Final = 1_024
 """Maximum dead letters per command. A 1 MiB entry holds fewer with realistic payloads."""
 
 ERASE_BATCH_MAX: Final = 256
-"""Maximum messages per `EraseMessages`. With a thousand consumers, applying it takes a second per node."""
+"""Maximum messages per erasure. With a thousand consumers, applying it takes a second per node."""
 
 REJECT_BATCH_MAX: Final = 256
 """Maximum messages per `RecordRejectedWrites`. Each is settled for every consumer."""
@@ -176,7 +176,7 @@ class AcceptMessages(CborStruct, frozen=True, tag=3):
 
 
 class SettleMessages(CborStruct, frozen=True, tag=4):
-    """Log command that removes finished messages from a consumer's backlog.
+    """Log command that removes delivered messages from a consumer's backlog.
 
     Position ranges are inclusive, ascending and disjoint.
     """
@@ -190,15 +190,15 @@ class SettleFilteredMessages(SettleMessages, frozen=True, tag=27):
 
 
 NO_FILE_HASH: Final = bytes(32)
-"""The `ApplyConfig.file_hash` of definitions that come from an operator's request instead of a file."""
+"""The `ApplyConfig.file_hash` of definitions from an operator's request instead of a file."""
 
 
 class ApplyConfig(CborStruct, frozen=True, tag=5):
     """Log command that applies the routes, consumers and limits of a node's configuration.
 
-    It includes their SHA-256. If ``keys`` is None, the idempotency key limits are unchanged. A hash
-    of `NO_FILE_HASH` marks an operator's request. The ledger then keeps its record of the last file
-    from `node`, so restarting that node with the same file does not undo the request.
+    ``file_hash`` is the SHA-256 of these. `NO_FILE_HASH` marks an operator's request: the ledger
+    then keeps the hash of the last file from ``node``, so restarting that node with the same file
+    does not undo the request. ``keys`` sets the idempotency key limits, unless it is None.
 
     The command is encoded with the tag `DEFINE_WITH_OPTIONS` if any definition has options, or if
     it has more routes than log format 1 allows.
@@ -212,7 +212,7 @@ class ApplyConfig(CborStruct, frozen=True, tag=5):
 
 
 class PromoteLearner(CborStruct, frozen=True, tag=6):
-    """Log command that makes a caught-up learner a voter, bound to the given journal id.
+    """Log command that makes a caught-up learner a voter. ``journal_id`` names its data directory.
 
     In all membership commands, ``after`` is the index of the last membership change that the
     proposer saw. The command has no effect if another change came in between.
@@ -302,10 +302,9 @@ class CreateDeadLetters(CborStruct, frozen=True, tag=13):
 
 
 class SettleDeadLetters(CborStruct, frozen=True, tag=14):
-    """Log command that removes parked or replayed messages once `consumer` has received them.
+    """Log command that removes dead letters once they have been delivered to ``consumer``.
 
-    The dead-letter numbers ascend. A message that has since been redirected to another consumer
-    stays pending.
+    The dead-letter numbers ascend. One that has since been redirected to another consumer stays.
     """
 
     consumer: ValidConsumerId
@@ -330,8 +329,8 @@ class StoredRetryState(CborStruct, frozen=True):
     """Replicated retry state of a failed message: its attempts so far and its next due time.
 
     ``letter`` is a dead-letter number, or 0 for the log message at ``position``.
-    ``uncounted_attempts`` are exempt from the attempt limit. ``aged_us`` is the value of
-    `StoreRetryStates.aged_us` at the first attempt; the message's age is their difference.
+    ``uncounted_attempts`` are exempt from the attempt limit. ``aged_us`` is the consumer's total
+    uptime at the first attempt, so that outages do not count towards the message's age.
     """
 
     position: ValidPosition
@@ -347,8 +346,8 @@ class StoreRetryStates(CborStruct, frozen=True, tag=17):
     """Log command that replaces the replicated retry and circuit breaker state of a consumer.
 
     ``opened`` counts the breaker's consecutive open periods and is 0 while it is closed.
-    ``aged_us`` is the total time for which the consumer has been responding. Times are log times.
-    ``retry_states`` are sorted by position and dead-letter number.
+    ``aged_us`` is the consumer's total uptime, the clock for the retry time limit. Other times are
+    log times. ``retry_states`` are sorted by position and dead-letter number.
     """
 
     consumer: ValidConsumerId
@@ -397,11 +396,11 @@ class ForkCluster(CborStruct, frozen=True, tag=23):
 
 
 class RecordRejectedWrites(CborStruct, frozen=True, tag=24):
-    """Log command that records writes which `consumer` rejected while their clients waited.
+    """Log command that records writes which ``consumer`` rejected while their clients waited.
 
     The writes, by ascending position, are excluded from replays, and their idempotency keys are
-    freed. They are settled for every consumer; with `as_letters` they are dead letters of
-    `consumer` instead.
+    freed. They leave every consumer's backlog, unless ``as_letters`` says that they have been
+    stored as dead letters of ``consumer``.
     """
 
     consumer: ValidConsumerId
@@ -412,20 +411,19 @@ class RecordRejectedWrites(CborStruct, frozen=True, tag=24):
 class ForkClusterAtPosition(ForkCluster, frozen=True, tag=25):
     """Log command that starts a new cluster from a log whose tail may be uncommitted.
 
-    It requires log format 3. Only messages up to position ``through`` keep their ids. The previous
-    cluster may have assigned the later ids to other messages, so those messages get ids with the
-    new ``tag``.
+    It requires log format 3. Only messages up to position ``through`` keep their message ids. The
+    previous cluster may have issued the later ids for other messages, so those messages get ids
+    with the new cluster's prefix, ``tag``.
     """
 
     through: Amount = 0
 
 
 class RelocateMessages(CborStruct, frozen=True, tag=26):
-    """Log command that copies old pending messages to the end of the log.
+    """Log command that copies old pending messages to the end of the log, to allow compaction.
 
     It covers the positions above ``after`` and up to ``through``. ``positions`` ascend, and each
-    has its original log time (µs since 1970) and its stored bytes. The messages stay pending; their
-    old entries can be compacted (`crowd.ledger.relocations`).
+    has its original log time (µs since 1970) and its stored bytes. See `crowd.ledger.relocations`.
     """
 
     after: Annotated[Position, Meta(ge=0, le=INTEGER_MAX)]
@@ -496,39 +494,36 @@ _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8
 def encode_command(command: Command) -> bytes:
     """Encode a command. The caller must ensure that it is within its limits."""
     if isinstance(command, ApplyConfig | OperatorRequest):
-        return pack(_tagged_fields_for_encoding(command))
+        return pack(_cbor_values_with_versioned_tag(command))
     return pack(msgspec.to_builtins(command, builtin_types=(bytes,)))
 
 
-def fits_log_format_1(command: ApplyConfig) -> bool:
-    """Return whether a configuration can be logged in format 1: few routes, and no options."""
-    if any(each.options for each in command.routes):
-        return False
-    if any(each.options for each in command.consumers):
-        return False
-    return len(command.routes) <= FORMAT_1_LIMITS[0]
+def _fits_original_log_format(config: ApplyConfig) -> bool:
+    """Return whether a configuration has few routes, and no setting added after log format 1."""
+    has_options = any(each.options for each in (*config.routes, *config.consumers))
+    return not has_options and len(config.routes) <= FORMAT_1_LIMITS[0]
 
 
-def _tagged_fields_for_encoding(command: Command) -> list[Any]:
-    """Return a command's fields for CBOR; a `ApplyConfig` that needs format 2 gets the newer type tag."""
+def _cbor_values_with_versioned_tag(command: Command) -> list[Any]:
+    """Return a command's fields for CBOR; a configuration that needs format 2 gets another tag."""
     fields = list(msgspec.to_builtins(command, builtin_types=(bytes,)))
     if isinstance(command, OperatorRequest):
-        fields[2] = _tagged_fields_for_encoding(command.command)
+        fields[2] = _cbor_values_with_versioned_tag(command.command)
     elif isinstance(command, ApplyConfig):
         fields[3] = list(map(definition_as_cbor_values, command.routes))
         fields[4] = list(map(definition_as_cbor_values, command.consumers))
-        if not fits_log_format_1(command):
+        if not _fits_original_log_format(command):
             fields[0] = DEFINE_WITH_OPTIONS
     return fields
 
 
-def _normalize_define_command_tag(fields: Any) -> Any:
-    """Replace the tag `DEFINE_WITH_OPTIONS` with that of `ApplyConfig`, also in an `OperatorRequest`."""
+def _normalize_config_command_tag(fields: Any) -> Any:
+    """Give a decoded `ApplyConfig`, which has two type numbers, the one that its class declares."""
     if fields[0] == DEFINE_WITH_OPTIONS:
         return (_DEFINE, *fields[1:])
     is_request = fields[0] == _OPERATOR_REQUEST and len(fields) == 3 and type(fields[2]) is tuple
     if is_request and fields[2][:1] == (DEFINE_WITH_OPTIONS,):
-        return (*fields[:2], _normalize_define_command_tag(fields[2]))
+        return (*fields[:2], _normalize_config_command_tag(fields[2]))
     return fields
 
 
@@ -565,7 +560,7 @@ def decode_logged_command(data: bytes) -> Command:
             f"1-{_TAG_MAX}; upgrade this node"
         )
     if kind >= _OPERATOR_REQUEST:
-        fields = _normalize_define_command_tag(fields)
+        fields = _normalize_config_command_tag(fields)
     try:
         # Look the class up by tag: msgspec re-analyses a union on every call, which takes 35 us.
         command = msgspec.convert(fields, _COMMANDS_BY_TAG[fields[0]])
@@ -588,20 +583,10 @@ def _validate_command(command: Command) -> None:
                     f"position range {first}-{last} is empty or does not start after {before}"
                 )
             before = last
-    elif isinstance(
-        command,
-        SettleDeadLetters
-        | ReplayDeadLetters
-        | PurgeDeadLetters
-        | EraseMessages
-        | RecordRejectedWrites,
-    ):
-        _require_ascending(
-            command.positions
-            if isinstance(command, EraseMessages | RecordRejectedWrites)
-            else command.letters,
-            "number",
-        )
+    elif isinstance(command, SettleDeadLetters | ReplayDeadLetters | PurgeDeadLetters):
+        _require_ascending(command.letters, "number")
+    elif isinstance(command, EraseMessages | RecordRejectedWrites):
+        _require_ascending(command.positions, "number")
     elif isinstance(command, CreateDeadLetters):
         _require_ascending([letter.position for letter in command.letters], "position")
         if command.target == command.consumer:

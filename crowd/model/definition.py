@@ -225,8 +225,8 @@ class ConsumerDefinition(CborStruct, frozen=True):
     - ``routes`` lists route paths; empty means all routes.
     - ``from_`` is a new consumer's starting point, in the format of `parse_consumer_start_point`.
     - ``rate`` and ``order`` use the configuration syntax; see ``crowd.config.value_types``.
-    - ``path`` is None to keep each message's own request target.
-    - ``on_dead`` selects whether a dead letter blocks later messages with its ordering key.
+    - ``path`` replaces the request target of each message, unless it is None.
+    - ``on_dead`` is ``hold`` if a dead letter blocks later messages with its ordering key.
     - ``secrets`` are references (``"file:/path"`` or ``"env:NAME"``), never the values.
     - ``options`` are declared in ``crowd.config.options``.
     """
@@ -278,7 +278,7 @@ def definition_as_cbor_values(definition: RouteDefinition | ConsumerDefinition) 
 
 
 class IdempotencyKeyLimits(CborStruct, frozen=True):
-    """Minimum retention time and maximum number of idempotency keys; a maximum of 0 disables them."""
+    """Minimum retention time and maximum number of idempotency keys; 0 keys disables them."""
 
     window_us: Counted = 86_400_000_000
     count_max: Annotated[int, Meta(ge=0, le=KEYS_MAX)] = 500_000

@@ -1,19 +1,25 @@
 """Decoding of query strings and HTML forms into text fields. No I/O.
 
 Sources: the URL Standard, section 5.1 (``application/x-www-form-urlencoded``), and RFC 7578
-(``multipart/form-data``). Every function takes linear time, and raises ValueError with a reason that
-quotes nothing from the input.
+(``multipart/form-data``). Every function takes linear time, and raises ValueError with a reason
+that quotes nothing from the input.
 """
 
 from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 Fields = dict[str, list[str]]
 """The values of each field, in their original order."""
+
+
+class ParsedForm(NamedTuple):
+    text_fields: Fields
+    has_files: bool = False
+
 
 FIELDS_MAX: Final = 10_000
 """Maximum fields of a form or query: ten times the default of PHP and Django, about 20 ms."""
@@ -88,8 +94,7 @@ def _field_regex(name: str) -> re.Pattern[bytes]:
     return re.compile(f"&{''.join(parts)}(?:=([^&]*)|(?![^&]))".encode())
 
 
-def parse_multipart(data: bytes, content_type: bytes) -> tuple[Fields, bool]:
-    """Return the text fields of a multipart form, and whether it also has an uploaded file."""
+def parse_multipart(data: bytes, content_type: bytes) -> ParsedForm:
     parameters = header_parameters(content_type)
     if not parameters.get(b"boundary"):
         raise ValueError("its Content-Type has no boundary")
@@ -109,8 +114,7 @@ def parse_multipart(data: bytes, content_type: bytes) -> tuple[Fields, bool]:
             has_files = has_files or bool(content or names.get(b"filename"))
             continue
         part_type = _PART_TYPE.search(head)
-        charset = (header_parameters(part_type[1]) if part_type else parameters).get(
-            b"charset", b""
-        )
+        type_parameters = header_parameters(part_type[1]) if part_type else parameters
+        charset = type_parameters.get(b"charset", b"")
         fields.setdefault(decode_text(names[b"name"]), []).append(decode_text(content, charset))
-    return fields, has_files
+    return ParsedForm(fields, has_files)

@@ -24,8 +24,11 @@ if TYPE_CHECKING:
 
     from crowd.model.message import Position
 
+KeyRecord: TypeAlias = tuple[int, int, bytes, bytes]
+"""An idempotency key in a batch: offset and count of its messages, key digest, request digest."""
+
 PackedKeys: TypeAlias = bytes
-"""A batch's idempotency keys: for each, its messages' offset and count, and two digests."""
+"""The `KeyRecord` values of a batch, in order."""
 
 PackedDuplicates: TypeAlias = bytes
 """The `DuplicateSpan` values of a batch, ascending and disjoint, in 12 bytes each."""
@@ -67,15 +70,15 @@ class DuplicateResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class BulkRequestResult(msgspec.Struct, frozen=True, gc=False):
-    """The positions assigned to the ``count`` messages of one bulk request.
+    """The sequence numbers assigned to the ``count`` messages of one bulk request.
 
-    The stored messages have consecutive positions from ``first``. ``replayed`` lists the runs of
-    duplicates in ascending order, as (offset in the group, length, position of the first original).
+    New messages are numbered consecutively from ``first``. ``replayed`` lists, in ascending order,
+    those that were not stored because their idempotency key was known.
     """
 
     first: Position
     count: int
-    replayed: tuple[tuple[int, int, int], ...] = ()
+    replayed: tuple[DuplicateSpan, ...] = ()
 
     def positions(self) -> list[int]:
         """Return each message's position; for a duplicate, that of the original."""
@@ -89,22 +92,24 @@ class BulkRequestResult(msgspec.Struct, frozen=True, gc=False):
         return found
 
 
-def pack_idempotency_key_record(offset: int, digests: bytes, count: int = 1) -> bytes:
-    """Pack the key and request `digests` for `count` messages from `offset` in a batch."""
+def pack_idempotency_key_record(offset: int, digests: bytes, count: int = 1) -> PackedKeys:
+    """Encode the idempotency key of the `count` messages that start at `offset` in a batch.
+
+    `digests` is the hash of the key followed by the hash of its request.
+    """
     return _SPAN_PREFIX.pack(offset, count) + digests
 
 
-def unpack_key_records(packed: bytes) -> Iterator[tuple[int, int, bytes, bytes]]:
-    """Yield (offset in batch, message count, key digest, request digest) per idempotency key."""
+def unpack_key_records(packed: PackedKeys) -> Iterator[KeyRecord]:
     return _KEY_RECORD.iter_unpack(packed)
 
 
-def are_valid_key_records(packed: bytes, messages: int) -> bool:
-    """Return whether packed keys cover ascending, disjoint spans of a batch of `messages`."""
+def are_valid_key_records(packed: PackedKeys, batch_size: int) -> bool:
+    """Return whether a batch's idempotency keys name its messages in order, each at most once."""
     if len(packed) % KEY_RECORD_BYTES:
         return False
     spans = [(offset, count) for offset, count, _, _ in _KEY_RECORD.iter_unpack(packed)]
-    return _are_spans_ordered_and_in_range(spans, messages)
+    return _are_spans_ordered_and_in_range(spans, batch_size)
 
 
 def _are_spans_ordered_and_in_range(spans: list[tuple[int, int]], messages: int) -> bool:
@@ -117,7 +122,7 @@ def _are_spans_ordered_and_in_range(spans: list[tuple[int, int]], messages: int)
     return end <= messages
 
 
-def shift_key_record_offsets(packed: bytes, by: int) -> bytes:
+def shift_key_record_offsets(packed: PackedKeys, by: int) -> PackedKeys:
     if not by or not packed:
         return packed
     return b"".join(
@@ -128,10 +133,10 @@ def shift_key_record_offsets(packed: bytes, by: int) -> bytes:
     )
 
 
-def drop_leading_key_records(packed: bytes, count: int) -> bytes:
-    """Return the key records of a batch after removing its first `count` messages.
+def drop_leading_key_records(packed: PackedKeys, count: int) -> PackedKeys:
+    """Return the idempotency keys of a batch after removing its first `count` messages.
 
-    Only complete requests may be removed, so no record spans the cut.
+    Only complete requests may be removed, so no key covers messages on both sides of the cut.
     """
     return b"".join(
         pack_idempotency_key_record(offset - count, key + request, size)
@@ -140,20 +145,15 @@ def drop_leading_key_records(packed: bytes, count: int) -> bytes:
     )
 
 
-def pack_duplicate_spans(spans: list[tuple[int, int, int]]) -> bytes:
-    """Pack the spans of a batch's duplicate messages into 12 bytes each.
-
-    A span is (offset, count, position of the first original or `MISMATCH`). Spans are ascending and
-    disjoint.
-    """
+def pack_duplicate_spans(spans: list[DuplicateSpan]) -> PackedDuplicates:
     return b"".join([_DUPLICATE_SPAN.pack(*span) for span in spans])
 
 
-def unpack_duplicate_spans(packed: bytes) -> Iterator[tuple[int, int, int]]:
+def unpack_duplicate_spans(packed: PackedDuplicates) -> Iterator[DuplicateSpan]:
     return _DUPLICATE_SPAN.iter_unpack(packed)
 
 
-def duplicate_offsets(packed: bytes) -> list[int]:
+def duplicate_offsets(packed: PackedDuplicates) -> list[int]:
     return [
         each
         for offset, count, _ in _DUPLICATE_SPAN.iter_unpack(packed)
@@ -161,13 +161,15 @@ def duplicate_offsets(packed: bytes) -> list[int]:
     ]
 
 
-def are_valid_duplicate_spans(packed: bytes, messages: int, last_position: int) -> bool:
-    """Return whether packed duplicates lie within the batch and refer to existing messages."""
+def are_valid_duplicate_spans(
+    packed: PackedDuplicates, batch_size: int, last_position: int
+) -> bool:
+    """Return whether a batch's list of duplicates is within it, and names existing originals."""
     if not packed or len(packed) % _DUPLICATE_SPAN.size:
         return False
     spans = list(_DUPLICATE_SPAN.iter_unpack(packed))
     return _are_spans_ordered_and_in_range(
-        [(offset, count) for offset, count, _ in spans], messages
+        [(offset, count) for offset, count, _ in spans], batch_size
     ) and all(
         position + count - 1 <= last_position
         for _, count, position in spans

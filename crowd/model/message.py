@@ -78,15 +78,15 @@ _ID = re.compile(r"([0-9a-f]{8})-([0-9a-f]{16})\Z")
 class SkippedPositions(msgspec.Struct, frozen=True):
     """The set of messages that were skipped or erased, and need no more delivery attempts.
 
-    It contains every position up to ``through``, plus ``some``. The ledger issues a new value,
-    which includes all earlier ones, after each skip or erasure.
+    It contains every position up to ``through``, plus the later ones in ``others``. The ledger
+    issues a new value, which includes all earlier ones, after each skip or erasure.
     """
 
     through: Position = Position(0)
-    some: Container[int] = frozenset()
+    others: Container[int] = frozenset()
 
     def __contains__(self, position: int) -> bool:
-        return 0 < position <= self.through or position in self.some
+        return 0 < position <= self.through or position in self.others
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
@@ -192,7 +192,7 @@ def decode_message(stored: bytes) -> Message:
 
 
 def peek_last_headers_and_received_us(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
-    """Return the last two headers and the ``received_us`` of a stored message.
+    """Return a stored message's last two headers, which show if a client waits, and its time.
 
     Costs half as much as `decode_message` because it validates nothing else. Raises
     MalformedMessageError.
@@ -217,13 +217,12 @@ def wait_for_consumer_header(consumer: ConsumerId) -> tuple[bytes, bytes]:
     return WAIT_HEADER, b"%d" % consumer
 
 
-def message_id(tag: str, position: Position) -> str:
-    """Return the id of the message at `position` in the cluster with the given `tag`.
+def message_id(cluster_tag: str, position: Position) -> str:
+    """Return the id of the message at `position`, prefixed with its cluster's random tag.
 
-    The id is the same on every attempt (I4). Ids of different clusters do not collide because each
-    tag is generated randomly at bootstrap.
+    The id is the same on every attempt (I4). The tag keeps ids of different clusters apart.
     """
-    return f"{tag}-{position:016x}"
+    return f"{cluster_tag}-{position:016x}"
 
 
 class PredecessorCluster(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -239,9 +238,10 @@ class PredecessorCluster(msgspec.Struct, frozen=True, gc=False, array_like=True)
 
 
 class MessageIds(msgspec.Struct, frozen=True, array_like=True):
-    """Mapping between positions and message ids.
+    """Mapping between sequence numbers and message ids, which start with a cluster's random tag.
 
-    New messages use ``tag``. Messages inherited from `origins` keep their original tags.
+    New messages use ``tag``. Those restored from the earlier clusters in ``origins`` keep their
+    ids.
     """
 
     tag: str = ""
@@ -253,13 +253,13 @@ class MessageIds(msgspec.Struct, frozen=True, array_like=True):
             return message_id(tag, position)
         return message_id(self.tag, position)
 
-    def position_for_id(self, name: str) -> Position | None:
+    def position_for_id(self, full_id: str) -> Position | None:
         """Return the position of a message id, or None if it belongs to another cluster.
 
         Raises ValueError if the id is malformed.
         """
-        _, position = parse_message_id(name)
-        return position if name == self.id_for_position(position) else None
+        _, position = parse_message_id(full_id)
+        return position if full_id == self.id_for_position(position) else None
 
 
 def parse_message_id(text: str) -> tuple[str, Position]:

@@ -38,7 +38,11 @@ class FilterCondition(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, selector: str, value: Any) -> FilterCondition:
-        """Parse ``selector = patterns`` from TOML, or raise ValueError. Non-strings match as JSON."""
+        """Parse one TOML entry of a filter, such as ``"json:/type" = "order.*"``.
+
+        `value` is a pattern or a list of them. Integers and booleans match their JSON text. Raises
+        ValueError.
+        """
         items = value if type(value) is list else [value]
         if not items or not {*map(type, items)} <= {str, int, bool}:
             raise ValueError("a condition needs strings, integers or booleans")
@@ -81,14 +85,16 @@ def parse_filter_tables(value: Any) -> Tables:
     )
 
 
-def conditions_imply(table: Sequence[FilterCondition], other: Sequence[FilterCondition]) -> bool:
-    """Return True if every message that matches `table` matches `other`; False if unsure."""
+def conditions_imply(
+    conditions: Sequence[FilterCondition], other: Sequence[FilterCondition]
+) -> bool:
+    """Return True if meeting all `conditions` means meeting all of `other`; False if unsure."""
     return all(
         any(
             own.selector == needed.selector
             and set(own.globs) <= set(needed.globs)
             and all(needed.matches([text]) for text in own.exact)
-            for own in table
+            for own in conditions
         )
         for needed in other
     )
@@ -140,10 +146,10 @@ class MessageFilter(msgspec.Struct, frozen=True):
 
 
 def _first_failed_condition(
-    table: Sequence[FilterCondition], view: MessageView
+    conditions: Sequence[FilterCondition], view: MessageView
 ) -> FilterCondition | None:
     unknown = None
-    for condition in table:
+    for condition in conditions:
         try:
             if not condition.matches(view.select_all_texts(condition.selector)):
                 return condition

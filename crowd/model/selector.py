@@ -12,7 +12,7 @@ import re
 from contextlib import suppress
 from functools import lru_cache
 from json import detect_encoding
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -21,11 +21,13 @@ from werkzeug.routing import Map, parse_converter_args
 from crowd.model import content_encoding, form_data
 from crowd.model.body_search import DECODED_BYTES_MAX
 from crowd.model.definition import ROUTES_MAX
-from crowd.model.form_data import FIELDS_MAX, Fields, decode_text, header_parameters
+from crowd.model.form_data import FIELDS_MAX, Fields, ParsedForm, decode_text, header_parameters
 from crowd.model.message import Message, producer_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
+T = TypeVar("T")
 
 SYNTAX: Final = (
     '"header:NAME", "json:/pointer", "query:NAME", "form:NAME", "path:NAME" or "producer"'
@@ -156,7 +158,7 @@ class MessageView:
         if source == "header":
             return [decode_text(value) for value in self.header_values(name.encode())]
         if source == "query":
-            return self.query().get(name, ())
+            return self.query_fields().get(name, ())
         if source == "form":
             return self._form_values(name)
         if source == "path":
@@ -187,24 +189,21 @@ class MessageView:
                 values.append(value)
         return values
 
-    def query(self) -> Fields:
-        fields: Fields = self._decode_once("query", MessageView._parse_query)
-        return fields
+    def query_fields(self) -> Fields:
+        return self._cached_decode("query", MessageView._parse_query)
 
     def body(self) -> bytes:
         """Return the body, decompressed according to its Content-Encoding."""
         if not self.header_values(b"content-encoding"):
             return self._raw_body
-        body: bytes = self._decode_once("body", MessageView._decompress)
-        return body
+        return self._cached_decode("body", MessageView._decompress_body)
 
     def utf8_body(self) -> bytes:
         """Return the decompressed body in UTF-8, without a byte order mark."""
         body = self.body()
         if body.isascii() and b"\0" not in body[:2]:
             return body
-        transcoded: bytes = self._decode_once("utf8", MessageView._transcode)
-        return transcoded
+        return self._cached_decode("utf8", MessageView._convert_body_to_utf8)
 
     @property
     def is_form(self) -> bool:
@@ -214,21 +213,20 @@ class MessageView:
 
     def form_fields(self) -> Fields:
         """Return the text fields of a form. Uploaded files are omitted: see `form_has_files`."""
-        fields: Fields = self._decode_once("form", MessageView._parse_form)[0]
-        return fields
+        return self._cached_decode("form", MessageView._parse_form).text_fields
 
     def form_has_files(self) -> bool:
-        return bool(self._decode_once("form", MessageView._parse_form)[1])
+        return self._cached_decode("form", MessageView._parse_form).has_files
 
-    def _decode_once(self, key: str, decode: Any) -> Any:
-        result = self._cache.get(key)
+    def _cached_decode(self, cache_key: str, decode: Callable[[MessageView], T]) -> T:
+        result: T | str | None = self._cache.get(cache_key)
         if result is None:
             try:
                 result = decode(self)
             except UnreadableBodyError as error:
                 result = str(error)
-            self._cache[key] = result
-        if type(result) is str:
+            self._cache[cache_key] = result
+        if isinstance(result, str):
             raise UnreadableBodyError(result)
         return result
 
@@ -237,9 +235,8 @@ class MessageView:
         if self.on_decoded is not None:
             self.on_decoded(self, size_bytes)
 
-    def _count_decoded_field_bytes(self, fields: Fields, source: bytes) -> Fields:
+    def _count_decoded_field_bytes(self, fields: Fields, source: bytes) -> None:
         self._count_decoded_bytes(len(source) + _MEMBER_BYTES * sum(map(len, fields.values())))
-        return fields
 
     def _content_type(self) -> bytes:
         for name, value in self.headers:
@@ -251,7 +248,7 @@ class MessageView:
         raw = self._resolve_pointer(pointer)
         if raw is None or memoryview(raw)[0] != ord("["):
             return () if (text := _json_to_text(raw)) is None else (text,)
-        items = self._split(pointer, raw)
+        items = self._members_at_pointer(pointer, raw)
         if len(items) > FIELDS_MAX:
             raise UnreadableBodyError(f"the array has more than {FIELDS_MAX:,} items")
         return [text for text in map(_json_to_text, items) if text is not None]
@@ -262,7 +259,7 @@ class MessageView:
                 return form_data.find_urlencoded_values(self.body().removeprefix(_UTF8_BOM), name)
         return self.form_fields().get(name, ())
 
-    def _decompress(self) -> bytes:
+    def _decompress_body(self) -> bytes:
         codings = self.header_values(b"content-encoding")
         coding = b",".join(codings).lower()
         if coding in {b"", b"identity"} or not self._raw_body:
@@ -287,7 +284,7 @@ class MessageView:
             self._count_decoded_bytes(size_bytes)
         raise UnreadableBodyError(reason)
 
-    def _transcode(self) -> bytes:
+    def _convert_body_to_utf8(self) -> bytes:
         body = self.body()
         if body[:64].lstrip()[:1] in {b"{", b"["} and b"\0" not in body[:2]:
             with suppress(UnicodeDecodeError):
@@ -304,27 +301,30 @@ class MessageView:
             raise UnreadableBodyError(f"the body is not valid {encoding}") from None
 
     def _parse_query(self) -> Fields:
+        query = self.target.partition(b"?")[2]
         try:
-            query = self.target.partition(b"?")[2]
-            return self._count_decoded_field_bytes(form_data.parse_urlencoded(query), query)
+            fields = form_data.parse_urlencoded(query)
         except ValueError as error:
             raise UnreadableBodyError(f"the query cannot be read: {error}") from None
+        self._count_decoded_field_bytes(fields, query)
+        return fields
 
-    def _parse_form(self) -> tuple[Fields, bool]:
+    def _parse_form(self) -> ParsedForm:
         body, content_type = self.body(), self._content_type()
         if not body:
-            return {}, False
+            return ParsedForm({})
         if not self.is_form:
             raise UnreadableBodyError("the body's Content-Type is not that of a form")
         try:
             if content_type[:1] in b"mM":
-                fields, has_files = form_data.parse_multipart(body, content_type)
-                return self._count_decoded_field_bytes(fields, body), has_files
-            charset = header_parameters(content_type).get(b"charset", b"")
-            fields = form_data.parse_urlencoded(body.removeprefix(_UTF8_BOM), charset)
-            return self._count_decoded_field_bytes(fields, body), False
+                form = form_data.parse_multipart(body, content_type)
+            else:
+                charset = header_parameters(content_type).get(b"charset", b"")
+                form = ParsedForm(form_data.parse_urlencoded(body.removeprefix(_UTF8_BOM), charset))
         except ValueError as error:
             raise UnreadableBodyError(f"the form cannot be read: {error}") from None
+        self._count_decoded_field_bytes(form.text_fields, body)
+        return form
 
     def _resolve_pointer(self, pointer: str) -> Any:
         """Return the source text of the JSON value at `pointer`, or None."""
@@ -332,14 +332,14 @@ class MessageView:
         for parent, key, index in _json_pointer_steps(pointer):
             if raw is None or (parent and memoryview(raw)[0] not in b"[{"):
                 return None
-            members = self._split(parent, raw)
+            members = self._members_at_pointer(parent, raw)
             if type(members) is dict:
                 raw = members.get(key)
             else:
                 raw = members[index] if index < len(members) else None
         return raw
 
-    def _split(self, pointer: str, raw: Any) -> Any:
+    def _members_at_pointer(self, pointer: str, raw: Any) -> Any:
         """Return the cached members of the JSON object or array at `pointer`; none for a scalar."""
         members = self._cache.get(pointer)
         if members is None:
@@ -354,13 +354,13 @@ class MessageView:
 
 
 class MessageWithParseCache(Message, frozen=True, gc=False):
-    """A message with a cache of its parsed body. Copies share the cache, even with a new body."""
+    """A message with a cached view of its original request, which modified copies also keep."""
 
     view: MessageView
 
 
-def _split_json_container(raw: Any) -> Any:
-    """Split a JSON object or array into undecoded members; return an error string if invalid."""
+def _split_json_container(raw: Any) -> dict[str, msgspec.Raw] | list[msgspec.Raw] | str:
+    """Split JSON text into a dict or list of its undecoded members, or return an error text."""
     # Commas at any depth count: an upper bound is enough, and costs no parsing.
     if len(raw) > 2 * JSON_VALUES_MAX and bytes(raw).count(b",") > JSON_VALUES_MAX:
         return f"the body has more than {JSON_VALUES_MAX:,} JSON values"
@@ -370,7 +370,7 @@ def _split_json_container(raw: Any) -> Any:
         return "the body's JSON is nested too deeply"
     except ValueError:
         return "the body is not valid JSON"
-    return members if type(members) in {dict, list} else []
+    return members if isinstance(members, (dict, list)) else []
 
 
 def _json_to_text(raw: Any) -> str | None:
@@ -385,12 +385,17 @@ def _json_to_text(raw: Any) -> str | None:
         raise UnreadableBodyError("the body is not valid JSON") from None
 
 
+class _PointerStep(NamedTuple):
+    parent_pointer: str
+    object_key: str
+    array_index: int
+
+
 @lru_cache(maxsize=4_096)  # Pointers come from the configuration.
-def _json_pointer_steps(pointer: str) -> tuple[tuple[str, str, int], ...]:
-    """Split a JSON pointer into steps of (parent's pointer, object key, array index)."""
+def _json_pointer_steps(pointer: str) -> tuple[_PointerStep, ...]:
     tokens = pointer.split("/")
     return tuple(
-        (
+        _PointerStep(
             "/".join(tokens[:depth]),
             token.replace("~1", "/").replace("~0", "~"),
             int(token) if _INDEX.fullmatch(token) else JSON_VALUES_MAX + 1,

@@ -49,21 +49,24 @@ def encode_value(value: CborStruct) -> bytes:
     return pack(msgspec.to_builtins(value, builtin_types=PASSTHROUGH_TYPES))
 
 
-def decode_value(data: bytes, kinds: dict[Any, Any], noun: str) -> Any:
-    """Decode CBOR into the class that `kinds` maps its tag to, or raise MalformedFrameError."""
+def decode_value(data: bytes, class_by_tag: dict[Any, Any], expected: str) -> Any:
+    """Decode a CBOR array into the class for its first item, or raise MalformedFrameError.
+
+    `expected` describes the value in the error, such as "a peer message".
+    """
     try:
         value: Any = unpack(data)
         # Look the class up by tag: converting to a union costs msgspec 6 us more per value.
-        kind = kinds[value[0]]
+        kind = class_by_tag[value[0]]
         return msgspec.convert(value, kind, builtin_types=PASSTHROUGH_TYPES)
     except MalformedError as error:
-        raise MalformedFrameError(f"not {noun}: {describe_decode_error(error)}") from error
+        raise MalformedFrameError(f"not {expected}: {describe_decode_error(error)}") from error
     except msgspec.ValidationError as error:
         raise MalformedFrameError(
             f"invalid {kind.__name__}: {describe_decode_error(error)}"
         ) from error
     except (LookupError, TypeError):
-        raise MalformedFrameError(f"not {noun}: {_describe_unknown_tag(value)}") from None
+        raise MalformedFrameError(f"not {expected}: {_describe_unknown_tag(value)}") from None
 
 
 def describe_decode_error(error: Exception) -> str:

@@ -102,17 +102,15 @@ def parse_iso_time_us(text: str) -> int:
     return (moment - _EPOCH) // timedelta(microseconds=1)
 
 
-def format_utc_time(since_us: int) -> str:
+def format_utc_time(unix_time_us: int) -> str:
     """Format microseconds since 1970 as the ISO 8601 UTC time that is stored in the log."""
-    return (
-        f"{_EPOCH + timedelta(microseconds=since_us):%Y-%m-%dT%H:%M:%S.%f}".rstrip("0").rstrip(".")
-        + "Z"
-    )
+    moment = _EPOCH + timedelta(microseconds=unix_time_us)
+    return f"{moment:%Y-%m-%dT%H:%M:%S.%f}".rstrip("0").rstrip(".") + "Z"
 
 
-def format_timestamp(since_us: int) -> bytes:
+def format_timestamp(unix_time_us: int) -> bytes:
     """Format microseconds since 1970 for consumers: RFC 3339, in UTC, with six decimal places."""
-    seconds, micros = divmod(since_us, 1_000_000)
+    seconds, micros = divmod(unix_time_us, 1_000_000)
     return b"%b.%06dZ" % (_format_whole_seconds(seconds), micros)
 
 

@@ -38,7 +38,7 @@ WINDOW_US = 1_600
 def take(keys: IdempotencyTable, *named: object, first: int, now_us: int) -> dict[int, int]:
     """Accept one message per named key; return the original positions of duplicates by offset."""
     if now_us >= keys.due_us:
-        keys.seal_segments_and_expire_keys(now_us)
+        keys.expire_keys(now_us)
     packed = b"".join(
         pack_idempotency_key_record(offset, digests(key)) for offset, key in enumerate(named)
     )
@@ -106,7 +106,7 @@ def filled(count: int) -> IdempotencyTable:
     for start in range(0, count, 1_000):
         packed = b"".join(pack_idempotency_key_record(n, rng.randbytes(32)) for n in range(1_000))
         if keys.due_us <= 5:
-            keys.seal_segments_and_expire_keys(5)
+            keys.expire_keys(5)
         keys.deduplicate_batch(packed, start + 1, 5)
     return keys
 
@@ -418,7 +418,7 @@ def test_lookup_matches_what_the_next_batch_would_deduplicate(steps):
         known = keys.find_duplicates(packed, now_us)
         assert (keys.snapshot_state(), list(keys.snapshot_sections())) == before
         if now_us >= keys.due_us:
-            keys.seal_segments_and_expire_keys(now_us)
+            keys.expire_keys(now_us)
         assert known == keys.deduplicate_batch(packed, position + 1, now_us)
         position += not known
 

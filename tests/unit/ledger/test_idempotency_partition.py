@@ -50,7 +50,7 @@ class KeyScenario:
     def take(self, owner, *numbers):
         """Accept one producer's batch; return the numbers whose keys were already known."""
         if self.now_us >= self.keys.due_us:
-            self.keys.seal_segments_and_expire_keys(self.now_us)
+            self.keys.expire_keys(self.now_us)
         packed = keys_of(owner, *numbers)
         omitted = self.keys.deduplicate_batch(packed, self.tip + 1, self.now_us)
         known = {numbers[offset] for offset, _, _ in unpack_duplicate_spans(omitted)}

@@ -10,7 +10,7 @@ from crowd.ledger.members import MemberState
 from crowd.ledger.position_index import LogLocation
 from crowd.ledger.request_dedup import APPLIED_REQUESTS_MAX, AppliedOperatorRequests
 from crowd.ledger.snapshot_header import TIME_SAMPLES_MAX
-from crowd.ledger.time_index import TimeIndex
+from crowd.ledger.time_index import TimeToPositionIndex
 from crowd.model.command import (
     FORMAT,
     NO_FILE_HASH,
@@ -351,7 +351,7 @@ def test_i7_remembered_request_ids_are_limited():
 
 
 def test_i7_time_index_is_limited_and_thins_out_oldest_samples():
-    marks = TimeIndex()
+    marks = TimeToPositionIndex()
     for n in range(3 * TIME_SAMPLES_MAX):
         marks.add_sample(60_000_000 * n, n)
     assert len(marks.snapshot_state()) <= 16 * TIME_SAMPLES_MAX

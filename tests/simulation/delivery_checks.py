@@ -378,7 +378,7 @@ class NobodyStarves(Check):
             or known.paused
             or not service.is_well
             or service.mode_since_s > self.world.now - STARVES_S
-            or pipeline.scheduler.suspension(self.world.now)[
+            or pipeline.scheduler.suspension_reason_and_end_s(self.world.now)[
                 0
             ]  # full, Retry-After, or an open breaker
             or known.definition.on_dead == "hold"
@@ -432,7 +432,7 @@ class StragglersPinNothing(Check):
             definition.order == "none"
             and not known.paused
             and service.mode == "well"
-            and not pipeline.scheduler.suspension(self.world.now)[0]
+            and not pipeline.scheduler.suspension_reason_and_end_s(self.world.now)[0]
             and engine.ledger.pending_positions(
                 pipeline.consumer, pipeline.scheduler.queue.cursor, 1
             )

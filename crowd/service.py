@@ -59,7 +59,7 @@ from crowd.peers.transport import PeerTransport
 from crowd.producers.handshakes import handshakes_by_route
 from crowd.producers.ingress import (
     IngressBackend,
-    LocalIngress,
+    InProcessIngress,
     build_signature_keyrings,
     utc_now,
     wall_us,
@@ -74,8 +74,8 @@ from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore, SqliteDeadLetterBackend
 from crowd.storage.journal import DiskFileSystem, IoThread
 from crowd.workers.process import spawn_worker
-from crowd.workers.supervisor import WorkerSupervisor, build_engine_state
-from crowd.workers.worker_handle import EngineServices
+from crowd.workers.supervisor import WorkerSupervisor, build_routes_and_backpressure
+from crowd.workers.worker_handle import MainProcessServices
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -478,14 +478,16 @@ class Node(Service):
         log = LocalMessageLog(engine)
         if not configuration.node.workers:
             backend = IngressBackend(log, log, self._waits)
-            return LocalIngress(self._reactor, configuration, backend, endpoints, name, self._tls)
+            return InProcessIngress(
+                self._reactor, configuration, backend, endpoints, name, self._tls
+            )
         return WorkerSupervisor(
             self._reactor,
             configuration,
             endpoints,
             spawn=partial(spawn_worker, self._reactor, configuration.node.name),
-            services=EngineServices(engine.proposer.accept_requests, log, self._waits),
-            build_state=partial(build_engine_state, engine, self._waits),
+            services=MainProcessServices(engine.proposer.accept_requests, log, self._waits),
+            build_state=partial(build_routes_and_backpressure, engine, self._waits),
             node_id=name,
             tls=self._tls,
         )

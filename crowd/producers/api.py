@@ -59,7 +59,12 @@ from crowd.producers.idempotency import (
     parse_idempotency_key,
 )
 from crowd.producers.proxy.reverse_proxy import READ_METHODS, ReverseProxyRoute
-from crowd.producers.replies import DEFAULT_REPLIES, PIXEL, RouteReplies, without_cache_headers
+from crowd.producers.replies import (
+    DEFAULT_REPLIES,
+    PIXEL,
+    CustomRouteReplies,
+    without_cache_headers,
+)
 from crowd.producers.route_admission import AdmissionRegistry
 from crowd.producers.url_rules import READS_SUFFIX, find_route_path, url_rules_for_route
 
@@ -75,7 +80,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import RouteDefinition
     from crowd.model.idempotency import BulkRequestResult
     from crowd.producers.admission.checks import RouteAdmission
-    from crowd.producers.admission.verdict import Verdict
+    from crowd.producers.admission.verdict import AdmissionResult
     from crowd.producers.handshakes import WebhookVerification
     from crowd.producers.proxy.upstream import UpstreamRegistry
     from crowd.producers.status_api import MessageStatusAPI
@@ -165,7 +170,7 @@ class ProducerAPI:
         admissions: AdmissionRegistry | None = None,
         response_relay: ConsumerResponseRelay | None = None,
         status_api: MessageStatusAPI | None = None,
-        replies: Mapping[str, RouteReplies] | None = None,
+        replies: Mapping[str, CustomRouteReplies] | None = None,
         handshakes: Mapping[str, WebhookVerification] | None = None,
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
@@ -257,7 +262,7 @@ class _RouteWriter:
     admissions: AdmissionRegistry
     admission: RouteAdmission | None
     header_filter: UntrustedProxyHeaderFilter
-    replies: RouteReplies
+    replies: CustomRouteReplies
     response_relay: ConsumerResponseRelay | None
 
     def with_webhook_handshake(
@@ -287,7 +292,7 @@ class _RouteWriter:
         head = self.admissions.admission_request_from_head(
             request.connection, request.method, request.fields.forwarded, request.uri
         )
-        verdict = self.admission.admit_without_body_check(replace(head, body=request.body))
+        verdict = self.admission.check_without_validating_body(replace(head, body=request.body))
         return verdict if isinstance(verdict, Rejection) else None
 
     def store_write_or_get(self, request: Request) -> None:
@@ -304,7 +309,9 @@ class _RouteWriter:
             request.fields = without_cache_headers(request.fields)
         self.store_request(request)
 
-    def store_request(self, request: Request, finished_checks: Verdict | None = None) -> None:
+    def store_request(
+        self, request: Request, finished_checks: AdmissionResult | None = None
+    ) -> None:
         """Check a request, submit it to the replicated log, and respond once it is durable.
 
         `finished_checks` is set when the request resumes after a helper process validated its body.
@@ -387,19 +394,19 @@ class _RouteWriter:
 
     def _run_admission_checks(
         self, request: Request, body: bytes, client_ip: bytes, scheme: bytes
-    ) -> Verdict | Deferred[Verdict]:
+    ) -> AdmissionResult | Deferred[AdmissionResult]:
         admission = self.admission
         if admission is None:
             return Admitted("", request.fields.forwarded)
-        return admission.admit_by_header_key_alone(
+        return admission.try_api_key_fast_path(
             request.fields.forwarded
-        ) or self.admissions.admit(
+        ) or self.admissions.check_request(
             admission,
             self.admissions.build_admission_request(request, client_ip, scheme, body, request.uri),
         )
 
     def _reject_or_await_body_check(
-        self, request: Request, body: bytes, verdict: Rejection | Deferred[Verdict]
+        self, request: Request, body: bytes, verdict: Rejection | Deferred[AdmissionResult]
     ) -> None:
         """Send the rejection, or resume the request when its deferred admission check completes."""
         assert self.admission is not None, "only admission checks reject or defer a request"
@@ -410,7 +417,7 @@ class _RouteWriter:
             request.reply(replies.sorry or rejection, cors_headers)
             return
 
-        def resume(checked: Verdict) -> None:
+        def resume(checked: AdmissionResult) -> None:
             request.body = body
             self.store_request(request, checked)
 
@@ -438,7 +445,7 @@ class _RouteWriter:
                 whole_request.body, len(messages), owner_hash,
             )  # fmt: skip
             keys = pack_idempotency_key_record(0, digests, len(messages))
-        responder.replies = RouteReplies(stored=responder.replies.stored)  # no form redirects
+        responder.replies = CustomRouteReplies(stored=responder.replies.stored)  # no form redirects
         stored = self.message_log.accept_bulk_request(route, messages, keys)
         stored.addCallbacks(responder.acknowledge_bulk_request, responder.send_error)
 
@@ -472,7 +479,7 @@ class _Responder(msgspec.Struct, eq=False):
 
     request: Request
     cors_headers: tuple[Header, ...]
-    replies: RouteReplies
+    replies: CustomRouteReplies
     message_log: MessageLog
 
     def acknowledge_message(self, result: Position | DuplicateResult) -> None:

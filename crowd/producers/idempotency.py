@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.model.codec import cbor_byte_string_header, pack
 from crowd.model.idempotency import DIGEST_BYTES, KEY_ID_BYTES
-from crowd.producers.admission.rate_limit import client_key
+from crowd.producers.admission.rate_limit import ipv4_or_ipv6_prefix
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -83,7 +83,7 @@ def key_owner_hash(route_path: str, producer_name: str, client_ip: bytes) -> byt
 
     The ledger groups keys by this hash, so that one sender cannot evict the keys of all others.
     """
-    identity = (route_path, producer_name) if producer_name else (client_key(client_ip),)
+    identity = (route_path, producer_name) if producer_name else (ipv4_or_ipv6_prefix(client_ip),)
     return sha256(pack(identity)).digest()[: DIGEST_BYTES - KEY_ID_BYTES]
 
 

@@ -226,7 +226,7 @@ class RouterBuilder:
         self._log.error("cannot verify signatures or handshakes: {error}", error=str(error))
 
 
-class LocalIngress(Service):
+class InProcessIngress(Service):
     """The HTTP server for producers, run in this process rather than in workers.
 
     Raises ConfigurationError for an invalid route.

@@ -41,7 +41,7 @@ _CACHE_HEADERS: Final = frozenset({
 })  # fmt: skip
 
 
-class RouteReplies(NamedTuple):
+class CustomRouteReplies(NamedTuple):
     """The custom responses that a route sends to producers; None where crowd's default applies.
 
     `stored` acknowledges a write, and `stored_get` a GET. Browsers that submit a form are
@@ -53,26 +53,28 @@ class RouteReplies(NamedTuple):
     stored: Reply | None = None
     stored_get: Reply | None = None
 
-    def select_for_request(self, method: bytes, headers: Sequence[Header]) -> RouteReplies:
+    def select_for_request(self, method: bytes, headers: Sequence[Header]) -> CustomRouteReplies:
         """Return only the responses that apply to one request.
 
         For a GET, `stored_get` takes the place of `stored`. Only browsers are redirected.
         """
         stored = self.stored_get if method == b"GET" else self.stored
         if (self.thanks or self.sorry) and is_browser_navigation(headers):
-            return RouteReplies(self.thanks, self.sorry, stored)
-        return RouteReplies(None, None, stored)
+            return CustomRouteReplies(self.thanks, self.sorry, stored)
+        return CustomRouteReplies(None, None, stored)
 
 
-DEFAULT_REPLIES: Final = RouteReplies()
+DEFAULT_REPLIES: Final = CustomRouteReplies()
 
 
 def replies_by_route(
     routes: Iterable[RouteDefinition], policies: Iterable[AdmissionPolicy]
-) -> dict[str, RouteReplies]:
+) -> dict[str, CustomRouteReplies]:
     """Return the responses of the routes that do not use only the defaults, by path."""
     found = {
-        route.path: RouteReplies(stored_get=PIXEL) for route in routes if "GET" in route.methods
+        route.path: CustomRouteReplies(stored_get=PIXEL)
+        for route in routes
+        if "GET" in route.methods
     }
     for policy in policies:
         replies = found.get(policy.path, DEFAULT_REPLIES)._replace(

@@ -16,7 +16,7 @@ from crowd.http.server.headers import preflight_method
 from crowd.http.server.response import NO_CONTENT, make_reply
 from crowd.producers.admission.checks import with_body_check_result
 from crowd.producers.admission.provider_ids import NO_PROVIDER_ID
-from crowd.producers.admission.rate_limit import client_key
+from crowd.producers.admission.rate_limit import ipv4_or_ipv6_prefix
 from crowd.producers.admission.verdict import AdmissionRequest, Rejection, RejectionReason
 from crowd.producers.replies import allowed_methods_reply
 from crowd.producers.url_rules import PREFIX_ROOT_SUFFIX, USUAL_METHODS, find_route_path
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from crowd.http.server.response import Reply
     from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.producers.admission.checks import RouteAdmission
-    from crowd.producers.admission.verdict import EventId, Verdict
+    from crowd.producers.admission.verdict import AdmissionResult, EventId
     from crowd.producers.validation_queue import ValidationQueue
 
 _PROBLEMS: Final = {problem.name: problem for problem in problems.PROBLEMS}
@@ -106,17 +106,17 @@ class AdmissionRegistry:
             partial(certificate_names, connection.transport), connection.scheme == b"https", target,
         )  # fmt: skip
 
-    def admit(
+    def check_request(
         self, admission: RouteAdmission, request: AdmissionRequest
-    ) -> Verdict | Deferred[Verdict]:
+    ) -> AdmissionResult | Deferred[AdmissionResult]:
         """Run a route's checks. The result is a Deferred if a helper process validates the body."""
-        verdict = admission.admit_without_body_check(request)
+        verdict = admission.check_without_validating_body(request)
         if isinstance(verdict, Rejection):
             return verdict
         body_check = admission.body_check
         if self.validation_queue is None or body_check.is_cheap_enough_for_reactor(request):
             return with_body_check_result(verdict, body_check.validate(request))
-        producer = verdict.producer_name or str(client_key(request.client))
+        producer = verdict.producer_name or str(ipv4_or_ipv6_prefix(request.client))
         checked = self.validation_queue.submit(body_check, request, producer)
         return checked.addCallback(partial(with_body_check_result, verdict))
 

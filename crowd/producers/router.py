@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from crowd.http.server.headers import ClassifiedHeaders, Header
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
-    from crowd.producers.replies import RouteReplies
+    from crowd.producers.replies import CustomRouteReplies
     from crowd.producers.route_admission import AdmissionRegistry
 
 
@@ -54,7 +54,7 @@ class Router:
 
     def __init__(
         self, app: Klein, hosts: Iterable[bytes] = (), admissions: AdmissionRegistry | None = None,
-        replies: Mapping[str, RouteReplies] | None = None, streamed_routes: Collection[str] = (),
+        replies: Mapping[str, CustomRouteReplies] | None = None, streamed_routes: Collection[str] = (),
     ) -> None:  # fmt: skip
         self._streamed = frozenset(streamed_routes)
         self.streams_body: Callable[[bytes, bytes], bool] | None = (

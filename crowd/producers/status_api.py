@@ -119,7 +119,7 @@ class MessageStatusAPI:
             candidate = self.admissions.admission_request_from_head(
                 request.connection, request.method, headers, request.uri
             )
-            verdict = admission.admit_status_query(candidate)
+            verdict = admission.check_message_status_query(candidate)
             if isinstance(verdict, Rejection):
                 return self.admissions.rejection_reply(verdict), admission.cors_headers(headers)
             cors_headers = verdict.cors_headers

@@ -39,7 +39,12 @@ from crowd.replica.proposer import (
     TIMEOUT_RETRY_AFTER_S,
 )
 from crowd.replica.retry_after import with_jitter
-from crowd.workers.wire import PROPOSAL_MESSAGES_MAX, Accepted, ProposeMessages, error_from_wire
+from crowd.workers.wire import (
+    PROPOSAL_MESSAGES_MAX,
+    MessagesStored,
+    ProposeMessages,
+    error_from_wire,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -49,11 +54,11 @@ if TYPE_CHECKING:
     from crowd.replica.proposal import AcceptResult
     from crowd.workers.ipc import WorkerLink
     from crowd.workers.wire import (
-        BulkRequestAccepted,
+        BulkRequestStored,
         DuplicateMessage,
-        EngineState,
         MessagesRejected,
         ProposalError,
+        RoutesAndBackpressure,
     )
 
 PROPOSAL_BYTES_MAX: Final = BATCH_BYTES_MAX
@@ -210,7 +215,7 @@ class ProposalClient:
 
     # --- Frames from the main process ---
 
-    def on_engine_state(self, state: EngineState) -> None:
+    def on_routes_and_backpressure(self, state: RoutesAndBackpressure) -> None:
         """Adopt the latest route ids and rejection errors. Raises MalformedFrameError."""
         refusal = None if state.refusal is None else error_from_wire(state.refusal)
         refusals: dict[RouteId, ProposalError] = {
@@ -221,7 +226,7 @@ class ProposalClient:
         self._routes = {path: route for path, route, _ in state.routes}
         self._refusal, self._refusals = refusal, refusals
 
-    def on_accepted(self, frame: Accepted) -> None:
+    def on_messages_stored(self, frame: MessagesStored) -> None:
         """Fire the Deferreds of the requests whose messages the frame reports as durable."""
         position = frame.position
         for waiter in self._pop_request_deferreds(frame.batch_id, frame.request_index, frame.count):
@@ -232,7 +237,7 @@ class ProposalClient:
     def on_duplicate(self, frame: DuplicateMessage) -> None:
         self._complete_request(frame.batch_id, frame.request_index, DuplicateResult(frame.position))
 
-    def on_bulk_request_accepted(self, frame: BulkRequestAccepted) -> None:
+    def on_bulk_request_stored(self, frame: BulkRequestStored) -> None:
         result = BulkRequestResult(frame.first, frame.count, frame.replayed)
         self._complete_request(frame.batch_id, frame.request_index, result)
 
@@ -240,7 +245,7 @@ class ProposalClient:
         for waiter in filter(None, self._pop_request_deferreds(batch_id, request_index, 1)):
             waiter.callback(outcome)
 
-    def on_rejected(self, frame: MessagesRejected) -> None:
+    def on_messages_rejected(self, frame: MessagesRejected) -> None:
         """Fail the Deferreds of the requests that the frame names. Raises MalformedFrameError."""
         error = error_from_wire(frame.refusal)
         for waiter in self._pop_request_deferreds(frame.batch_id, frame.request_index, frame.count):
@@ -252,7 +257,7 @@ class ProposalClient:
         while self._queue and self._link.writable and self._in_flight_bytes < WINDOW_BYTES:
             self._link.write([self._build_batch_frame()])
 
-    def on_engine_exit(self, reason: str) -> None:
+    def on_main_process_exit(self, reason: str) -> None:
         """Fail all pending and future requests, because the main process has exited."""
         self._exit_error = DrainingError(reason)
         for timer in (self._send_timer, self._deadline_timer):

@@ -17,17 +17,17 @@ from crowd.model.message import ConsumerId, MessageIds
 from crowd.model.struct import INTEGER_MAX
 from crowd.producers.status_api import NotFoundReason
 from crowd.workers.wire import (
-    AwaitConsumer,
-    CancelWait,
-    ConsumerWaitEnded,
-    FindMessage,
+    AwaitDeliveryResult,
+    CancelDeliveryWait,
+    DeliveryResultResponse,
+    MessageStatusQuery,
     MessageStatusResponse,
 )
 
 if TYPE_CHECKING:
     from crowd.model.message import Position, RouteId
     from crowd.workers.ipc import WorkerLink
-    from crowd.workers.wire import EngineState
+    from crowd.workers.wire import RoutesAndBackpressure
 
 QUERIES_MAX: Final = 4_096
 """Maximum outstanding status queries and waits together: four times a node's wait limit
@@ -35,7 +35,7 @@ QUERIES_MAX: Final = 4_096
 """
 
 
-class EngineQueryClient:
+class DeliveryQueryClient:
     """A worker's client for asking the main process for message status and delivery results."""
 
     def __init__(self, link: WorkerLink) -> None:
@@ -66,7 +66,7 @@ class EngineQueryClient:
         found: Deferred[MessageStatus | NotFoundReason] = Deferred()
         self._last_query_id += 1
         self._lookups[self._last_query_id] = (position, found)
-        self._link.write([FindMessage(self._last_query_id, position)])
+        self._link.write([MessageStatusQuery(self._last_query_id, position)])
         return found
 
     def awaited_consumer(self, route: RouteId) -> ConsumerId | None:
@@ -86,7 +86,7 @@ class EngineQueryClient:
         self._last_query_id += 1
         query_id = self._query_id_by_waiter[waiter] = self._last_query_id
         self._waits[query_id] = waiter
-        self._link.write([AwaitConsumer(query_id, position, consumer, int(within_s * 1000))])
+        self._link.write([AwaitDeliveryResult(query_id, position, consumer, int(within_s * 1000))])
         return waiter
 
     def cancel_wait(
@@ -97,7 +97,7 @@ class EngineQueryClient:
         query_id = self._query_id_by_waiter.pop(waiter, None)
         if query_id is not None:
             del self._waits[query_id]
-            self._link.write([CancelWait(query_id)])
+            self._link.write([CancelDeliveryWait(query_id)])
 
     @property
     def _is_at_query_limit(self) -> bool:
@@ -105,7 +105,7 @@ class EngineQueryClient:
 
     # --- Frames from the main process ---
 
-    def on_engine_state(self, state: EngineState) -> None:
+    def on_routes_and_backpressure(self, state: RoutesAndBackpressure) -> None:
         self.ids = state.ids
         self._consumers = {
             route: ConsumerId(consumer) for _, route, consumer in state.routes if consumer
@@ -128,14 +128,14 @@ class EngineQueryClient:
         consumers = tuple(PerConsumerStatus(*each) for each in frame.consumers)  # type: ignore[arg-type]
         found.callback(MessageStatus(position, frame.route, state, consumers))
 
-    def on_wait_result(self, frame: ConsumerWaitEnded) -> None:
+    def on_delivery_result(self, frame: DeliveryResultResponse) -> None:
         waiter = self._waits.pop(frame.query_id, None)
         if waiter is not None:
             del self._query_id_by_waiter[waiter]
             result = WaitResult(frame.state, frame.status, frame.headers, frame.body)
             waiter.callback(None if result == UNKNOWN else result)
 
-    def on_engine_exit(self, reason: str) -> None:
+    def on_main_process_exit(self, reason: str) -> None:
         """End all pending and future queries, because the main process has exited."""
         self._exit_error = DrainingError(reason)
         lookups, self._lookups = self._lookups, {}

@@ -25,9 +25,9 @@ from crowd.model.backoff import exponential_delay_s
 from crowd.producers.ingress import DRAIN_S, IngressBackend, ReadinessCheck, RouterBuilder
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.workers.wire import (
-    Drain,
-    EngineState,
+    DrainWorker,
     RenewTLSFiles,
+    RoutesAndBackpressure,
     build_configure_frame,
     error_to_wire,
 )
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from crowd.node.response_waits import WaitingClientRegistry
     from crowd.replica.engine import Engine
     from crowd.workers.process import WorkerProcess
-    from crowd.workers.wire import Configure
-    from crowd.workers.worker_handle import EngineServices
+    from crowd.workers.wire import ConfigureWorker
+    from crowd.workers.worker_handle import MainProcessServices
 
 STATE_PUSH_S: Final = 0.1
 """Interval for pushing changes of routes and backpressure to workers. Workers add up to this delay before a new
@@ -107,8 +107,8 @@ class WorkerSupervisor(Service):
         endpoints: Sequence[Any],
         *,
         spawn: Callable[[WorkerHandle, int, Sequence[int], Callable[[str], None]], WorkerProcess],
-        services: EngineServices,
-        build_state: Callable[[Configuration], EngineState],
+        services: MainProcessServices,
+        build_state: Callable[[Configuration], RoutesAndBackpressure],
         node_id: bytes,
         tls: ProducerTLS | None = None,
     ) -> None:
@@ -218,8 +218,8 @@ class WorkerSupervisor(Service):
         for slot in self._slots:
             slot.worker.send_frame(RenewTLSFiles(files))
 
-    def _build_configure_frame(self, configuration: Configuration) -> Configure:
-        """Build the `Configure` frame; raise ConfigurationError if workers could not use it."""
+    def _build_configure_frame(self, configuration: Configuration) -> ConfigureWorker:
+        """Build the `ConfigureWorker` frame; raise ConfigurationError if workers could not use it."""
         self._routes.build_router(configuration)
         self._upstreams.close_unused_upstreams(())
         files = {} if self._tls is None else self._tls.contents
@@ -247,7 +247,7 @@ class WorkerSupervisor(Service):
             if slot.restart_timer is not None:
                 slot.restart_timer.cancel()
                 slot.restart_timer = None
-            slot.worker.send_frame(Drain())
+            slot.worker.send_frame(DrainWorker())
         # The workers close their copies of the sockets after accepting the queued connections.
         ports, self._ports = self._ports, []
         for port in ports:
@@ -347,9 +347,9 @@ def restart_delay_s(failures: int) -> float:
     return exponential_delay_s(failures, DELAY_FIRST_S, DELAY_MAX_S)
 
 
-def build_engine_state(
+def build_routes_and_backpressure(
     engine: Engine, waits: WaitingClientRegistry, configuration: Configuration
-) -> EngineState:
+) -> RoutesAndBackpressure:
     """Return the state that workers need: route ids, and the errors to reject requests with."""
     ledger, proposer = engine.ledger, engine.proposer
     routes = []
@@ -358,7 +358,7 @@ def build_engine_state(
         if route_id is not None:
             routes.append((path, route_id, waits.awaited_consumer(route_id) or 0))
     refusal = proposer.refusal
-    return EngineState(
+    return RoutesAndBackpressure(
         ids=ledger.ids,
         log_format=ledger.format,
         routes=tuple(routes),

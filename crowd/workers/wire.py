@@ -87,7 +87,7 @@ class ProposeMessages(CborStruct, frozen=True, tag=1):
     keys: tuple[bytes, ...] = ()
 
 
-class FindMessage(CborStruct, frozen=True, tag=3):
+class MessageStatusQuery(CborStruct, frozen=True, tag=3):
     """Frame from a worker that queries the status of a message.
 
     The response is `MessageStatusResponse`. ``query_id`` counts a worker's status queries and waits
@@ -98,10 +98,10 @@ class FindMessage(CborStruct, frozen=True, tag=3):
     position: _Position
 
 
-class AwaitConsumer(CborStruct, frozen=True, tag=4):
+class AwaitDeliveryResult(CborStruct, frozen=True, tag=4):
     """Frame from a worker that asks to be sent a message's delivery result for a consumer.
 
-    The response is `ConsumerWaitEnded`.
+    The response is `DeliveryResultResponse`.
     """
 
     query_id: Counted
@@ -110,10 +110,10 @@ class AwaitConsumer(CborStruct, frozen=True, tag=4):
     within_ms: Annotated[int, Meta(ge=0, le=WITHIN_MS_MAX)]
 
 
-class CancelWait(CborStruct, frozen=True, tag=5):
+class CancelDeliveryWait(CborStruct, frozen=True, tag=5):
     """Frame from a worker that cancels its wait for a delivery result.
 
-    ``query_id`` is that of the `AwaitConsumer`. There is no response.
+    ``query_id`` is that of the `AwaitDeliveryResult`. There is no response.
     """
 
     query_id: Counted
@@ -134,7 +134,7 @@ class MetricSamples(CborStruct, frozen=True, tag=2):
 _Files = Annotated[tuple[tuple[str, bytes], ...], Meta(max_length=FILES_MAX)]
 
 
-class Configure(CborStruct, frozen=True, tag=16):
+class ConfigureWorker(CborStruct, frozen=True, tag=16):
     """Frame to a worker with the node's configuration, sent first and after every reload.
 
     ``workers`` is the number of workers that share the node's limits. ``node_id`` is for loop
@@ -148,7 +148,7 @@ class Configure(CborStruct, frozen=True, tag=16):
     files: _Files = ()
 
     def __repr__(self) -> str:
-        return "Configure(...)"  # hide the private key
+        return "ConfigureWorker(...)"  # hide the private key
 
 
 class RenewTLSFiles(CborStruct, frozen=True, tag=25):
@@ -171,7 +171,7 @@ class WireError(CborStruct, frozen=True):
     retry_after_s: Amount
 
 
-class EngineState(CborStruct, frozen=True, tag=17):
+class RoutesAndBackpressure(CborStruct, frozen=True, tag=17):
     """Frame to a worker with the replicated state that it needs for requests, sent on each change.
 
     ``routes`` has each committed route's path and id, and the consumer whose responses are relayed
@@ -186,7 +186,7 @@ class EngineState(CborStruct, frozen=True, tag=17):
     log_format: Amount = 0
 
 
-class Accepted(CborStruct, frozen=True, tag=18):
+class MessagesStored(CborStruct, frozen=True, tag=18):
     """Frame that reports to a worker that some of the messages that it sent are durable (I1).
 
     They belong to ``count`` consecutive single-message requests of a batch, and have consecutive
@@ -210,7 +210,7 @@ class DuplicateMessage(CborStruct, frozen=True, tag=21):
     position: _Position
 
 
-class BulkRequestAccepted(CborStruct, frozen=True, tag=22):
+class BulkRequestStored(CborStruct, frozen=True, tag=22):
     """Frame that reports to a worker that all messages of one of its bulk requests are durable.
 
     ``first``, ``count`` and ``replayed`` are the fields of a `BulkRequestResult`.
@@ -234,7 +234,7 @@ class MessagesRejected(CborStruct, frozen=True, tag=19):
     refusal: WireError
 
 
-class Drain(CborStruct, frozen=True, tag=20):
+class DrainWorker(CborStruct, frozen=True, tag=20):
     """Frame that orders a worker to stop accepting requests, finish those in flight, and exit."""
 
 
@@ -251,7 +251,7 @@ class MessageStatusResponse(CborStruct, frozen=True, tag=23):
     consumers: tuple[tuple[str, str, Amount], ...]
 
 
-class ConsumerWaitEnded(CborStruct, frozen=True, tag=24):
+class DeliveryResultResponse(CborStruct, frozen=True, tag=24):
     """Frame to a worker with a message's delivery result, which a producer is waiting for.
 
     ``status``, ``headers`` and ``body`` are the consumer's response; ``status`` is 0 if there is
@@ -265,18 +265,20 @@ class ConsumerWaitEnded(CborStruct, frozen=True, tag=24):
     body: bytes
 
 
-FromWorker: TypeAlias = ProposeMessages | MetricSamples | FindMessage | AwaitConsumer | CancelWait
+FromWorker: TypeAlias = (
+    ProposeMessages | MetricSamples | MessageStatusQuery | AwaitDeliveryResult | CancelDeliveryWait
+)
 ToWorker: TypeAlias = (
-    Configure
+    ConfigureWorker
     | RenewTLSFiles
-    | EngineState
-    | Accepted
+    | RoutesAndBackpressure
+    | MessagesStored
     | DuplicateMessage
-    | BulkRequestAccepted
+    | BulkRequestStored
     | MessagesRejected
-    | Drain
+    | DrainWorker
     | MessageStatusResponse
-    | ConsumerWaitEnded
+    | DeliveryResultResponse
 )
 
 ProposalError: TypeAlias = RefusedError | OutcomeUnknownError | KeyReusedError
@@ -352,9 +354,9 @@ def error_from_wire(refusal: WireError) -> ProposalError:
 
 def build_configure_frame(
     configuration: Configuration, worker_count: int, node_id: bytes, tls_files: Mapping[str, bytes]
-) -> Configure:
+) -> ConfigureWorker:
     """Build the frame that configures a worker. Raises ConfigurationError if it is too large."""
-    frame = Configure(
+    frame = ConfigureWorker(
         worker_count, node_id, msgspec.json.encode(configuration), tuple(sorted(tls_files.items()))
     )
     size_bytes = len(frame.configuration) + sum(map(len, tls_files.values()))
@@ -366,7 +368,7 @@ def build_configure_frame(
     return frame
 
 
-def decode_configuration(frame: Configure) -> Configuration:
+def decode_configuration(frame: ConfigureWorker) -> Configuration:
     """Decode a frame's configuration; raise MalformedFrameError if it is invalid.
 
     It is JSON because it contains a map, which the CBOR codec does not support. The main process

@@ -22,14 +22,14 @@ from crowd.replica.proposal import max_encoded_size_of_messages
 from crowd.sockets.frames import FRAME_BYTES_MAX
 from crowd.workers.proposal_client import PROPOSAL_BYTES_MAX, WINDOW_BYTES
 from crowd.workers.wire import (
-    Accepted,
-    AwaitConsumer,
-    BulkRequestAccepted,
-    CancelWait,
-    ConsumerWaitEnded,
+    AwaitDeliveryResult,
+    BulkRequestStored,
+    CancelDeliveryWait,
+    DeliveryResultResponse,
     DuplicateMessage,
-    FindMessage,
     MessagesRejected,
+    MessagesStored,
+    MessageStatusQuery,
     MessageStatusResponse,
     ProposeMessages,
     decode_from_worker,
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from crowd.producers.wait_for_response import DeliveryResultSource
     from crowd.replica.proposal import AcceptResult, Submission
     from crowd.workers.ipc import WorkerLink
-    from crowd.workers.wire import EngineState, MetricSamples, ToWorker
+    from crowd.workers.wire import MetricSamples, RoutesAndBackpressure, ToWorker
 
 IN_FLIGHT_BYTES_MAX: Final = WINDOW_BYTES + FRAME_BYTES_MAX
 """Reading from a worker pauses above this many bytes in flight. A worker that respects its window
@@ -57,7 +57,7 @@ never reaches it.
 """
 
 
-class EngineServices(NamedTuple):
+class MainProcessServices(NamedTuple):
     """The functions of the main process that serve a worker's requests.
 
     ``accept_requests`` is `Proposer.accept_requests`.
@@ -117,8 +117,8 @@ class _UnsentResultFrame(msgspec.Struct):
             return DuplicateMessage(batch_id, index, result.position)
         if isinstance(result, BulkRequestResult):
             replayed: Any = result.replayed  # its positions are typed as plain integers
-            return BulkRequestAccepted(batch_id, index, result.first, result.count, replayed)
-        return Accepted(batch_id, index, self.count, result)
+            return BulkRequestStored(batch_id, index, result.first, result.count, replayed)
+        return MessagesStored(batch_id, index, self.count, result)
 
 
 class WorkerHandle:
@@ -128,7 +128,7 @@ class WorkerHandle:
     `ready` becomes true when the first ones arrive.
     """
 
-    def __init__(self, clock: Clock, services: EngineServices) -> None:
+    def __init__(self, clock: Clock, services: MainProcessServices) -> None:
         self.link: WorkerLink | None = None
         self.in_flight = 0
         self.in_flight_bytes = 0
@@ -138,7 +138,7 @@ class WorkerHandle:
         self.close_reason = ""
         self._clock = clock
         self._services = services
-        self._state: EngineState | None = None
+        self._state: RoutesAndBackpressure | None = None
         self._results: list[_UnsentResultFrame] = []
         self._waits: dict[int, tuple[Position, ConsumerId, Deferred[Any]]] = {}
 
@@ -154,7 +154,7 @@ class WorkerHandle:
         if self.link is not None:
             self.link.write([frame])
 
-    def push_state(self, state: EngineState) -> None:
+    def push_state(self, state: RoutesAndBackpressure) -> None:
         """Send the worker `state` if it has changed, unless the link is backed up."""
         if self.link is not None and self.link.writable and state != self._state:
             self._state = state
@@ -168,11 +168,11 @@ class WorkerHandle:
         self.silent_ticks = 0
         if isinstance(frame, ProposeMessages):
             self._propose_worker_batch(frame)
-        elif isinstance(frame, FindMessage):
+        elif isinstance(frame, MessageStatusQuery):
             self._respond_to_status_query(frame)
-        elif isinstance(frame, AwaitConsumer):
+        elif isinstance(frame, AwaitDeliveryResult):
             self._start_consumer_result_wait(frame)
-        elif isinstance(frame, CancelWait):
+        elif isinstance(frame, CancelDeliveryWait):
             self._cancel_wait(frame.query_id)
         else:
             self._store_worker_metrics(frame)
@@ -240,7 +240,7 @@ class WorkerHandle:
 
     # --- Queries ---
 
-    def _respond_to_status_query(self, query: FindMessage) -> None:
+    def _respond_to_status_query(self, query: MessageStatusQuery) -> None:
         def to_frame(status: MessageStatus | NotFoundReason) -> MessageStatusResponse:
             if isinstance(status, NotFoundReason):
                 return MessageStatusResponse(query.query_id, None, status.value, ())
@@ -251,12 +251,12 @@ class WorkerHandle:
         status = self._services.statuses.find_status(query.position)
         status.addCallback(to_frame).addCallback(self.send_frame)
 
-    def _start_consumer_result_wait(self, wait: AwaitConsumer) -> None:
+    def _start_consumer_result_wait(self, wait: AwaitDeliveryResult) -> None:
         def respond(outcome: WaitResult | None) -> None:
             self._waits.pop(wait.query_id, None)
             result = UNKNOWN if outcome is None else outcome
             self.send_frame(
-                ConsumerWaitEnded(
+                DeliveryResultResponse(
                     wait.query_id, result.state, result.status, result.headers, result.body
                 )
             )

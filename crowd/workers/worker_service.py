@@ -1,6 +1,6 @@
 """The service inside a worker: runs its ingress and handles frames from the main process.
 
-The ingress opens at the first `EngineState` frame after `Configure`. The worker drains on request, and
+The ingress opens at the first `RoutesAndBackpressure` frame after `ConfigureWorker`. The worker drains on request, and
 exits promptly if the main process is gone, because it could no longer store messages.
 """
 
@@ -14,11 +14,11 @@ from twisted.logger import Logger
 
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError, MalformedFrameError
-from crowd.producers.ingress import IngressBackend, LocalIngress, utc_now
+from crowd.producers.ingress import IngressBackend, InProcessIngress, utc_now
 from crowd.workers import wire
 from crowd.workers.ipc import WorkerLink
 from crowd.workers.proposal_client import ProposalClient
-from crowd.workers.queries import EngineQueryClient
+from crowd.workers.queries import DeliveryQueryClient
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -55,11 +55,13 @@ class WorkerService:
         self._clock = clock
         self._endpoints = endpoints
         self._on_done = on_done
-        self._queries = EngineQueryClient(self.link)
+        self._queries = DeliveryQueryClient(self.link)
         self._message_log: ProposalClient | None = None
-        self._ingress: LocalIngress | None = None
+        self._ingress: InProcessIngress | None = None
         self._files: dict[str, bytes] = {}
-        self._frame_handlers: dict[type, Callable[[Any], None]] = {wire.Configure: self._configure}
+        self._frame_handlers: dict[type, Callable[[Any], None]] = {
+            wire.ConfigureWorker: self._configure
+        }
         self._is_open = False
         self._is_exiting = False
         self._drained = False
@@ -79,7 +81,7 @@ class WorkerService:
         frame = wire.decode_to_worker(data)
         handler = self._frame_handlers.get(type(frame))
         if handler is None:
-            raise MalformedFrameError(f"found {type(frame).__name__}; expected Configure first")
+            raise MalformedFrameError(f"found {type(frame).__name__}; expected ConfigureWorker first")
         handler(frame)
 
     def on_link_writable(self) -> None:
@@ -89,8 +91,8 @@ class WorkerService:
 
     def on_link_lost(self, reason: str) -> None:
         if self._message_log is not None:
-            self._message_log.on_engine_exit("the node's main process has exited")
-        self._queries.on_engine_exit("the node's main process has exited")
+            self._message_log.on_main_process_exit("the node's main process has exited")
+        self._queries.on_main_process_exit("the node's main process has exited")
         if self._drained:
             self._on_done()
         elif not self._is_exiting:
@@ -100,7 +102,7 @@ class WorkerService:
 
     # --- Lifecycle ---
 
-    def _configure(self, frame: wire.Configure) -> None:
+    def _configure(self, frame: wire.ConfigureWorker) -> None:
         configuration = wire.decode_configuration(frame)
         try:
             if self._ingress is None:
@@ -114,7 +116,7 @@ class WorkerService:
             raise MalformedFrameError(str(error)) from None
 
     def _apply_configuration(
-        self, ingress: LocalIngress, configuration: Configuration
+        self, ingress: InProcessIngress, configuration: Configuration
     ) -> Deferred[None]:
         """Apply a reloaded configuration. The caller's lock keeps reloads in arrival order."""
         return self._run_in_thread(ingress.prepare_reload, configuration).addCallback(
@@ -126,35 +128,35 @@ class WorkerService:
         if self._ingress is not None:
             self._ingress.reload_tls()
 
-    def _create_ingress(self, configuration: Configuration, frame: wire.Configure) -> None:
+    def _create_ingress(self, configuration: Configuration, frame: wire.ConfigureWorker) -> None:
         self._message_log = message_log = ProposalClient(
             self._clock, self.link, configuration.limits.acknowledge_within_s, frame.workers
         )
         self._frame_handlers |= {
             wire.RenewTLSFiles: self._renew_tls_files,
-            wire.EngineState: self._adopt_state_and_start_ingress,
-            wire.Accepted: message_log.on_accepted,
+            wire.RoutesAndBackpressure: self._adopt_state_and_start_ingress,
+            wire.MessagesStored: message_log.on_messages_stored,
             wire.DuplicateMessage: message_log.on_duplicate,
-            wire.BulkRequestAccepted: message_log.on_bulk_request_accepted,
-            wire.MessagesRejected: message_log.on_rejected,
+            wire.BulkRequestStored: message_log.on_bulk_request_stored,
+            wire.MessagesRejected: message_log.on_messages_rejected,
             wire.MessageStatusResponse: self._queries.on_status_response,
-            wire.ConsumerWaitEnded: self._queries.on_wait_result,
-            wire.Drain: lambda _: self.drain(),
+            wire.DeliveryResultResponse: self._queries.on_delivery_result,
+            wire.DrainWorker: lambda _: self.drain(),
         }
         files, tls = configuration.node.tls, None
         if files is not None:
             # The main process sends the contents, because it may have read them as another user.
             tls = ProducerTLS(files, utc_now, lambda path: self._files.get(path, b""))
         backend = IngressBackend(message_log, self._queries, self._queries)
-        self._ingress = LocalIngress(
+        self._ingress = InProcessIngress(
             self._clock, configuration, backend, self._endpoints, frame.node_id, tls,
             process_count=frame.workers,
         )  # fmt: skip
 
-    def _adopt_state_and_start_ingress(self, state: wire.EngineState) -> None:
+    def _adopt_state_and_start_ingress(self, state: wire.RoutesAndBackpressure) -> None:
         assert self._message_log is not None, "the configuration comes first"
-        self._queries.on_engine_state(state)
-        self._message_log.on_engine_state(state)
+        self._queries.on_routes_and_backpressure(state)
+        self._message_log.on_routes_and_backpressure(state)
         if self._is_open or self._is_exiting or self._ingress is None:
             return
         self._is_open = True

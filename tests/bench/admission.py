@@ -49,7 +49,7 @@ DOCUMENTS = {
 
 def admit_all(admission, requests):
     for request in requests:
-        admission.admit(request)
+        admission.check_request(request)
 
 
 def main() -> None:
@@ -71,7 +71,7 @@ def main() -> None:
             text = ROUTE + policy.replace("{schema}", str(schema))
             (read,) = from_text(text, "bench").policies
             admission = RouteAdmission(read)
-            assert isinstance(admission.admit(requests[0]), Admitted)
+            assert isinstance(admission.check_request(requests[0]), Admitted)
             took_s = min(timeit.repeat(partial(admit_all, admission, requests), number=1, repeat=5))
             print(f"{took_s / TIMES * 1e6:8.2f} us  {name}")
     decoded()
@@ -89,8 +89,8 @@ def decoded() -> None:
         request = AdmissionRequest(
             b"POST", headers, gzip.compress(document), b"192.0.2.7", 0.0, 0.0
         )
-        assert isinstance(admission.admit(request), Admitted)
-        admit = partial(admission.admit, request)
+        assert isinstance(admission.check_request(request), Admitted)
+        admit = partial(admission.check_request, request)
         took_s = statistics.median(
             timeit.repeat(admit, timer=time.process_time, number=1, repeat=9)
         )

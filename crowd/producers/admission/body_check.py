@@ -14,7 +14,7 @@ from crowd.model.cloudevent import EVENT_MEDIA_TYPE
 from crowd.producers.admission.bulk_split import BULK_MEDIA_TYPES, split_bulk_body
 from crowd.producers.admission.cloudevents import read_cloudevent_ids
 from crowd.producers.admission.content import ContentValidator, decompress_body
-from crowd.producers.admission.provider_ids import ProviderIdReader
+from crowd.producers.admission.provider_ids import WebhookEventIdReader
 from crowd.producers.admission.verdict import BulkElements, Rejection, RejectionReason
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class BodyCheck:
         self.content = ContentValidator(settings.content) if settings.content else None
         self._id_reader = None
         if settings.id_selectors:
-            self._id_reader = ProviderIdReader(
+            self._id_reader = WebhookEventIdReader(
                 settings.id_selectors, settings.route, settings.decoded_bytes_max
             )
 

@@ -14,7 +14,7 @@ from crowd.producers.admission.body_check import BodyCheck, body_check_settings
 from crowd.producers.admission.certificates import CertificateAuthenticator
 from crowd.producers.admission.content import BODILESS_METHODS
 from crowd.producers.admission.cors import CorsChecker
-from crowd.producers.admission.rate_limit import ProducerRateLimiter, client_key
+from crowd.producers.admission.rate_limit import ProducerRateLimiter, ipv4_or_ipv6_prefix
 from crowd.producers.admission.signatures import SignatureAuthenticator
 from crowd.producers.admission.verdict import (
     Admitted,
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from crowd.delivery.secrets import Keyring
     from crowd.producers.admission.body_check import CheckedBody
     from crowd.producers.admission.signatures import SignatureVerifier
-    from crowd.producers.admission.verdict import AdmissionRequest, Header, Verdict
+    from crowd.producers.admission.verdict import AdmissionRequest, AdmissionResult, Header
 
 EARLY_BYTES: Final = 16 * 1024
 """Larger requests are checked before the body is read. Smaller ones are checked afterwards,
@@ -87,34 +87,34 @@ class RouteAdmission:
         self.has_cors = self._cors is not None
         self._only_keys = None if has_other_checks else self._keys
 
-    def admit(self, request: AdmissionRequest) -> Verdict:
+    def check_request(self, request: AdmissionRequest) -> AdmissionResult:
         """Run all checks synchronously, however large the body is."""
-        verdict = self.admit_without_body_check(request)
+        verdict = self.check_without_validating_body(request)
         if isinstance(verdict, Rejection):
             return verdict
         return with_body_check_result(verdict, self.body_check.validate(request))
 
-    def admit_without_body_check(self, request: AdmissionRequest) -> Verdict:
+    def check_without_validating_body(self, request: AdmissionRequest) -> AdmissionResult:
         verdict = self._check_sender(request, self._authenticators)
         if self._content is None or isinstance(verdict, Rejection):
             return verdict
         rejection = self._content.check_size_limits(request.headers, len(request.body))
         return rejection or self._content.check_content_type_if_needed(request) or verdict
 
-    def admit_by_header_key_alone(self, headers: list[Header]) -> Admitted | None:
+    def try_api_key_fast_path(self, headers: list[Header]) -> Admitted | None:
         """Fast path for routes that check only an API key header; None if full checks must run."""
         identity = None if self._only_keys is None else self._only_keys.verify_header_key(headers)
         if isinstance(identity, AuthenticatedProducer):
-            return Admitted(identity.name, identity.headers_with_name())
+            return Admitted(identity.name, identity.headers_with_producer_header())
         return None
 
-    def admit_status_query(self, request: AdmissionRequest) -> Verdict:
+    def check_message_status_query(self, request: AdmissionRequest) -> AdmissionResult:
         """Authenticate and rate limit a message status query like a write to the same route."""
         return self._check_sender(request, self._query_authenticators)
 
     def _check_sender(
         self, request: AdmissionRequest, authenticators: Sequence[ProducerAuthenticator]
-    ) -> Verdict:
+    ) -> AdmissionResult:
         """Apply the rate limit, the CORS policy and authentication."""
         if rejection := self._rate_limit_by_address(request):
             return rejection
@@ -128,7 +128,9 @@ class RouteAdmission:
             return producer
         if self._rate is not None and not self._rate.by_address:
             rejection = self._rate.check_rate(producer.name, request.now_s)
-        return rejection or Admitted(producer.name, producer.headers_with_name(), cors_headers)
+        return rejection or Admitted(
+            producer.name, producer.headers_with_producer_header(), cors_headers
+        )
 
     def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | Rejection:
         return _NO_BROWSERS if self._cors is None else self._cors.preflight_headers(headers)
@@ -168,7 +170,7 @@ class RouteAdmission:
         """Apply the per-address rate limit. It precedes authentication, so guesses count too."""
         if self._rate is None or not self._rate.by_address:
             return None
-        return self._rate.check_rate(client_key(request.client), request.now_s)
+        return self._rate.check_rate(ipv4_or_ipv6_prefix(request.client), request.now_s)
 
     def _check_origin(self, request: AdmissionRequest) -> tuple[Header, ...] | Rejection:
         if self._cors is None:
@@ -210,7 +212,9 @@ class RouteAdmission:
         return rejections[0] if rejections else AuthenticatedProducer("", request.headers)
 
 
-def with_body_check_result(admitted: Admitted, body_result: CheckedBody | Rejection) -> Verdict:
+def with_body_check_result(
+    admitted: Admitted, body_result: CheckedBody | Rejection
+) -> AdmissionResult:
     """Add a valid body's messages and event ids to `admitted`, or return the body's rejection."""
     if isinstance(body_result, Rejection):
         return body_result

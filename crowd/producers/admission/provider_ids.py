@@ -36,7 +36,7 @@ _BOOLEANS: Final = frozenset({"true", "false"})
 """Values that can be part of an id, but not all of it."""
 
 
-class ProviderIdReader:
+class WebhookEventIdReader:
     """Extracts webhook event ids for deduplication. `bytes_max` limits a decompressed body."""
 
     def __init__(self, selectors: Sequence[str], route: str, bytes_max: int) -> None:

@@ -87,7 +87,7 @@ class AuthenticatedProducer(msgspec.Struct, frozen=True, gc=False):
     name: str
     headers: list[Header]
 
-    def headers_with_name(self) -> list[Header]:
+    def headers_with_producer_header(self) -> list[Header]:
         """Return `headers` plus ``Crowd-Producer``, which names the producer, unless anonymous."""
         return [*self.headers, (PRODUCER_HEADER, self.name.encode())] if self.name else self.headers
 
@@ -116,4 +116,4 @@ class Admitted(msgspec.Struct, frozen=True, gc=False):
     event_ids: Sequence[EventId] = ()
 
 
-Verdict = Admitted | Rejection
+AdmissionResult = Admitted | Rejection

@@ -126,7 +126,7 @@ class PassThroughRoute(ReverseProxyRoute):
             # The rate limit, the CORS policy and authentication do not need the body.
             client_ip, scheme = self._client_address_and_scheme(request)
             head = self._admissions.build_admission_request(request, client_ip, scheme)
-            verdict = admission.admit_without_body_check(head)
+            verdict = admission.check_without_validating_body(head)
             if isinstance(verdict, Rejection):
                 reply = self._admissions.rejection_reply(verdict)
                 request.reply(reply, admission.cors_headers(forwarded))

@@ -8,8 +8,8 @@ from crowd.config.loader import from_text
 from crowd.model.message import MessageIds
 from crowd.workers.ipc import WorkerLink
 from crowd.workers.supervisor import WorkerSupervisor
-from crowd.workers.wire import EngineState, error_to_wire
-from crowd.workers.worker_handle import EngineServices
+from crowd.workers.wire import RoutesAndBackpressure, error_to_wire
+from crowd.workers.worker_handle import MainProcessServices
 from crowd.workers.worker_service import WorkerService
 from tests.unit.producers.conftest import FakeStatuses
 from tests.unit.workers.pair import Port, Proposer, Waits, join, pass_s, settle
@@ -62,7 +62,7 @@ class Node:
         self.supervisor = WorkerSupervisor(
             self.clock, custom_configuration or configuration(workers), [self.port],
             spawn=self.spawn, build_state=self.state, node_id=b"thisnode",
-            services=EngineServices(self.proposer.accept_requests, FakeStatuses(), self.waits),
+            services=MainProcessServices(self.proposer.accept_requests, FakeStatuses(), self.waits),
         )  # fmt: skip
         self.supervisor.startService()
         settle(self.clock)
@@ -77,7 +77,7 @@ class Node:
     def state(self, configuration):
         routes = tuple((route.path, 1, 4) for route in configuration.routes)
         refusal = None if self.refusal is None else error_to_wire(self.refusal)
-        return EngineState(MessageIds("0123abcd"), routes, refusal, ())
+        return RoutesAndBackpressure(MessageIds("0123abcd"), routes, refusal, ())
 
     def pass_s(self, seconds):
         pass_s(self.clock, seconds)

@@ -25,12 +25,12 @@ from crowd.workers.proposal_client import (
     ProposalClient,
 )
 from crowd.workers.wire import (
-    Accepted,
-    BulkRequestAccepted,
+    BulkRequestStored,
     DuplicateMessage,
-    EngineState,
     MessagesRejected,
+    MessagesStored,
     ProposeMessages,
+    RoutesAndBackpressure,
     error_to_wire,
 )
 from tests.unit.workers.pair import pass_s
@@ -53,8 +53,10 @@ class Worker:
         self.set_engine_state()
 
     def set_engine_state(self, refusal=None, refusals=()):
-        self.message_log.on_engine_state(
-            EngineState(MessageIds("0123abcd"), (("/leads", 1, 0), ("/x", 2, 7)), refusal, refusals)
+        self.message_log.on_routes_and_backpressure(
+            RoutesAndBackpressure(
+                MessageIds("0123abcd"), (("/leads", 1, 0), ("/x", 2, 7)), refusal, refusals
+            )
         )
 
     def post(self, stored=b"x", route=1, digests=b""):
@@ -75,8 +77,8 @@ class Worker:
         self.clock.advance(0)
 
     def acknowledge(self, proposal, position):
-        self.message_log.on_accepted(
-            Accepted(proposal.batch_id, 0, len(proposal.messages), position)
+        self.message_log.on_messages_stored(
+            MessagesStored(proposal.batch_id, 0, len(proposal.messages), position)
         )
 
 
@@ -101,10 +103,10 @@ def test_messages_in_one_batch_may_have_different_results(worker):
     results = [worker.post() for _ in range(4)]
     worker.run_iteration()
     full = error_to_wire(BacklogFullError("full", retry_after_s=9))
-    worker.message_log.on_accepted(Accepted(1, 2, 2, 9))
+    worker.message_log.on_messages_stored(MessagesStored(1, 2, 2, 9))
     assert results == [[], [], [9], [10]]
-    worker.message_log.on_rejected(MessagesRejected(1, 0, 1, full))
-    worker.message_log.on_accepted(Accepted(1, 1, 1, 3))
+    worker.message_log.on_messages_rejected(MessagesRejected(1, 0, 1, full))
+    worker.message_log.on_messages_stored(MessagesStored(1, 1, 1, 3))
     assert isinstance(results[0][0], BacklogFullError)
     assert results[0][0].retry_after_s == 9
     assert results[1] == [3]
@@ -199,7 +201,7 @@ def test_engine_loss_fails_sent_and_buffered_messages_differently(worker):
     worker.run_iteration()
     worker.link.writable = False
     gathered = worker.post()
-    worker.message_log.on_engine_exit("the node's engine is gone")
+    worker.message_log.on_main_process_exit("the node's engine is gone")
     assert isinstance(offered[0], OutcomeUnknownError)
     assert isinstance(gathered[0], NoQuorumError)
     assert isinstance(worker.post()[0], DrainingError)
@@ -233,8 +235,8 @@ def test_i2_keyed_message_is_forwarded_while_engine_rejects(worker):
     worker.run_iteration()
     assert [proposal.messages for proposal in worker.link.proposals] == [(b"a", b"b", b"c", b"d")]
     worker.message_log.on_duplicate(DuplicateMessage(1, 0, 3))
-    worker.message_log.on_rejected(MessagesRejected(1, 1, 1, full))
-    worker.message_log.on_bulk_request_accepted(BulkRequestAccepted(1, 2, 4, 2, ((0, 2, 4),)))
+    worker.message_log.on_messages_rejected(MessagesRejected(1, 1, 1, full))
+    worker.message_log.on_bulk_request_stored(BulkRequestStored(1, 2, 4, 2, ((0, 2, 4),)))
     assert (results[0], results[2]) == (
         [DuplicateResult(3)],
         [BulkRequestResult(4, 2, ((0, 2, 4),))],
@@ -258,17 +260,17 @@ def test_unknown_error_kind_raises_and_resolves_nothing(worker):
     wrong = error_to_wire(DrainingError("x"))
     wrong = type(wrong)(99, "x", 1)
     with pytest.raises(MalformedFrameError):
-        worker.message_log.on_rejected(MessagesRejected(1, 0, 1, wrong))
+        worker.message_log.on_messages_rejected(MessagesRejected(1, 0, 1, wrong))
     assert results == []
 
 
 def test_replies_for_unknown_messages_are_ignored(worker):
     results = worker.post()
     worker.run_iteration()
-    worker.message_log.on_accepted(Accepted(7, 0, 1, 1))
-    worker.message_log.on_accepted(Accepted(1, 1, 4000, 1))
+    worker.message_log.on_messages_stored(MessagesStored(7, 0, 1, 1))
+    worker.message_log.on_messages_stored(MessagesStored(1, 1, 4000, 1))
     assert results == []
-    worker.message_log.on_accepted(Accepted(1, 0, 4000, 1))
+    worker.message_log.on_messages_stored(MessagesStored(1, 0, 4000, 1))
     assert results == [1]
 
 
@@ -285,8 +287,8 @@ def test_known_key_returns_original_position(worker):
     (proposal,) = worker.link.proposals
     assert (proposal.keys, proposal.counts) == ((b"k" * 32, b"", b"j" * 32), ())
     worker.message_log.on_duplicate(DuplicateMessage(1, 0, 3))
-    worker.message_log.on_accepted(Accepted(1, 1, 1, 9))
-    worker.message_log.on_rejected(
+    worker.message_log.on_messages_stored(MessagesStored(1, 1, 1, 9))
+    worker.message_log.on_messages_rejected(
         MessagesRejected(1, 2, 1, error_to_wire(KeyReusedError("another request")))
     )
     assert results[:2] == [[DuplicateResult(3)], [9]]
@@ -301,9 +303,9 @@ def test_group_occupies_one_slot_and_has_one_result(worker):
     assert worker.link.proposals == [
         ProposeMessages(1, 0, (1, 1, 1), (b"a", b"b", b"c", b"d"), (0, 2, 0), (b"", keys, b""))
     ]
-    worker.message_log.on_accepted(Accepted(1, 0, 1, 5))
-    worker.message_log.on_bulk_request_accepted(BulkRequestAccepted(1, 1, 6, 2, ((0, 1, 2),)))
-    worker.message_log.on_accepted(Accepted(1, 2, 1, 7))
+    worker.message_log.on_messages_stored(MessagesStored(1, 0, 1, 5))
+    worker.message_log.on_bulk_request_stored(BulkRequestStored(1, 1, 6, 2, ((0, 1, 2),)))
+    worker.message_log.on_messages_stored(MessagesStored(1, 2, 1, 7))
     assert results == [[5], [BulkRequestResult(6, 2, ((0, 1, 2),))], [7]]
     assert not worker.message_log.has_pending_requests
 
@@ -323,7 +325,7 @@ def test_group_is_rejected_like_single_message(worker):
     worker.set_engine_state(refusals=((2, error_to_wire(BacklogFullError("full"))),))
     assert isinstance(worker.post_group(b"x", route=2)[0], BacklogFullError)
     offered = worker.post_group(b"x")
-    worker.message_log.on_engine_exit("the node's engine is gone")
+    worker.message_log.on_main_process_exit("the node's engine is gone")
     assert isinstance(offered[0], NoQuorumError)
     assert isinstance(worker.post_group(b"x")[0], DrainingError)
 
@@ -335,7 +337,7 @@ def test_i7_buffered_group_limit_is_shared_between_workers(worker):
     million = b"x" * 1_000_000
     results = [worker.post_group(million) for _ in range(GROUPS_BYTES_MAX // 4 // len(million) + 2)]
     assert [isinstance(one[0], RefusedError) for one in results if one] == [True] * 2
-    worker.message_log.on_engine_exit("gone")
+    worker.message_log.on_main_process_exit("gone")
     assert worker.message_log._bulk_bytes == 0
 
 

@@ -10,14 +10,14 @@ from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import MessageIds
 from crowd.model.struct import encode_value
 from crowd.producers.status_api import NotFoundReason
-from crowd.workers.queries import QUERIES_MAX, EngineQueryClient
+from crowd.workers.queries import QUERIES_MAX, DeliveryQueryClient
 from crowd.workers.wire import (
-    AwaitConsumer,
-    CancelWait,
-    ConsumerWaitEnded,
-    EngineState,
-    FindMessage,
+    AwaitDeliveryResult,
+    CancelDeliveryWait,
+    DeliveryResultResponse,
+    MessageStatusQuery,
     MessageStatusResponse,
+    RoutesAndBackpressure,
     decode_from_worker,
 )
 
@@ -32,9 +32,9 @@ class Link:
 
 @pytest.fixture
 def client():
-    asked = EngineQueryClient(Link())
-    asked.on_engine_state(
-        EngineState(MessageIds("0123abcd"), (("/leads", 1, 7), ("/x", 2, 0)), None, ())
+    asked = DeliveryQueryClient(Link())
+    asked.on_routes_and_backpressure(
+        RoutesAndBackpressure(MessageIds("0123abcd"), (("/leads", 1, 7), ("/x", 2, 0)), None, ())
     )
     return asked
 
@@ -49,11 +49,11 @@ def test_replies_are_matched_to_their_queries(client):
     first, second = results_of(client.find_status(5)), results_of(client.find_status(6))
     waits = results_of(client.wait(5, 7, 2.5))
     assert client._link.asked == [
-        FindMessage(1, 5),
-        FindMessage(2, 6),
-        AwaitConsumer(3, 5, 7, 2500),
+        MessageStatusQuery(1, 5),
+        MessageStatusQuery(2, 6),
+        AwaitDeliveryResult(3, 5, 7, 2500),
     ]
-    client.on_wait_result(ConsumerWaitEnded(3, "dead", 422, ((b"A", b"b"),), b"no"))
+    client.on_delivery_result(DeliveryResultResponse(3, "dead", 422, ((b"A", b"b"),), b"no"))
     client.on_status_response(MessageStatusResponse(2, None, "released", ()))
     client.on_status_response(
         MessageStatusResponse(1, "/leads", "retrying", (("api", "retrying", 2),))
@@ -80,7 +80,7 @@ def test_largest_valid_position_is_queried(client):
 
 def test_timed_out_wait_returns_none(client):
     results = results_of(client.wait(5, 7, 2.5))
-    client.on_wait_result(ConsumerWaitEnded(1, "unknown", 0, (), b""))
+    client.on_delivery_result(DeliveryResultResponse(1, "unknown", 0, (), b""))
     assert results == [None]
 
 
@@ -89,12 +89,12 @@ def test_pending_wait_is_cancelled_once(client):
     results = results_of(ended)
     client.cancel_wait(5, 7, ended)
     client.cancel_wait(5, 7, ended)
-    assert client._link.asked[1:] == [CancelWait(1)]
-    client.on_wait_result(ConsumerWaitEnded(1, "dead", 0, (), b""))
+    assert client._link.asked[1:] == [CancelDeliveryWait(1)]
+    client.on_delivery_result(DeliveryResultResponse(1, "dead", 0, (), b""))
     over = client.wait(5, 7, 2.5)
-    client.on_wait_result(ConsumerWaitEnded(2, "dead", 0, (), b""))
+    client.on_delivery_result(DeliveryResultResponse(2, "dead", 0, (), b""))
     client.cancel_wait(5, 7, over)
-    assert client._link.asked[2:] == [AwaitConsumer(2, 5, 7, 2500)]
+    assert client._link.asked[2:] == [AwaitDeliveryResult(2, 5, 7, 2500)]
     assert results == []
 
 
@@ -105,7 +105,7 @@ def test_route_consumer_comes_from_engine_state(client):
 
 def test_engine_loss_fails_lookups_and_ends_waits(client):
     found, waits = results_of(client.find_status(5)), results_of(client.wait(5, 7, 1.0))
-    client.on_engine_exit("the node's engine is gone")
+    client.on_main_process_exit("the node's engine is gone")
     assert isinstance(found[0], DrainingError)
     assert waits == [None]
     assert isinstance(results_of(client.find_status(5))[0], DrainingError)
@@ -124,7 +124,7 @@ def test_i7_pending_queries_are_limited(client):
 
 def test_unexpected_reply_is_ignored_and_unknown_reason_is_malformed(client):
     client.on_status_response(MessageStatusResponse(9, None, "nonsense", ()))
-    client.on_wait_result(ConsumerWaitEnded(9, "dead", 0, (), b""))
+    client.on_delivery_result(DeliveryResultResponse(9, "dead", 0, (), b""))
     client.find_status(5)
     with pytest.raises(MalformedFrameError):
         client.on_status_response(MessageStatusResponse(1, None, "nonsense", ()))

@@ -26,20 +26,20 @@ from crowd.sockets.frames import FRAME_BYTES_MAX, encode_frame
 from crowd.workers.wire import (
     ERRORS,
     PROPOSAL_MESSAGES_MAX,
-    Accepted,
-    AwaitConsumer,
-    BulkRequestAccepted,
-    Configure,
-    ConsumerWaitEnded,
-    Drain,
+    AwaitDeliveryResult,
+    BulkRequestStored,
+    ConfigureWorker,
+    DeliveryResultResponse,
+    DrainWorker,
     DuplicateMessage,
-    EngineState,
-    FindMessage,
     MessagesRejected,
+    MessagesStored,
+    MessageStatusQuery,
     MessageStatusResponse,
     MetricSamples,
     ProposeMessages,
     RenewTLSFiles,
+    RoutesAndBackpressure,
     WireError,
     build_configure_frame,
     decode_configuration,
@@ -63,25 +63,25 @@ FROM = (
         (0, 2),
         (b"k" * 32, pack_idempotency_key_record(0, b"k" * 32, 2)),
     ),
-    FindMessage(1, 2**62),
-    AwaitConsumer(2, 1, 3, 30_000),
+    MessageStatusQuery(1, 2**62),
+    AwaitDeliveryResult(2, 1, 3, 30_000),
 )
 TO = (
-    Configure(2, b"node", b"{}"),
-    Configure(1, b"node", b"{}", (("/a.pem", b"x"),)),
+    ConfigureWorker(2, b"node", b"{}"),
+    ConfigureWorker(1, b"node", b"{}", (("/a.pem", b"x"),)),
     RenewTLSFiles((("/a.pem", b"x"), ("/a.key", b"y"))),
-    EngineState(MessageIds(), (), None, ()),
-    EngineState(
+    RoutesAndBackpressure(MessageIds(), (), None, ()),
+    RoutesAndBackpressure(
         MessageIds("0123abcd"), (("/leads", 1, 0), ("/<path:rest>", 2, 3)), REFUSAL, ((1, REFUSAL),)
     ),
-    Accepted(1, 0, 4096, 1),
+    MessagesStored(1, 0, 4096, 1),
     MessagesRejected(1, 4095, 1, REFUSAL),
     DuplicateMessage(1, 4095, 7),
-    BulkRequestAccepted(1, 0, 9, 4096, ((0, 2, 5), (7, 1, 1))),
+    BulkRequestStored(1, 0, 9, 4096, ((0, 2, 5), (7, 1, 1))),
     MessageStatusResponse(1, "/leads", "dead", (("api", "dead", 3),)),
     MessageStatusResponse(2, None, "unknown", ()),
-    ConsumerWaitEnded(3, "delivered", 201, ((b"A", b"\xff"),), b"made"),
-    Drain(),
+    DeliveryResultResponse(3, "delivered", 201, ((b"A", b"\xff"),), b"made"),
+    DrainWorker(),
 )
 
 
@@ -225,4 +225,4 @@ def test_private_key_does_not_appear_in_repr():
 @pytest.mark.parametrize("data", [b"", b"{}", b"[]", b"\xff", b'{"node": 1}'])
 def test_invalid_configuration_raises_malformed_frame_error(data):
     with pytest.raises(MalformedFrameError):
-        decode_configuration(Configure(1, b"node", data))
+        decode_configuration(ConfigureWorker(1, b"node", data))

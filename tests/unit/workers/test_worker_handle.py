@@ -13,24 +13,24 @@ from crowd.model.message import MessageIds
 from crowd.model.struct import encode_value
 from crowd.workers.ipc import WorkerLink
 from crowd.workers.wire import (
-    Accepted,
-    AwaitConsumer,
-    BulkRequestAccepted,
-    CancelWait,
-    ConsumerWaitEnded,
+    AwaitDeliveryResult,
+    BulkRequestStored,
+    CancelDeliveryWait,
+    DeliveryResultResponse,
     DuplicateMessage,
-    EngineState,
-    FindMessage,
     MessagesRejected,
+    MessagesStored,
+    MessageStatusQuery,
     MessageStatusResponse,
     MetricSamples,
     ProposeMessages,
+    RoutesAndBackpressure,
     decode_to_worker,
     error_to_wire,
 )
 from crowd.workers.worker_handle import (
     IN_FLIGHT_BYTES_MAX,
-    EngineServices,
+    MainProcessServices,
     WorkerHandle,
     keep_only_counters,
     sum_metric_samples,
@@ -59,7 +59,7 @@ class Harness:
     def __init__(self):
         self.clock, self.proposer, self.peer = Clock(), Proposer(), FakeWorker()
         self.waits = Waits()
-        engine = EngineServices(self.proposer.accept_requests, FakeStatuses(), self.waits)
+        engine = MainProcessServices(self.proposer.accept_requests, FakeStatuses(), self.waits)
         self.worker = WorkerHandle(self.clock, engine)
         self.worker.link = WorkerLink(self.worker)
         self.link = WorkerLink(self.peer)
@@ -93,7 +93,7 @@ def test_consecutive_positions_are_acknowledged_in_one_frame(harness):
         ProposeMessages(1, 0, (1,) * 300, (b"x",) * 300), ProposeMessages(2, 0, (1,), (b"y",))
     )
     harness.proposer.accept_all()
-    assert harness.received() == [Accepted(1, 0, 300, 1), Accepted(2, 0, 1, 301)]
+    assert harness.received() == [MessagesStored(1, 0, 300, 1), MessagesStored(2, 0, 1, 301)]
     assert (harness.worker.in_flight, harness.worker.in_flight_bytes) == (0, 0)
 
 
@@ -102,12 +102,12 @@ def test_batch_split_across_entries_gets_one_reply_per_entry(harness):
     waiters = [offer[2] for offer in harness.proposer.proposals]
     waiters[0].callback(10)
     waiters[1].callback(11)
-    assert harness.received() == [Accepted(1, 0, 2, 10)]
+    assert harness.received() == [MessagesStored(1, 0, 2, 10)]
     waiters[2].callback(90)
     gone = NoQuorumError("gone")
     waiters[3].errback(gone)
     assert harness.received() == [
-        Accepted(1, 2, 1, 90),
+        MessagesStored(1, 2, 1, 90),
         MessagesRejected(1, 3, 1, error_to_wire(gone)),
     ]
 
@@ -152,7 +152,7 @@ def test_i7_reading_pauses_while_worker_exceeds_window(harness):
 
 
 def test_state_is_sent_only_when_changed(harness):
-    state = EngineState(MessageIds("0123abcd"), (), None, ())
+    state = RoutesAndBackpressure(MessageIds("0123abcd"), (), None, ())
     harness.worker.push_state(state)
     harness.worker.push_state(state)
     assert harness.received() == [state]
@@ -162,12 +162,14 @@ def test_i7_state_updates_are_not_queued_for_stalled_worker(harness):
     harness.theirs.pauseProducing()
     for number in range(1000):
         harness.worker.push_state(
-            EngineState(MessageIds("0123abcd"), (("/" + "x" * 1000, number + 1, 0),), None, ())
+            RoutesAndBackpressure(
+                MessageIds("0123abcd"), (("/" + "x" * 1000, number + 1, 0),), None, ()
+            )
         )
     assert harness.ours.written_bytes < BUFFER_BYTES_MAX + 2000
     harness.theirs.resumeProducing()
     harness.received()
-    last = EngineState(MessageIds("0123abcd"), (), None, ())
+    last = RoutesAndBackpressure(MessageIds("0123abcd"), (), None, ())
     harness.worker.push_state(last)
     assert harness.received() == [last]
 
@@ -185,7 +187,7 @@ def test_first_metrics_frame_marks_worker_ready(harness):
         b"",
         b"\xff",
         encode_value(MetricSamples((("crowd_nothing", 1.0),))),
-        encode_value(Accepted(1, 0, 1, 1)),
+        encode_value(MessagesStored(1, 0, 1, 1)),
     ],
 )
 def test_invalid_frame_closes_link(harness, data):
@@ -241,8 +243,8 @@ def test_replayed_keys_and_groups_get_separate_reply_frames(harness):
     fates[4].callback(7)
     fates[5].errback(reused)
     assert harness.received() == [
-        Accepted(1, 0, 1, 4), DuplicateMessage(1, 1, 5), BulkRequestAccepted(1, 2, 5, 2, ((1, 1, 2),)),
-        Accepted(1, 3, 2, 6), MessagesRejected(1, 5, 1, error_to_wire(reused)),
+        MessagesStored(1, 0, 1, 4), DuplicateMessage(1, 1, 5), BulkRequestStored(1, 2, 5, 2, ((1, 1, 2),)),
+        MessagesStored(1, 3, 2, 6), MessagesRejected(1, 5, 1, error_to_wire(reused)),
     ]  # fmt: skip
 
 
@@ -254,7 +256,7 @@ def test_group_too_large_for_one_entry_closes_link(harness):
 
 
 def test_status_query_gets_reply(harness):
-    harness.send(FindMessage(1, 5), FindMessage(2, 1), FindMessage(3, 99))
+    harness.send(MessageStatusQuery(1, 5), MessageStatusQuery(2, 1), MessageStatusQuery(3, 99))
     known = (("rest-api", "dead", 3), ("audit", "delivered", 0))
     assert harness.received() == [
         MessageStatusResponse(1, "/leads", "dead", known), MessageStatusResponse(2, None, "released", ()),
@@ -263,19 +265,19 @@ def test_status_query_gets_reply(harness):
 
 
 def test_wait_query_gets_consumer_response(harness):
-    harness.send(AwaitConsumer(7, 5, 2, 1500), AwaitConsumer(8, 6, 2, 1000))
+    harness.send(AwaitDeliveryResult(7, 5, 2, 1500), AwaitDeliveryResult(8, 6, 2, 1000))
     (first, second) = harness.waits.requests
     assert first[:3] == (5, 2, 1.5)
     assert harness.received() == []
     second[3].callback(None)
     first[3].callback(WaitResult("delivered", 201, ((b"A", b"b"),), b"made"))
     assert harness.received() == [
-        ConsumerWaitEnded(8, "unknown", 0, (), b""), ConsumerWaitEnded(7, "delivered", 201, ((b"A", b"b"),), b"made"),
+        DeliveryResultResponse(8, "unknown", 0, (), b""), DeliveryResultResponse(7, "delivered", 201, ((b"A", b"b"),), b"made"),
     ]  # fmt: skip
 
 
 def test_wait_result_for_lost_worker_is_discarded(harness):
-    harness.send(AwaitConsumer(7, 5, 2, 1500))
+    harness.send(AwaitDeliveryResult(7, 5, 2, 1500))
     harness.link.abort("crash")
     settle(harness.clock)
     harness.waits.requests[0][3].callback(None)
@@ -285,10 +287,14 @@ def test_wait_result_for_lost_worker_is_discarded(harness):
 def test_abandoned_waits_are_released(harness):
     """A wait is abandoned by a Leave frame or by the loss of its worker."""
     harness.send(
-        AwaitConsumer(7, 5, 2, 1500), AwaitConsumer(8, 6, 3, 1500), AwaitConsumer(9, 7, 3, 1500)
+        AwaitDeliveryResult(7, 5, 2, 1500),
+        AwaitDeliveryResult(8, 6, 3, 1500),
+        AwaitDeliveryResult(9, 7, 3, 1500),
     )
     harness.waits.requests[2][3].callback(None)
-    harness.send(CancelWait(7), CancelWait(7), CancelWait(9), CancelWait(99))
+    harness.send(
+        CancelDeliveryWait(7), CancelDeliveryWait(7), CancelDeliveryWait(9), CancelDeliveryWait(99)
+    )
     assert harness.waits.cancelled == [(5, 2, harness.waits.requests[0][3])]
     harness.link.abort("crash")
     settle(harness.clock)

@@ -142,7 +142,7 @@ def test_arbitrary_authorization_value_is_rejected(value, scheme):
 
 
 def test_route_without_authentication_admits_anonymously():
-    assert RouteAdmission(AdmissionPolicy("/leads")).admit(request_for()) == Admitted(
+    assert RouteAdmission(AdmissionPolicy("/leads")).check_request(request_for()) == Admitted(
         "", [(b"Host", b"h")]
     )
 
@@ -158,8 +158,8 @@ def test_unauthenticated_large_body_is_rejected_before_reading():
             is RejectionReason.NO_CREDENTIAL
         )
         assert admission.check_before_body(producer, size, expects_continue=waits) is None
-    assert admission.admit(stranger).reason is RejectionReason.NO_CREDENTIAL
-    assert admission.admit(producer).producer_name == "shop-a"
+    assert admission.check_request(stranger).reason is RejectionReason.NO_CREDENTIAL
+    assert admission.check_request(producer).producer_name == "shop-a"
 
 
 def test_shortcut_for_routes_with_only_keys_agrees_with_the_full_checks():
@@ -174,9 +174,9 @@ def test_shortcut_for_routes_with_only_keys_agrees_with_the_full_checks():
         admission = RouteAdmission(AdmissionPolicy("/leads", keys=PRODUCERS, key_from=key_from))
         headers = [(rng.choice(names), rng.choice(values)) for _ in range(rng.randrange(4))]
         request = request_for(*headers)
-        verdict = admission.admit(request)
+        verdict = admission.check_request(request)
         expected = verdict if isinstance(verdict, Admitted) else None
-        assert admission.admit_by_header_key_alone(request.headers) == expected
+        assert admission.try_api_key_fast_path(request.headers) == expected
         admitted += expected is not None
     assert admitted > 100
 
@@ -201,4 +201,4 @@ def test_key_alone_does_not_admit_if_route_has_other_checks(policy):
         secrets=lambda: [b"s"],
     )
     first = request_for((b"Authorization", b"Bearer " + KEY), (b"Content-Type", b"text/plain"))
-    assert admission.admit_by_header_key_alone(first.headers) is None
+    assert admission.try_api_key_fast_path(first.headers) is None

@@ -32,7 +32,9 @@ ANYTHING = ContentPolicy(
 
 def verdict(body=b"{}", *headers, method=b"POST", **changes):
     policy = AdmissionPolicy("/leads", content=msgspec.structs.replace(ANYTHING, **changes))
-    return RouteAdmission(policy).admit(AdmissionRequest(method, [*headers], body, b"", 0.0, 0.0))
+    return RouteAdmission(policy).check_request(
+        AdmissionRequest(method, [*headers], body, b"", 0.0, 0.0)
+    )
 
 
 def content_type(text):

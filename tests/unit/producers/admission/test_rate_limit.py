@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy, RateLimitPolicy
 from crowd.producers.admission import rate_limit as rates
 from crowd.producers.admission.checks import RouteAdmission
-from crowd.producers.admission.rate_limit import ProducerRateLimiter, client_key
+from crowd.producers.admission.rate_limit import ProducerRateLimiter, ipv4_or_ipv6_prefix
 from crowd.producers.admission.verdict import AdmissionRequest, Admitted, RejectionReason
 
 
@@ -89,7 +89,7 @@ def test_tracked_producers_are_limited_with_lru_eviction():
     ],
 )
 def test_ipv6_64_prefix_counts_as_one_producer(client, same):
-    assert client_key(client) == same
+    assert ipv4_or_ipv6_prefix(client) == same
 
 
 def test_address_limit_applies_before_authentication_credential_limit_after():
@@ -106,11 +106,11 @@ def test_address_limit_applies_before_authentication_credential_limit_after():
             RouteAdmission(policy),
             AdmissionRequest(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0),
         )
-        assert admission.admit(request).reason is RejectionReason.NO_CREDENTIAL
-        assert admission.admit(request).reason is second
+        assert admission.check_request(request).reason is RejectionReason.NO_CREDENTIAL
+        assert admission.check_request(request).reason is second
     admission = RouteAdmission(AdmissionPolicy("/", rate=RateLimitPolicy(1.0, 1, "address")))
-    assert isinstance(admission.admit(request), Admitted)
-    assert admission.admit(request).reason is RejectionReason.RATE
+    assert isinstance(admission.check_request(request), Admitted)
+    assert admission.check_request(request).reason is RejectionReason.RATE
     assert math.isclose(admission._rate._arrival_s[b"192.0.2.7"], 1.0)
 
 
@@ -134,4 +134,6 @@ def test_guess_rejected_at_head_counts_once_against_address():
         ]
     admission = RouteAdmission(AdmissionPolicy("/", rate=RateLimitPolicy(1.0, 1, "address")))
     assert admission.check_before_body(request, None, expects_continue=False) is None
-    assert isinstance(admission.admit(request), Admitted), "what may pass counts when it is here"
+    assert isinstance(admission.check_request(request), Admitted), (
+        "what may pass counts when it is here"
+    )

@@ -118,7 +118,7 @@ def refused(found, words):
 def test_valid_signature_is_accepted_and_forwarded(form):
     """I9: the signature headers are kept so that the consumer can verify them too."""
     secret, body, wall_s, headers = GOOD[form]
-    assert admission(form, secret).admit(request_for(body, headers, wall_s)) == Admitted(
+    assert admission(form, secret).check_request(request_for(body, headers, wall_s)) == Admitted(
         "shop", [*headers, (b"Crowd-Producer", b"shop")]
     )
 
@@ -128,23 +128,26 @@ def test_wrong_body_secret_or_signature_is_rejected(form):
     secret, body, wall_s, headers = GOOD[form]
     other = b"whsec_" + base64.b64encode(b"x" * 24) if form in {"standard", "svix"} else b"another"
     wrong = "does not match the body"
-    assert refused(admission(form, secret).admit(request_for(body + b" ", headers, wall_s)), wrong)
-    assert refused(admission(form, other).admit(request_for(body, headers, wall_s)), wrong)
+    assert refused(
+        admission(form, secret).check_request(request_for(body + b" ", headers, wall_s)), wrong
+    )
+    assert refused(admission(form, other).check_request(request_for(body, headers, wall_s)), wrong)
     name, value = headers[-1]
     first = value.replace(b"v1=", b"v1=0") if form in PAIRS else value[:-2] + b"AA"
     for changed in (first, b"", value[3:], b"\xff", b",", b"=" * 40):
-        found = admission(form, secret).admit(
+        found = admission(form, secret).check_request(
             request_for(body, [*headers[:-1], (name, changed)], wall_s)
         )
         timeless = form in PAIRS and not changed.startswith(b"t=")
         assert refused(found, "Missing or invalid timestamp" if timeless else wrong)
     twice = [*headers, headers[-1]]
     assert refused(
-        admission(form, secret).admit(request_for(body, twice, wall_s)),
+        admission(form, secret).check_request(request_for(body, twice, wall_s)),
         "header with at most 16 signatures",
     )
     assert refused(
-        admission(form, secret).admit(request_for(body, headers[:-1], wall_s)), "header is missing"
+        admission(form, secret).check_request(request_for(body, headers[:-1], wall_s)),
+        "header is missing",
     )
 
 
@@ -154,7 +157,7 @@ def test_both_secrets_are_accepted_during_rotation(form):
     other = b"whsec_" + base64.b64encode(b"x" * 24) if form in {"standard", "svix"} else b"another"
     for secrets in ((other, secret), (secret, other)):
         assert isinstance(
-            admission(form, *secrets).admit(request_for(body, headers, wall_s)), Admitted
+            admission(form, *secrets).check_request(request_for(body, headers, wall_s)), Admitted
         )
 
 
@@ -164,12 +167,15 @@ def test_timestamp_outside_tolerance_is_rejected(form):
     secret, body, wall_s, headers = GOOD[form]
     for apart_s in (-300, 300):
         assert isinstance(
-            admission(form, secret).admit(request_for(body, headers, wall_s + apart_s)), Admitted
+            admission(form, secret).check_request(request_for(body, headers, wall_s + apart_s)),
+            Admitted,
         )
     for apart_s in (-301, 301):
-        found = admission(form, secret).admit(request_for(body, headers, wall_s + apart_s))
+        found = admission(form, secret).check_request(request_for(body, headers, wall_s + apart_s))
         assert refused(found, "timestamp is more than 300 s from")
-        forged = admission(form, secret).admit(request_for(body + b" ", headers, wall_s + apart_s))
+        forged = admission(form, secret).check_request(
+            request_for(body + b" ", headers, wall_s + apart_s)
+        )
         assert refused(forged, "does not match the body")  # reveals nothing about the timestamp
 
 
@@ -185,7 +191,7 @@ def test_timestamp_outside_tolerance_is_rejected(form):
 )  # fmt: skip
 def test_stripe_signature_header_is_parsed_strictly(text, words):
     signed = text % STRIPE_SIGNED if b"%s" in text else text
-    found = admission("stripe", STRIPE_SECRET).admit(
+    found = admission("stripe", STRIPE_SECRET).check_request(
         request_for(GOOD["stripe"][1], [(b"Stripe-Signature", signed)], STRIPE_TIME)
     )
     assert refused(found, words)
@@ -216,7 +222,7 @@ def test_signature_with_empty_timestamp_is_rejected(form):
     timed = admission(form, b"secret", custom=custom)
     for stamp in (b"", b" "):
         assert refused(
-            timed.admit(request_for(b"{}", fields(stamp, hexed), 1000)),
+            timed.check_request(request_for(b"{}", fields(stamp, hexed), 1000)),
             "Missing or invalid timestamp",
         )
 
@@ -239,7 +245,9 @@ def test_standard_webhooks_signed_content_is_unambiguous(ids, stamp, body):
     signature = standard_signed(b"%s.%s.%s" % (b",".join(ids), stamp, body))
     headers = [*((b"Webhook-Id", each) for each in ids), (b"Webhook-Timestamp", stamp),
                (b"Webhook-Signature", signature)]  # fmt: skip
-    found = admission("standard", STANDARD_SECRET).admit(request_for(body, headers, STANDARD_TIME))
+    found = admission("standard", STANDARD_SECRET).check_request(
+        request_for(body, headers, STANDARD_TIME)
+    )
     assert isinstance(found, Rejection)
     assert found.detail.startswith(
         ("Missing or invalid timestamp", "Expected one Webhook-Id header")
@@ -252,7 +260,7 @@ def test_body_is_hashed_once_per_secret(monkeypatch):
     digest = hmac.digest
     monkeypatch.setattr(hmac, "digest", lambda *args: hashed.append(args) or digest(*args))
     several = b"t=1492774577" + b",v1=0" * (SIGNATURES_MAX - 1) + b",v1=" + STRIPE_SIGNED
-    found = admission("stripe", b"other", STRIPE_SECRET).admit(
+    found = admission("stripe", b"other", STRIPE_SECRET).check_request(
         request_for(GOOD["stripe"][1], [(b"Stripe-Signature", several)], STRIPE_TIME)
     )
     assert isinstance(found, Admitted)
@@ -269,7 +277,9 @@ def test_public_key_signatures_per_request_are_limited():
         signatures = b" ".join([b"v1a,AAAA"] * others + [own])
         headers = [(b"Webhook-Id", b"msg_1"), (b"Webhook-Timestamp", b"1614265330"),
                    (b"Webhook-Signature", signatures)]  # fmt: skip
-        found = admission("standard", public).admit(request_for(b"{}", headers, STANDARD_TIME))
+        found = admission("standard", public).check_request(
+            request_for(b"{}", headers, STANDARD_TIME)
+        )
         assert isinstance(found, Admitted) is passes
 
 
@@ -279,7 +289,7 @@ def test_any_valid_signature_within_limit_is_accepted():
     for others, passes in ((SIGNATURES_MAX - 1, True), (SIGNATURES_MAX, False)):
         several = b" ".join([b"v1,AAAA"] * others + [own])
         changed = [*headers[:-1], (b"webhook-signature", several)]
-        found = admission("standard", secret).admit(request_for(body, changed, wall_s))
+        found = admission("standard", secret).check_request(request_for(body, changed, wall_s))
         assert isinstance(found, Admitted) is passes
 
 
@@ -292,7 +302,9 @@ def test_signature_from_reference_library_is_accepted():
         (b"Webhook-Signature", signed.encode()),
     ]
     assert isinstance(
-        admission("standard", STANDARD_SECRET).admit(request_for(b"{}", headers, now.timestamp())),
+        admission("standard", STANDARD_SECRET).check_request(
+            request_for(b"{}", headers, now.timestamp())
+        ),
         Admitted,
     )
 
@@ -308,10 +320,14 @@ def test_signature_made_by_crowd_is_accepted():
     public = b"whpk_" + base64.b64encode(private.public_key().public_bytes_raw())
     headers = signature_headers([own], b"msg_1", 1_000_000, b"{}")
     keyed = admission("standard", STANDARD_SECRET, public)
-    assert isinstance(keyed.admit(request_for(b"{}", headers, 1_000_000)), Admitted)
-    assert refused(keyed.admit(request_for(b"{} ", headers, 1_000_000)), "does not match the body")
+    assert isinstance(keyed.check_request(request_for(b"{}", headers, 1_000_000)), Admitted)
+    assert refused(
+        keyed.check_request(request_for(b"{} ", headers, 1_000_000)), "does not match the body"
+    )
     v1 = [*headers[:-1], (b"Webhook-Signature", headers[-1][1].replace(b"v1a,", b"v1,"))]
-    assert refused(keyed.admit(request_for(b"{}", v1, 1_000_000)), "does not match the body")
+    assert refused(
+        keyed.check_request(request_for(b"{}", v1, 1_000_000)), "does not match the body"
+    )
 
 
 @pytest.mark.parametrize("name", ["sha256", "sha512", "sha1"])
@@ -324,15 +340,16 @@ def test_custom_hmac_scheme_is_verified(name, encoding):
     text = digest.hex().upper().encode() if encoding == "hex" else base64.b64encode(digest)
     headers = [(b"x-sign", b"sign:" + text), (b"X-TIME", b"1000")]
     spelled = admission("hmac", b"secret\n", custom=form)
-    assert isinstance(spelled.admit(request_for(b"{}", headers, 1000)), Admitted)
+    assert isinstance(spelled.check_request(request_for(b"{}", headers, 1000)), Admitted)
     assert refused(
-        spelled.admit(request_for(b"{}", [(b"x-sign", text), headers[1]], 1000)), "does not match"
+        spelled.check_request(request_for(b"{}", [(b"x-sign", text), headers[1]], 1000)),
+        "does not match",
     )
     assert refused(
-        spelled.admit(request_for(b"{}", headers[:1], 1000)), "Missing or invalid timestamp"
+        spelled.check_request(request_for(b"{}", headers[:1], 1000)), "Missing or invalid timestamp"
     )
     assert refused(
-        spelled.admit(request_for(b"{}", [*headers, headers[1]], 1000)),
+        spelled.check_request(request_for(b"{}", [*headers, headers[1]], 1000)),
         "Missing or invalid timestamp",
     )
 
@@ -344,7 +361,7 @@ def test_prefix_is_case_sensitive_for_base64_but_not_hex():
     ):  # fmt: skip
         form = SignatureScheme("X-Sign", prefix="HMAC-SHA256=", encoding=encoding)
         for prefix, passes in ((b"HMAC-SHA256=", True), (b"hmac-sha256=", others), (b"", False)):
-            found = admission("hmac", b"s", custom=form).admit(
+            found = admission("hmac", b"s", custom=form).check_request(
                 request_for(b"{}", [(b"X-Sign", prefix + text)])
             )
             assert isinstance(found, Admitted) is passes
@@ -353,7 +370,7 @@ def test_prefix_is_case_sensitive_for_base64_but_not_hex():
 def test_placeholders_in_body_are_not_expanded():
     form = SignatureScheme("X-Sign")
     digest = hmac.digest(b"s", b"{timestamp}{body}", "sha256").hex().encode()
-    found = admission("hmac", b"s", custom=form).admit(
+    found = admission("hmac", b"s", custom=form).check_request(
         request_for(b"{timestamp}{body}", [(b"x-sign", digest)])
     )
     assert isinstance(found, Admitted)
@@ -383,11 +400,11 @@ def test_requests_are_rejected_while_secret_is_unreadable():
     policy = SignaturePolicy("shop", "github", ("env:A",), 300.0, None)
     closed = RouteAdmission(AdmissionPolicy("/", signature=policy), secrets)
     secrets.trouble = SecretUnreadableError("env:A", "there is no such variable")
-    found = closed.admit(request_for(body, headers, wall_s))
+    found = closed.check_request(request_for(body, headers, wall_s))
     assert (found.reason, found.retry_after_s) == (RejectionReason.UNCHECKED, 5)
     assert "env:A" not in found.detail
     secrets.trouble = None
-    assert isinstance(closed.admit(request_for(body, headers, wall_s)), Admitted)
+    assert isinstance(closed.check_request(request_for(body, headers, wall_s)), Admitted)
 
 
 def test_secrets_do_not_appear_in_repr():
@@ -408,13 +425,18 @@ def test_all_credentials_are_required_unless_require_is_any():
     named = (b"Crowd-Producer", b"shop-a")
     every = RouteAdmission(policy, Secrets("github", secret))
     some = RouteAdmission(msgspec.structs.replace(policy, require="any"), Secrets("github", secret))
-    assert every.admit(request_for(body, both, wall_s)) == Admitted("shop-a", [*headers, named])
-    assert every.admit(request_for(body, signed, wall_s)).reason is RejectionReason.NO_CREDENTIAL
-    assert every.admit(request_for(body, keyed, wall_s)).reason is RejectionReason.SIGNATURE
-    assert some.admit(request_for(body, both, wall_s)).producer_name == "shop-a"
-    assert some.admit(request_for(body, signed, wall_s)).producer_name == "github"
-    assert some.admit(request_for(body, keyed, wall_s)) == Admitted("shop-a", [named])
-    assert some.admit(request_for(body, [], wall_s)).reason is RejectionReason.NO_CREDENTIAL
+    assert every.check_request(request_for(body, both, wall_s)) == Admitted(
+        "shop-a", [*headers, named]
+    )
+    assert (
+        every.check_request(request_for(body, signed, wall_s)).reason
+        is RejectionReason.NO_CREDENTIAL
+    )
+    assert every.check_request(request_for(body, keyed, wall_s)).reason is RejectionReason.SIGNATURE
+    assert some.check_request(request_for(body, both, wall_s)).producer_name == "shop-a"
+    assert some.check_request(request_for(body, signed, wall_s)).producer_name == "github"
+    assert some.check_request(request_for(body, keyed, wall_s)) == Admitted("shop-a", [named])
+    assert some.check_request(request_for(body, [], wall_s)).reason is RejectionReason.NO_CREDENTIAL
     assert (
         some.check_before_body(request_for(b"", [], wall_s), 10**6, expects_continue=False) is None
     )
@@ -431,22 +453,24 @@ def test_require_any_reports_error_of_presented_credential():
         "/", require="any", keys=PRODUCERS, key_from=("bearer",), signature=signature
     )
     some = RouteAdmission(policy, secrets)
-    forged = some.admit(request_for(body + b" ", headers, wall_s))
+    forged = some.check_request(request_for(body + b" ", headers, wall_s))
     assert refused(forged, "does not match the body")
     wrong_key = (b"Authorization", b"Bearer another")
     assert (
-        some.admit(request_for(body, [wrong_key], wall_s)).reason
+        some.check_request(request_for(body, [wrong_key], wall_s)).reason
         is RejectionReason.UNKNOWN_CREDENTIAL
     )
     secrets.trouble = SecretUnreadableError("env:A", "there is no such variable")
-    assert some.admit(request_for(body, headers, wall_s)).reason is RejectionReason.UNCHECKED
     assert (
-        some.admit(request_for(body, [wrong_key, *headers], wall_s)).reason
+        some.check_request(request_for(body, headers, wall_s)).reason is RejectionReason.UNCHECKED
+    )
+    assert (
+        some.check_request(request_for(body, [wrong_key, *headers], wall_s)).reason
         is RejectionReason.UNCHECKED
     )
-    assert some.admit(request_for(body, [], wall_s)).reason is RejectionReason.NO_CREDENTIAL
+    assert some.check_request(request_for(body, [], wall_s)).reason is RejectionReason.NO_CREDENTIAL
     keyed = request_for(body, [(b"Authorization", b"Bearer " + KEY), *headers], wall_s)
-    assert isinstance(some.admit(keyed), Admitted)
+    assert isinstance(some.check_request(keyed), Admitted)
 
 
 def test_key_headers_are_removed_when_signature_admits_request():
@@ -462,10 +486,10 @@ def test_key_headers_are_removed_when_signature_admits_request():
     some = RouteAdmission(policy, Secrets("github", secret))
     bearer, field = (b"Authorization", b"Bearer " + KEY), (b"X-Api-Key", KEY)
     for shown in ([bearer, field], [(b"authorization", b"bearer old")], [(b"x-api-key", b"")]):
-        found = some.admit(request_for(body, [*shown, *headers], wall_s))
+        found = some.check_request(request_for(body, [*shown, *headers], wall_s))
         assert found == Admitted("github", [*headers, (b"Crowd-Producer", b"github")])
     others = (b"Authorization", b"Digest a")  # not a key scheme, so it is forwarded
-    assert some.admit(request_for(body, [others, *headers], wall_s)).headers[:-1] == [
+    assert some.check_request(request_for(body, [others, *headers], wall_s)).headers[:-1] == [
         others,
         *headers,
     ]
@@ -484,7 +508,7 @@ def test_arbitrary_signature_is_rejected_without_raising(form, value, stamp):
     for prefix in (b"", signer.prefix.encode(), b"t=" + stamp + b",v1=", b"ts=" + stamp + b";h1="):
         headers[0] = (headers[0][0], prefix + value)
         assert isinstance(
-            admission(form, secret).admit(request_for(body, headers, wall_s)), Rejection
+            admission(form, secret).check_request(request_for(body, headers, wall_s)), Rejection
         )
 
 
@@ -508,11 +532,13 @@ def test_status_query_cannot_authenticate_by_signature(require):
     shown = AdmissionRequest(
         b"GET", [(b"Authorization", b"Bearer crowd_one")], b"", b"192.0.2.7", 0.0, 0.0
     )
-    alone = RouteAdmission(policy, NoSecrets()).admit_status_query(shown)
+    alone = RouteAdmission(policy, NoSecrets()).check_message_status_query(shown)
     assert isinstance(alone, Rejection)
     assert alone.reason is RejectionReason.SIGNATURE
-    assert isinstance(RouteAdmission(keyed, NoSecrets()).admit_status_query(shown), Admitted)
-    unknown = RouteAdmission(keyed, NoSecrets()).admit_status_query(
+    assert isinstance(
+        RouteAdmission(keyed, NoSecrets()).check_message_status_query(shown), Admitted
+    )
+    unknown = RouteAdmission(keyed, NoSecrets()).check_message_status_query(
         msgspec.structs.replace(shown, headers=[])
     )
     assert isinstance(unknown, Rejection)

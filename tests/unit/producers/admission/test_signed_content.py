@@ -34,11 +34,11 @@ OF_URL, OF_CALL_SHA256 = (
 )
 
 
-def admit(settings, target, body, headers, method=b"POST"):
+def check_request(settings, target, body, headers, method=b"POST"):
     (policy,) = from_text(ROUTE + settings, "node.toml").policies
     secrets = SimpleNamespace(current=lambda: [SharedSecret(Secret(b"12345"))])
     request = AdmissionRequest(method, headers, body, b"", NOW, 0.0, target=target)
-    return RouteAdmission(policy, secrets).admit(request)
+    return RouteAdmission(policy, secrets).check_request(request)
 
 
 def twilio(signature, body=CALL, target=TARGET, content_type=FORM, settings=TWILIO):

@@ -99,7 +99,7 @@ class WaitingClientRegistry:
         engine.peers.await_hooks.append(self._on_peer_message)
         engine.leader_hooks.append(self._on_leader_changed)
 
-    def awaited_consumer(self, route: RouteId) -> ConsumerId | None:
+    def responding_consumer_for_route(self, route: RouteId) -> ConsumerId | None:
         """Return the consumer whose response goes back to the clients of `route`, or None.
 
         It is the first subscriber in the configuration file, or else the oldest subscriber.
@@ -111,7 +111,7 @@ class WaitingClientRegistry:
                 return consumer
         return None
 
-    def wait(
+    def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float
     ) -> Deferred[WaitResult | None]:
         """Fire with the message's outcome for `consumer`, or None if it is not known in time."""
@@ -139,7 +139,7 @@ class WaitingClientRegistry:
         query = SubscribeToDelivery(*key, max(1, int(within_s * 1000)))
         return raft.leader is not None and self._engine.peers.send(raft.leader, query)
 
-    def cancel_wait(
+    def cancel_delivery_wait(
         self, position: Position, consumer: ConsumerId, pending: Deferred[WaitResult | None]
     ) -> None:
         """Stop waiting for a consumer's response because the client left. `pending` will not fire."""

@@ -68,15 +68,15 @@ SECONDS_MAX: Final = 10**_DIGITS_MAX - 1
 class DeliveryResultSource(Protocol):
     """Lets a request handler wait for the result of delivering a message. Reactor thread only."""
 
-    def awaited_consumer(self, route: RouteId) -> ConsumerId | None:
+    def responding_consumer_for_route(self, route: RouteId) -> ConsumerId | None:
         """Return the consumer whose responses are relayed to the producers of `route`, if any."""
 
-    def wait(
+    def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float
     ) -> Deferred[WaitResult | None]:
         """Wait for a message's delivery to `consumer`. Fires with None on timeout; never fails."""
 
-    def cancel_wait(
+    def cancel_delivery_wait(
         self, position: Position, consumer: ConsumerId, pending: Deferred[WaitResult | None], /
     ) -> None:
         """Stop waiting for a delivery result, because the producer left. `pending` will not fire."""
@@ -118,7 +118,7 @@ class ConsumerResponseRelay:
         if requested_s is not None:
             within_s = min(requested_s, within_s)
             preference_applied = ((b"Preference-Applied", b"wait=%d" % within_s),)
-        consumer = self.results.awaited_consumer(route) if within_s else None
+        consumer = self.results.responding_consumer_for_route(route) if within_s else None
         if consumer is not None:
             mark = wait_for_consumer_header(consumer)
             rest = [*rest, RESPONSE_MARK, mark] if is_upstream_route else [*rest, mark]
@@ -169,7 +169,9 @@ class ResponseWait(msgspec.Struct, eq=False):
             on_result(None)
             return
         request.connection.release_request_body(request)
-        pending = self.relay.results.wait(position, self.consumer, self.within_s)
+        pending = self.relay.results.wait_for_delivery_result(
+            position, self.consumer, self.within_s
+        )
         self._started = (position, self.consumer, pending)
         pending.addCallback(on_result)
 
@@ -181,7 +183,7 @@ class ResponseWait(msgspec.Struct, eq=False):
         position, consumer, pending = self._started
         if pending.called:
             return None
-        self.relay.results.cancel_wait(position, consumer, pending)
+        self.relay.results.cancel_delivery_wait(position, consumer, pending)
         return pending
 
     def on_half_close(self) -> None:

@@ -69,11 +69,11 @@ class DeliveryQueryClient:
         self._link.write([MessageStatusQuery(self._last_query_id, position)])
         return found
 
-    def awaited_consumer(self, route: RouteId) -> ConsumerId | None:
+    def responding_consumer_for_route(self, route: RouteId) -> ConsumerId | None:
         """Return the consumer whose responses are relayed to the producers of `route`, if any."""
         return self._consumers.get(route)
 
-    def wait(
+    def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float
     ) -> Deferred[WaitResult | None]:
         """Fire with the message's result for `consumer`, or None if it is not known in time.
@@ -89,7 +89,7 @@ class DeliveryQueryClient:
         self._link.write([AwaitDeliveryResult(query_id, position, consumer, int(within_s * 1000))])
         return waiter
 
-    def cancel_wait(
+    def cancel_delivery_wait(
         self, position: Position, consumer: ConsumerId, waiter: Deferred[WaitResult | None]
     ) -> None:
         """Cancel the wait of a disconnected producer; its Deferred `waiter` will not fire."""

@@ -356,7 +356,7 @@ def build_routes_and_backpressure(
     for path in (route.path for route in configuration.routes):
         route_id = ledger.route_id(path)
         if route_id is not None:
-            routes.append((path, route_id, waits.awaited_consumer(route_id) or 0))
+            routes.append((path, route_id, waits.responding_consumer_for_route(route_id) or 0))
     refusal = proposer.refusal
     return RoutesAndBackpressure(
         ids=ledger.ids,

@@ -173,7 +173,7 @@ class WorkerHandle:
         elif isinstance(frame, AwaitDeliveryResult):
             self._start_consumer_result_wait(frame)
         elif isinstance(frame, CancelDeliveryWait):
-            self._cancel_wait(frame.query_id)
+            self._cancel_delivery_wait(frame.query_id)
         else:
             self._store_worker_metrics(frame)
 
@@ -187,7 +187,7 @@ class WorkerHandle:
         self.link = None
         self._results.clear()
         for query_id in list(self._waits):
-            self._cancel_wait(query_id)
+            self._cancel_delivery_wait(query_id)
 
     # --- Messages --------------------------------------------------------------------------------
 
@@ -261,14 +261,16 @@ class WorkerHandle:
                 )
             )
 
-        waited = self._services.waits.wait(wait.position, wait.consumer, wait.within_ms / 1000)
+        waited = self._services.waits.wait_for_delivery_result(
+            wait.position, wait.consumer, wait.within_ms / 1000
+        )
         self._waits[wait.query_id] = (wait.position, wait.consumer, waited)
         waited.addCallback(respond)
 
-    def _cancel_wait(self, query_id: int) -> None:
+    def _cancel_delivery_wait(self, query_id: int) -> None:
         wait = self._waits.pop(query_id, None)
         if wait is not None:
-            self._services.waits.cancel_wait(*wait)
+            self._services.waits.cancel_delivery_wait(*wait)
 
     # --- Metrics ---
 

@@ -81,7 +81,9 @@ class WorkerService:
         frame = wire.decode_to_worker(data)
         handler = self._frame_handlers.get(type(frame))
         if handler is None:
-            raise MalformedFrameError(f"found {type(frame).__name__}; expected ConfigureWorker first")
+            raise MalformedFrameError(
+                f"found {type(frame).__name__}; expected ConfigureWorker first"
+            )
         handler(frame)
 
     def on_link_writable(self) -> None:

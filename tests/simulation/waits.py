@@ -38,15 +38,18 @@ class Waits:
         for position in map(Position, positions if consumers else ()):
             consumer = consumers[position % len(consumers)]
             if self._process.node.cluster.plan.front and path == front.ROUTE:
-                consumer = self._waits.awaited_consumer(self._ledger.route_id(path)) or consumer
+                consumer = (
+                    self._waits.responding_consumer_for_route(self._ledger.route_id(path))
+                    or consumer
+                )
             ended = self._wait(position, consumer)
             if position % GONE_EVERY == 0:
-                self._later(GONE_S, self._waits.cancel_wait, position, consumer, ended)
+                self._later(GONE_S, self._waits.cancel_delivery_wait, position, consumer, ended)
             elif position % AGAIN_EVERY == 0:
                 self._later(AGAIN_S, self._again, position, consumer, ended)
 
     def _wait(self, position, consumer):
-        ended = self._waits.wait(position, consumer, WITHIN_S)
+        ended = self._waits.wait_for_delivery_result(position, consumer, WITHIN_S)
         ended.addCallback(self._on_result, consumer, position)
         ended.addErrback(self._process.broke)
         return ended

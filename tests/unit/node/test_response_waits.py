@@ -38,7 +38,9 @@ def cluster():
 
 def wait(cluster, name, position, within_s=2.0, of=FIRST):
     results = []
-    cluster.waits[name].wait(Position(position), of, within_s).addCallback(results.append)
+    cluster.waits[name].wait_for_delivery_result(Position(position), of, within_s).addCallback(
+        results.append
+    )
     return results
 
 
@@ -174,20 +176,20 @@ def test_disconnected_producer_releases_its_wait_slot(cluster, leads):
     cluster.fill(1)
     name = cluster.leader if leads else cluster.followers[0]
     waits, awaited = cluster.waits[name], cluster.awaited[cluster.leader]
-    waiting = [waits.wait(Position(1), FIRST, 60.0) for _ in range(2)]
+    waiting = [waits.wait_for_delivery_result(Position(1), FIRST, 60.0) for _ in range(2)]
     results = [[], []]
     for ended, received in zip(waiting, results, strict=True):
         ended.addCallback(received.append)
     cluster.run(0.1)
-    waits.cancel_wait(Position(1), FIRST, waiting[0])
-    waits.cancel_wait(Position(1), FIRST, waiting[0])
+    waits.cancel_delivery_wait(Position(1), FIRST, waiting[0])
+    waits.cancel_delivery_wait(Position(1), FIRST, waiting[0])
     cluster.run(0.1)
     assert (waits.in_flight, awaited.waiter_count) == (1, 1)
-    waits.cancel_wait(Position(1), FIRST, waiting[1])
+    waits.cancel_delivery_wait(Position(1), FIRST, waiting[1])
     cluster.run(0.1)
     assert (waits.in_flight, awaited.waiter_count) == (0, 0)
     assert (results, waits.counters.gone) == ([[], []], 2)
-    waits.cancel_wait(Position(7), FIRST, waiting[0])
+    waits.cancel_delivery_wait(Position(7), FIRST, waiting[0])
 
 
 def test_wait_continues_with_the_next_leader(cluster):
@@ -265,6 +267,6 @@ def test_closing_ends_all_waits_and_rejects_new_ones(cluster):
 
 def test_responding_consumer_is_the_first_in_the_file_for_the_route(cluster):
     waits = cluster.waits["a"]
-    assert waits.awaited_consumer(1) == FIRST
+    assert waits.responding_consumer_for_route(1) == FIRST
     waits.preferred_consumers = ["nobody", "rest-api"]
-    assert waits.awaited_consumer(1) == FIRST
+    assert waits.responding_consumer_for_route(1) == FIRST

@@ -110,16 +110,20 @@ class FakeWaits:
         self.asked: list[tuple[Position, ConsumerId, float, Deferred[Any]]] = []
         self.left: list[tuple[Position, ConsumerId, Deferred[Any]]] = []
 
-    def awaited_consumer(self, route: RouteId) -> ConsumerId | None:
+    def responding_consumer_for_route(self, route: RouteId) -> ConsumerId | None:
         del route
         return self.consumer
 
-    def wait(self, position: Position, consumer: ConsumerId, within_s: float) -> Deferred[Any]:
+    def wait_for_delivery_result(
+        self, position: Position, consumer: ConsumerId, within_s: float
+    ) -> Deferred[Any]:
         ended: Deferred[Any] = Deferred()
         self.asked.append((position, consumer, within_s, ended))
         return ended
 
-    def cancel_wait(self, position: Position, consumer: ConsumerId, ended: Deferred[Any]) -> None:
+    def cancel_delivery_wait(
+        self, position: Position, consumer: ConsumerId, ended: Deferred[Any]
+    ) -> None:
         self.left.append((position, consumer, ended))
 
 

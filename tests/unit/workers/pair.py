@@ -145,14 +145,14 @@ class Waits:
     def __init__(self):
         self.requests, self.cancelled = [], []
 
-    def awaited_consumer(self, route):
+    def responding_consumer_for_route(self, route):
         return route
 
-    def wait(self, position, consumer, within_s):
+    def wait_for_delivery_result(self, position, consumer, within_s):
         self.requests.append((position, consumer, within_s, Deferred()))
         return self.requests[-1][3]
 
-    def cancel_wait(self, position, consumer, ended):
+    def cancel_delivery_wait(self, position, consumer, ended):
         self.cancelled.append((position, consumer, ended))
 
 

@@ -47,7 +47,7 @@ def results_of(deferred):
 
 def test_replies_are_matched_to_their_queries(client):
     first, second = results_of(client.find_status(5)), results_of(client.find_status(6))
-    waits = results_of(client.wait(5, 7, 2.5))
+    waits = results_of(client.wait_for_delivery_result(5, 7, 2.5))
     assert client._link.asked == [
         MessageStatusQuery(1, 5),
         MessageStatusQuery(2, 6),
@@ -79,37 +79,43 @@ def test_largest_valid_position_is_queried(client):
 
 
 def test_timed_out_wait_returns_none(client):
-    results = results_of(client.wait(5, 7, 2.5))
+    results = results_of(client.wait_for_delivery_result(5, 7, 2.5))
     client.on_delivery_result(DeliveryResultResponse(1, "unknown", 0, (), b""))
     assert results == [None]
 
 
 def test_pending_wait_is_cancelled_once(client):
-    ended = client.wait(5, 7, 2.5)
+    ended = client.wait_for_delivery_result(5, 7, 2.5)
     results = results_of(ended)
-    client.cancel_wait(5, 7, ended)
-    client.cancel_wait(5, 7, ended)
+    client.cancel_delivery_wait(5, 7, ended)
+    client.cancel_delivery_wait(5, 7, ended)
     assert client._link.asked[1:] == [CancelDeliveryWait(1)]
     client.on_delivery_result(DeliveryResultResponse(1, "dead", 0, (), b""))
-    over = client.wait(5, 7, 2.5)
+    over = client.wait_for_delivery_result(5, 7, 2.5)
     client.on_delivery_result(DeliveryResultResponse(2, "dead", 0, (), b""))
-    client.cancel_wait(5, 7, over)
+    client.cancel_delivery_wait(5, 7, over)
     assert client._link.asked[2:] == [AwaitDeliveryResult(2, 5, 7, 2500)]
     assert results == []
 
 
 def test_route_consumer_comes_from_engine_state(client):
-    assert (client.awaited_consumer(1), client.awaited_consumer(2)) == (7, None)
+    assert (client.responding_consumer_for_route(1), client.responding_consumer_for_route(2)) == (
+        7,
+        None,
+    )
     assert client.ids.tag == "0123abcd"
 
 
 def test_engine_loss_fails_lookups_and_ends_waits(client):
-    found, waits = results_of(client.find_status(5)), results_of(client.wait(5, 7, 1.0))
+    found, waits = (
+        results_of(client.find_status(5)),
+        results_of(client.wait_for_delivery_result(5, 7, 1.0)),
+    )
     client.on_main_process_exit("the node's engine is gone")
     assert isinstance(found[0], DrainingError)
     assert waits == [None]
     assert isinstance(results_of(client.find_status(5))[0], DrainingError)
-    assert results_of(client.wait(5, 7, 1.0)) == [None]
+    assert results_of(client.wait_for_delivery_result(5, 7, 1.0)) == [None]
     assert len(client._link.asked) == 2
 
 
@@ -117,7 +123,7 @@ def test_i7_pending_queries_are_limited(client):
     for _ in range(QUERIES_MAX):
         client.find_status(5)
     assert isinstance(results_of(client.find_status(5))[0], RefusedError)
-    assert results_of(client.wait(5, 7, 1.0)) == [None]
+    assert results_of(client.wait_for_delivery_result(5, 7, 1.0)) == [None]
     client.on_status_response(MessageStatusResponse(1, None, "unknown", ()))
     assert results_of(client.find_status(5)) == []
 

@@ -98,10 +98,12 @@ class Waits:
     def __init__(self) -> None:
         self.late = False
 
-    def awaited_consumer(self, _: RouteId) -> ConsumerId:
+    def responding_consumer_for_route(self, _: RouteId) -> ConsumerId:
         return ConsumerId(3)
 
-    def wait(self, _: Position, __: ConsumerId, ___: float) -> defer.Deferred[WaitResult | None]:
+    def wait_for_delivery_result(
+        self, _: Position, __: ConsumerId, ___: float
+    ) -> defer.Deferred[WaitResult | None]:
         ended: defer.Deferred[WaitResult | None] = defer.Deferred()
         self.late = not self.late
         headers = ((b"Content-Type", b"a/b"), (b"Location", b"/made"), (b"ETag", b"x"))
@@ -109,7 +111,7 @@ class Waits:
         reactor.callLater(0, ended.callback, made if self.late else None)
         return ended
 
-    def cancel_wait(self, *_: object) -> None:
+    def cancel_delivery_wait(self, *_: object) -> None:
         """Do nothing, because every wait ends promptly."""
 
 

@@ -179,9 +179,7 @@ LINES = b"application/x-ndjson"
 CONTENT = ContentPolicy((), True, 8, True, None, None, 1 << 20, 1 << 20, 1 << 15, 128)
 
 
-def check_request(
-    body, media=LINES, *fields, content=None, idempotency="header", many=True, most=1 << 20
-):
+def admit(body, media=LINES, *fields, content=None, idempotency="header", many=True, most=1 << 20):
     policy = AdmissionPolicy(
         "/x", ("POST",), content=content, many=many, idempotency=idempotency, decoded_bytes_max=most
     )

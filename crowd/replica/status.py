@@ -59,7 +59,7 @@ def build_status_document(engine: Engine) -> dict[str, Any]:
         "idempotency": {
             "held": ledger.idempotency.key_count,
             **msgspec.to_builtins(msgspec.structs.asdict(ledger.idempotency.limits)),
-            **msgspec.to_builtins(ledger.idempotency.counters),
+            **msgspec.structs.asdict(ledger.idempotency.counters),
         },
         "lacking_letters": engine.letters.missing_count,
         "scrub": msgspec.to_builtins(journal.maintenance_counters),

@@ -166,11 +166,11 @@ def test_retention_is_also_limited_by_bytes():
         checkpoint(90, last_position=95),
         retention_us=10**7,
     )
-    made._retention_bytes = 700
+    made.retention_bytes = 700
     made._ledger.position_index.bytes_after = lambda position: 10 * (100 - position)
     made._ledger.lowest_watermark = 100
     assert made.next_compaction_command() == AllowCompaction(floor=10)
-    made._retention_bytes = 600
+    made.retention_bytes = 600
     assert made.next_compaction_command() == AllowCompaction(floor=30)
     made._ledger.lowest_watermark = 19
     assert made.next_compaction_command() is None

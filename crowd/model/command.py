@@ -500,8 +500,11 @@ def encode_command(command: Command) -> bytes:
 
 def _fits_original_log_format(config: ApplyConfig) -> bool:
     """Return whether a configuration has few routes, and no setting added after log format 1."""
-    has_options = any(each.options for each in (*config.routes, *config.consumers))
-    return not has_options and len(config.routes) <= FORMAT_1_LIMITS[0]
+    if any(each.options for each in config.routes):
+        return False
+    if any(each.options for each in config.consumers):
+        return False
+    return len(config.routes) <= FORMAT_1_LIMITS[0]
 
 
 def _cbor_values_with_versioned_tag(command: Command) -> list[Any]:

@@ -413,7 +413,11 @@ class DeliveryPipeline:
         """Return whether a queued message has since been skipped, rejected or otherwise finished."""
         scheduler, ledger = self.scheduler, self._deps.ledger
         has_waited = is_retry or scheduler.settings.order.is_ordered
-        may_be = has_waited or position <= scheduler.queue.watermark or ledger.is_rejected(position)
+        may_be = (
+            has_waited
+            or position <= scheduler.queue.watermark
+            or ledger.was_write_rejected(position)
+        )
         return may_be and ledger.is_settled(self.consumer, position)
 
     def _start_attempt(

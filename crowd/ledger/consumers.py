@@ -160,7 +160,7 @@ class Consumer:
         return self._subscriptions[-1].route_mask
 
     def subscribe(self, route_mask: int, after: Position) -> None:
-        """Receive the routes in the bit mask `route_mask` for messages after position `after`."""
+        """Receive the routes in `route_mask` for messages after position `after`."""
         if route_mask == self.route_mask:
             return
         ends = [following.after for following in self._subscriptions[1:]] + [after]
@@ -212,18 +212,14 @@ class Consumer:
         count_and_bytes_by_route: Iterable[tuple[RouteId, int, int]],
         previous_position: Position,
     ) -> None:
-        """Add the batch of messages that follows `previous_position` to the backlog.
-
-        A batch without a subscribed route returns early, because there may be hundreds of
-        consumers.
-        """
+        """Add the batch of messages that follows `previous_position` to the backlog."""
         route_mask, count = self._subscriptions[-1].route_mask, 0
         is_skipped = self._skips_when_full and self.is_backlog_full
         for route, messages, size in count_and_bytes_by_route:
             if route_mask >> route & 1:
                 count += messages
                 self.backlog_bytes += size
-        if not (count or is_skipped):
+        if not (count or is_skipped):  # return early: there may be hundreds of consumers
             if self.watermark == previous_position:  # the backlog is empty
                 self.watermark = self._index.last
             return
@@ -242,8 +238,7 @@ class Consumer:
     def skip_ranges(self, position_ranges: Iterable[tuple[int, int]]) -> None:
         """Drop the pending messages in these inclusive ranges, and count them as skipped.
 
-        The cost depends only on the given ranges. One that was dropped before costs a binary
-        search.
+        The cost does not grow with earlier erasures: a range already dropped takes a binary search.
         """
         unsettled = RangeSet()
         for first, last in position_ranges:
@@ -274,7 +269,7 @@ class Consumer:
         self.settle(ranges)
 
     def settle(self, position_ranges: Iterable[tuple[int, int]]) -> None:
-        """Remove the messages in the inclusive position `position_ranges` from the backlog.
+        """Remove the messages in the inclusive `position_ranges` from the backlog.
 
         Positions that do not exist yet are ignored, since they cannot have been delivered.
         """
@@ -296,9 +291,7 @@ class Consumer:
         if position - 1 in self.settled:  # fast path for the usual case
             return position
         below = max(self.watermark, self.settled.previous_range_end(position - 1) or 0)
-        for subscription, until in reversed(
-            self._subscriptions_with_end_positions(below + 1, position - 1)
-        ):
+        for subscription, until in reversed(self._subscriptions_between(below + 1, position - 1)):
             if subscription.route_mask == ALL_ROUTES:
                 return until + 1
             found = self._index.last_position_on_routes(
@@ -383,9 +376,7 @@ class Consumer:
         """Return whether a message of this consumer is delivered, dead, filtered out or skipped."""
         return position <= self.watermark or position in self.settled
 
-    def _subscriptions_with_end_positions(
-        self, first: int, last: int
-    ) -> list[tuple[_Subscription, int]]:
+    def _subscriptions_between(self, first: int, last: int) -> list[tuple[_Subscription, int]]:
         """Return each set of routes in force for messages `first` to `last`, and where it ends."""
         if first > last:
             return []
@@ -400,7 +391,7 @@ class Consumer:
 
     def _own_position_ranges(self, first: int, last: int) -> Iterator[tuple[int, int]]:
         """Yield ascending (first, last) ranges of this consumer's messages, delivered or not."""
-        for subscription, end in self._subscriptions_with_end_positions(first, last):
+        for subscription, end in self._subscriptions_between(first, last):
             start = max(first, subscription.after + 1)
             if subscription.route_mask == ALL_ROUTES:
                 if start <= min(end, self._index.last):
@@ -416,7 +407,7 @@ class Consumer:
         The range must exist and not precede the oldest pending message, or it may be compacted.
         """
         count = size = 0
-        for subscription, end in self._subscriptions_with_end_positions(first, last):
+        for subscription, end in self._subscriptions_between(first, last):
             start = max(first, subscription.after + 1)
             if subscription.route_mask == ALL_ROUTES:
                 count += end - start + 1
@@ -460,11 +451,8 @@ class Consumer:
             snapshot.from_position <= snapshot.watermark <= last_position,
             header.position_index.first <= snapshot.watermark + 1
             or header.released.relocation is not None,
-            not settled
-            or snapshot.watermark + 1 < settled[0][0] <= settled[-1][1] <= last_position,
-            snapshot.skipped + self.filtered.count
-            <= snapshot.settled_count
-            <= snapshot.total_count,
+            not settled or self.watermark + 1 < settled[0][0] <= settled[-1][1] <= last_position,
+            self.skipped + self.filtered.count <= self.settled_count <= self.total_count,
             snapshot.total_count <= last_position - snapshot.from_position,
             snapshot.backlog_bytes <= header.accepted.bytes_total,
             snapshot.backlog_bytes == 0 or snapshot.settled_count < snapshot.total_count,

@@ -134,7 +134,7 @@ class LedgerQueries:
         """Return a message's log location. Raises LookupError if it is not indexed."""
         return self.position_index.locate(position)
 
-    def is_rejected(self, position: Position) -> bool:
+    def was_write_rejected(self, position: Position) -> bool:
         """Return whether the upstream rejected a write while its client waited for the response."""
         return position in self._rejections
 

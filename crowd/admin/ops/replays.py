@@ -134,7 +134,7 @@ class ReplayAdmin:
                 is_complete = coverage["end"] == "all" and not coverage["unread"]
             elif record["position"] <= last and record["route"] is not None:  # None: dead letter
                 is_on_route = not routes or record["route"] in routes
-                if is_on_route and not ledger.is_rejected(record["position"]):
+                if is_on_route and not ledger.was_write_rejected(record["position"]):
                     matches.append(record["position"])
 
         until_us = self._read_accepted_time_us(last) + 1

@@ -14,7 +14,6 @@ from twisted.logger import Logger
 from crowd.config.options import PROVIDER_ID
 from crowd.http.server.headers import accepts_gzip, preflight_method
 from crowd.http.server.problems import (
-    BAD_TARGET,
     BODY_TOO_LARGE,
     LOOP,
     failure_value,
@@ -23,7 +22,7 @@ from crowd.http.server.problems import (
     reply_for_exception,
 )
 from crowd.http.server.response import make_reply
-from crowd.http.server.target import NO_PATH_DETAIL, is_origin_form
+from crowd.http.server.target import is_origin_form
 from crowd.model.client_identity import client_identity
 from crowd.model.definition import STORED_GET_SINCE
 from crowd.model.errors import RouteNotReadyError
@@ -58,7 +57,7 @@ from crowd.producers.idempotency import (
     key_owner_hash,
     parse_idempotency_key,
 )
-from crowd.producers.proxy.reverse_proxy import READ_METHODS, ReverseProxyRoute
+from crowd.producers.proxy.reverse_proxy import NO_PATH_REPLY, READ_METHODS, ReverseProxyRoute
 from crowd.producers.replies import (
     DEFAULT_REPLIES,
     PIXEL,
@@ -106,7 +105,6 @@ chained, but a consumer URL that points back to crowd would create new messages 
 """
 
 _LOOP: Final = problem_reply(LOOP, "A consumer's url points back to crowd; change that url")
-_NO_PATH: Final = problem_reply(BAD_TARGET, NO_PATH_DETAIL)
 
 _log = Logger()
 
@@ -193,14 +191,14 @@ class ProducerAPI:
             status_api.register_routes(self.app)
         header_filter = UntrustedProxyHeaderFilter(admissions.trusted_proxies)
         for route in routes:
-            writer = _RouteWriter(
+            storing = _StoringHandler(
                 route.path, message_log, wall_us, admissions, admissions.by_route.get(route.path),
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
                 proxy = ReverseProxyRoute(route, upstreams, admissions).handle_request
-            self._add_stored_route(route, writer, proxy, (handshakes or {}).get(route.path))
+            self._add_stored_route(route, storing, proxy, (handshakes or {}).get(route.path))
 
     def add_pass_through(self, path: str, methods: Sequence[str] | None, handler: _Handler) -> None:
         """Register a route that is only proxied, never stored. `methods` is None for every method.
@@ -211,24 +209,24 @@ class ProducerAPI:
         self._options_handlers[path] = handler
 
     def _add_stored_route(
-        self, route: RouteDefinition, writer: _RouteWriter, proxy_read: _Handler | None,
+        self, route: RouteDefinition, storing: _StoringHandler, proxy_read: _Handler | None,
         handshake: WebhookVerification | None,
     ) -> None:  # fmt: skip
         path = route.path
         stored_methods = [m for m in route.methods if m not in METHODS_NEVER_STORED]
         stores_get = "GET" in stored_methods
         if stored_methods:
-            write = writer.store_write_or_get if stores_get else writer.store_request
-            handler = writer.with_webhook_handshake(handshake, write)
+            write = storing.store_write_or_get if stores_get else storing.store_request
+            handler = storing.with_webhook_handshake(handshake, write)
             self._register_handler(path, stored_methods, path, handler)
         if proxy_read is not None:
             methods = [m for m in READ_METHODS if m != "OPTIONS"]
-            handler = writer.with_webhook_handshake(handshake, proxy_read)
+            handler = storing.with_webhook_handshake(handshake, proxy_read)
             self._register_handler(path, methods, path + READS_SUFFIX, handler)
         elif handshake is not None and handshake.uses_get and not stores_get:
-            handler = writer.with_webhook_handshake(handshake, None)
+            handler = storing.with_webhook_handshake(handshake, None)
             self._register_handler(path, ["GET"], path + READS_SUFFIX, handler)
-        has_cors = writer.admission is not None and writer.admission.has_cors
+        has_cors = storing.admission is not None and storing.admission.has_cors
         own_handler = self._handle_preflight if has_cors else proxy_read
         if own_handler is None:
             return
@@ -253,7 +251,7 @@ class ProducerAPI:
 
 
 @dataclass(eq=False)
-class _RouteWriter:
+class _StoringHandler:
     """Request handler of the route at `path`: checks each request and stores it as messages."""
 
     path: str
@@ -274,7 +272,9 @@ class _RouteWriter:
             return handler
 
         def handle_request(request: Request) -> None:
-            response = handshake.respond_if_handshake(request, lambda: self._authenticate(request))
+            response = handshake.respond_if_handshake(
+                request, lambda: self._check_handshake_sender(request)
+            )
             if response is None and handler is not None:
                 handler(request)
                 return
@@ -285,7 +285,7 @@ class _RouteWriter:
 
         return handle_request
 
-    def _authenticate(self, request: Request) -> Rejection | None:
+    def _check_handshake_sender(self, request: Request) -> Rejection | None:
         """Run the route's checks on a webhook verification request, without validating its body."""
         if self.admission is None:
             return None
@@ -322,7 +322,7 @@ class _RouteWriter:
         fields, admission = request.fields, self.admission
         if not is_origin_form(request.uri) or fields.crowd_hops >= LOOP_HOPS_MAX:
             cors = () if admission is None else admission.cors_headers(fields.forwarded)
-            request.reply(_LOOP if is_origin_form(request.uri) else _NO_PATH, cors)
+            request.reply(_LOOP if is_origin_form(request.uri) else NO_PATH_REPLY, cors)
             return
         connection, body = request.connection, request.body
         request.body = b""  # the encoded message has a copy; do not hold the body twice
@@ -356,7 +356,7 @@ class _RouteWriter:
         method, target, replies = request.method, request.uri, self.replies
         if replies is not DEFAULT_REPLIES:
             replies = replies.select_for_request(method, fields.forwarded)
-        responder = _Responder(request, verdict.cors_headers, replies, self.message_log)
+        responder = _ProducerResponder(request, verdict.cors_headers, replies, self.message_log)
         if verdict.elements is not None:
             message = Message(
                 method, target, tuple(headers), body, self.wall_us(), client_ip, scheme
@@ -384,7 +384,7 @@ class _RouteWriter:
     def _with_usable_webhook_ids(self, admitted: Admitted) -> Admitted:
         """Drop the webhook event ids until the cluster's log format has them; count missing ones.
 
-        The format is raised only while all members are up, so rejecting the request instead could
+        The format is upgraded only while all members are up, so rejecting the request instead could
         take a working route down.
         """
         if self.message_log.log_format < PROVIDER_ID.since_format:
@@ -398,12 +398,13 @@ class _RouteWriter:
         admission = self.admission
         if admission is None:
             return Admitted("", request.fields.forwarded)
-        return admission.try_api_key_fast_path(
-            request.fields.forwarded
-        ) or self.admissions.check_request(
-            admission,
-            self.admissions.build_admission_request(request, client_ip, scheme, body, request.uri),
+        if admitted := admission.try_api_key_fast_path(request.fields.forwarded):
+            return admitted
+        admissions = self.admissions
+        candidate = admissions.build_admission_request(
+            request, client_ip, scheme, body, request.uri
         )
+        return admissions.check_request(admission, candidate)
 
     def _reject_or_await_body_check(
         self, request: Request, body: bytes, verdict: Rejection | Deferred[AdmissionResult]
@@ -421,20 +422,19 @@ class _RouteWriter:
             request.body = body
             self.store_request(request, checked)
 
-        responder = _Responder(request, cors_headers, replies, self.message_log)
+        responder = _ProducerResponder(request, cors_headers, replies, self.message_log)
         verdict.addCallback(resume).addErrback(responder.send_error)
 
     def _store_bulk_request(
         self, route: RouteId, whole_request: Message, admitted: Admitted, idempotency_key: bytes,
-        responder: _Responder,
+        responder: _ProducerResponder,
     ) -> None:  # fmt: skip
         assert admitted.elements is not None
         try:
             messages = encode_bulk_elements(whole_request, admitted.elements)
         except BulkTooLargeError as error:
-            responder.request.reply(
-                problem_reply(BODY_TOO_LARGE, str(error)), responder.cors_headers
-            )
+            too_large = problem_reply(BODY_TOO_LARGE, str(error))
+            responder.request.reply(too_large, responder.cors_headers)
             return
         owner_hash = self._key_owner_hash_if_supported(admitted, whole_request.client)
         scope = _idempotency_key_scope(admitted, may_relay_response=False)
@@ -474,7 +474,7 @@ class _RouteWriter:
         return key_owner_hash(self.path, admitted.producer_name, client_ip)
 
 
-class _Responder(msgspec.Struct, eq=False):
+class _ProducerResponder(msgspec.Struct, eq=False):
     """Sends a producer the response to its `request`, once the result of storing it is known."""
 
     request: Request
@@ -498,14 +498,13 @@ class _Responder(msgspec.Struct, eq=False):
             headers = (_REPLAYED, *headers)
         status = 202 if fields.conditional else 200  # bulk requests never wait for the consumer
         reply = None if fields.conditional else self.replies.stored
-        self.request.reply(
-            reply or build_bulk_reply(ids, result, fields.encodings, status), headers
-        )
+        reply = reply or build_bulk_reply(ids, result, fields.encodings, status)
+        self.request.reply(reply, headers)
 
     def await_consumer_response(
         self, stored: Position | DuplicateResult, wait: ResponseWait
     ) -> None:
-        """Delay the response until the consumer has responded to the message, or `wait` times out."""
+        """Delay the response until the consumer has responded, or `wait` times out."""
         request = self.request
         position = stored.position if isinstance(stored, DuplicateResult) else stored
 

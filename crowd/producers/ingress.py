@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -38,7 +39,7 @@ from crowd.producers.wait_for_response import ConsumerResponseRelay
 from crowd.sockets.child_process import spawn_helper_process
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from twisted.internet.defer import Deferred
 
@@ -52,6 +53,9 @@ if TYPE_CHECKING:
 
 DRAIN_S: Final = 10.0
 """How long shutdown waits for pending responses. Longer than the default `acknowledge_within`."""
+
+ApplyReload = Callable[[], None]
+"""Switches to the routes of a reloaded configuration. Call it in the reactor thread."""
 
 
 class ReadinessCheck(NamedTuple):
@@ -80,8 +84,8 @@ class Ingress(Protocol):
 
     def worker_statuses(self) -> list[dict[str, Any]]: ...
 
-    def prepare_reload(self, configuration: Configuration) -> Callable[[], None]:
-        """Build new routes; return a function that activates them, to be called in the reactor.
+    def prepare_reload(self, configuration: Configuration) -> ApplyReload:
+        """Build the routes of a reloaded configuration, without using them yet.
 
         May be called in any thread, because a thousand routes take a second to build. Raises
         ConfigurationError.
@@ -302,7 +306,7 @@ class InProcessIngress(Service):
     def worker_statuses(self) -> list[dict[str, Any]]:
         return []
 
-    def prepare_reload(self, configuration: Configuration) -> Callable[[], None]:
+    def prepare_reload(self, configuration: Configuration) -> ApplyReload:
         router = self._routes.build_router(configuration)
 
         def activate() -> None:

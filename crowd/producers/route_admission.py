@@ -132,11 +132,11 @@ class AdmissionRegistry:
             )
 
     def check_before_body(
-        self, endpoint: str, connection: RequestConnection, method: bytes, fields: ClassifiedHeaders,
-        *, expects_continue: bool,
+        self, endpoint_name: str, connection: RequestConnection, method: bytes,
+        fields: ClassifiedHeaders, *, expects_continue: bool,
     ) -> Reply | None:  # fmt: skip
         """Return a rejection to send before the body is read, or None."""
-        admission = self.by_route.get(endpoint.removesuffix(PREFIX_ROOT_SUFFIX))
+        admission = self.by_route.get(endpoint_name.removesuffix(PREFIX_ROOT_SUFFIX))
         if admission is None:
             return None
         length = fields.length or 0 if fields.transfer is None else None

@@ -54,7 +54,8 @@ class Router:
 
     def __init__(
         self, app: Klein, hosts: Iterable[bytes] = (), admissions: AdmissionRegistry | None = None,
-        replies: Mapping[str, CustomRouteReplies] | None = None, streamed_routes: Collection[str] = (),
+        replies: Mapping[str, CustomRouteReplies] | None = None,
+        streamed_routes: Collection[str] = (),
     ) -> None:  # fmt: skip
         self._streamed = frozenset(streamed_routes)
         self.streams_body: Callable[[bytes, bytes], bool] | None = (

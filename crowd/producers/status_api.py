@@ -66,8 +66,9 @@ class MessageStatusSource(Protocol):
 class MessageStatusAPI:
     """Handlers for the paths under ``/.crowd``. Reactor thread only.
 
-    Messages of routes outside `route_paths` are reported as unknown. For `routes_listing_consumers`,
-    the response lists the consumers even if the route has no authentication.
+    Messages of routes outside `route_paths` are reported as unknown. For
+    `routes_listing_consumers`, the response lists the consumers even if the route has no
+    authentication.
     """
 
     statuses: MessageStatusSource

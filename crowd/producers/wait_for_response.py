@@ -79,7 +79,7 @@ class DeliveryResultSource(Protocol):
     def cancel_delivery_wait(
         self, position: Position, consumer: ConsumerId, pending: Deferred[WaitResult | None], /
     ) -> None:
-        """Stop waiting for a delivery result, because the producer left. `pending` will not fire."""
+        """Stop waiting for a delivery result: the producer left. `pending` will not fire."""
 
 
 @dataclass(eq=False)
@@ -132,7 +132,7 @@ class ConsumerResponseRelay:
             has_cors,
         )
         # The client may leave while its message is being stored, before the wait starts.
-        request.on_lost, request.on_half_close = wait.on_connection_lost, wait.on_half_close
+        request.on_lost, request.on_half_close = wait.cancel_for_disconnect, wait.on_half_close
         return wait, rest
 
 
@@ -175,8 +175,8 @@ class ResponseWait(msgspec.Struct, eq=False):
         self._started = (position, self.consumer, pending)
         pending.addCallback(on_result)
 
-    def on_connection_lost(self) -> Deferred[WaitResult | None] | None:
-        """Cancel the wait if it is in progress, and return its unfired Deferred."""
+    def cancel_for_disconnect(self) -> Deferred[WaitResult | None] | None:
+        """Record that the client left. If the wait is in progress, cancel it and return it."""
         self._is_disconnected = True
         if self._started is None:
             return None
@@ -188,7 +188,7 @@ class ResponseWait(msgspec.Struct, eq=False):
 
     def on_half_close(self) -> None:
         def end_wait() -> None:
-            if (cancelled := self.on_connection_lost()) is not None:
+            if (cancelled := self.cancel_for_disconnect()) is not None:
                 cancelled.callback(None)
 
         self.relay.clock.callLater(HALF_CLOSED_S, end_wait)

@@ -1,8 +1,8 @@
 """Entry point of a worker process, which the main process starts.
 
 Sets up the inherited file descriptors, logging and signals. The worker exits when its link to the
-main process closes. SIGTERM drains it. SIGINT and SIGHUP are ignored: a terminal sends them to the whole
-process group, and the main process handles them.
+main process closes. SIGTERM drains it. SIGINT and SIGHUP are ignored: a terminal sends them to the
+whole process group, and the main process handles them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Accepts connections from a listening socket that all workers share.
 
-A worker accepts only a few connections per reactor iteration, to spread them evenly. Twisted's own port
-accepts up to a hundred, so one worker would get most of the persistent connections.
+A worker accepts only a few connections per reactor iteration, to spread them evenly. Twisted's own
+port accepts up to a hundred, so one worker would get most of the persistent connections.
 """
 
 from __future__ import annotations

@@ -5,8 +5,9 @@ batch, with limits on its size and on the bytes in flight. A bulk request is nev
 batches, and gets one result.
 
 A message that is still unsent at its deadline, or when the main process exits, is definitely not
-stored. A message that was sent may be stored: the worker waits `GRACE_S` beyond the main process's own
-deadline, then reports an unknown outcome. Deadlines count from the message's arrival at the worker.
+stored. A message that was sent may be stored: the worker waits `GRACE_S` beyond the main process's
+own deadline, then reports an unknown outcome. Deadlines count from the message's arrival at the
+worker.
 
 Used in the reactor thread only. `accept` is on the hot path: it allocates one Deferred and one
 struct per message.
@@ -179,8 +180,9 @@ class ProposalClient:
     def _local_rejection_error(self, route: RouteId, idempotency_keys: bytes) -> Exception | None:
         """Return the error with which to reject a request locally, if any, and count it.
 
-        Retry delays are staggered, as in the proposer. A request with an idempotency key is forwarded
-        anyway, unless the node is stopping: only the ledger knows whether it is already stored.
+        Retry delays are staggered, as in the proposer. A request with an idempotency key is
+        forwarded anyway, unless the node is stopping: only the ledger knows whether it is already
+        stored.
         """
         refusal: ProposalError | None = self._exit_error or self._refusal
         if refusal is None and self._refusals:

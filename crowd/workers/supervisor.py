@@ -42,14 +42,15 @@ if TYPE_CHECKING:
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
     from crowd.node.response_waits import WaitingClientRegistry
+    from crowd.producers.ingress import ApplyReload
     from crowd.replica.engine import Engine
     from crowd.workers.process import WorkerProcess
     from crowd.workers.wire import ConfigureWorker
     from crowd.workers.worker_handle import MainProcessServices
 
 STATE_PUSH_S: Final = 0.1
-"""Interval for pushing changes of routes and backpressure to workers. Workers add up to this delay before a new
-route takes effect, or before they stop rejecting requests.
+"""Interval for pushing changes of routes and backpressure to workers. Workers add up to this delay
+before a new route takes effect, or before they stop rejecting requests.
 """
 
 LIVENESS_CHECK_S: Final = 1.0
@@ -165,7 +166,7 @@ class WorkerSupervisor(Service):
 
     def readiness_checks(self) -> list[ReadinessCheck]:
         """Return the ``/readyz`` check, which passes if at least one worker is ready."""
-        # A node with only pass-through routes has none in the log that a worker could be waiting for.
+        # With only pass-through routes, there is no route in the log for a worker to wait for.
         stores = bool(self._configuration.routes)
         workers = [slot.worker for slot in self._slots]
         ready = sum(worker.accepts_messages if stores else worker.ready for worker in workers)
@@ -188,7 +189,7 @@ class WorkerSupervisor(Service):
             for slot in self._slots
         ]
 
-    def prepare_reload(self, configuration: Configuration) -> Callable[[], None]:
+    def prepare_reload(self, configuration: Configuration) -> ApplyReload:
         """Validate a configuration, and return a function that applies it to all workers.
 
         May be called in any thread. Raises ConfigurationError.
@@ -219,7 +220,7 @@ class WorkerSupervisor(Service):
             slot.worker.send_frame(RenewTLSFiles(files))
 
     def _build_configure_frame(self, configuration: Configuration) -> ConfigureWorker:
-        """Build the `ConfigureWorker` frame; raise ConfigurationError if workers could not use it."""
+        """Build the configuration frame; raise ConfigurationError if workers could not use it."""
         self._routes.build_router(configuration)
         self._upstreams.close_unused_upstreams(())
         files = {} if self._tls is None else self._tls.contents
@@ -262,7 +263,7 @@ class WorkerSupervisor(Service):
             if loop.running:
                 loop.stop()
 
-    # --- Processes ---------------------------------------------------------------------------------
+    # --- Processes ---
 
     def _hold_port_without_accepting(self, port: Port) -> Port:
         port.stopReading()  # type: ignore[no-untyped-call]  # Twisted's

@@ -242,7 +242,8 @@ class MessageStatusResponse(CborStruct, frozen=True, tag=23):
     """Frame to a worker with the response to its query for a message's status.
 
     ``consumers`` has each consumer's name, state and number of failed attempts. If ``route`` is
-    None, the message was not found and ``state`` is a `crowd.producers.status_api.NotFoundReason` value.
+    None, the message was not found and ``state`` is a `crowd.producers.status_api.NotFoundReason`
+    value.
     """
 
     query_id: Counted

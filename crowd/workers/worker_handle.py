@@ -3,8 +3,8 @@
 Messages go to the proposer without being decoded. The results of one reactor iteration are sent in
 one write, with consecutive positions merged into one frame.
 
-Each message allocates only its waiter (`_ProposalResultReceiver`), and no Deferred: two objects would be a
-third of the cost per message here.
+Each message allocates only its waiter (`_ProposalResultReceiver`), and no Deferred: two objects
+would be a third of the cost per message here.
 """
 
 from __future__ import annotations
@@ -189,7 +189,7 @@ class WorkerHandle:
         for query_id in list(self._waits):
             self._cancel_delivery_wait(query_id)
 
-    # --- Messages --------------------------------------------------------------------------------
+    # --- Messages ---
 
     def _propose_worker_batch(self, proposal: ProposeMessages) -> None:
         messages = proposal.messages
@@ -213,7 +213,7 @@ class WorkerHandle:
     def queue_result(
         self, batch: _PendingWorkerBatch, request_index: int, result: AcceptResult | Exception
     ) -> None:
-        """Queue the result of storing one request, to be sent to the worker in the next iteration."""
+        """Queue the result of storing one request, to send to the worker with others."""
         batch.remaining -= 1
         self.in_flight -= 1
         if not batch.remaining:

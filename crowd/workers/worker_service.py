@@ -1,7 +1,8 @@
 """The service inside a worker: runs its ingress and handles frames from the main process.
 
-The ingress opens at the first `RoutesAndBackpressure` frame after `ConfigureWorker`. The worker drains on request, and
-exits promptly if the main process is gone, because it could no longer store messages.
+The ingress opens at the first `RoutesAndBackpressure` frame after `ConfigureWorker`. The worker
+drains on request, and exits promptly if the main process is gone, because it could no longer store
+messages.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from crowd.producers.admission.verdict import AdmissionRequest
 
 FORM_BYTES_MAX: Final = 64 * 1024
-"""Largest signed form. It is parsed in the reactor before the sender is known, so it must be small."""
+"""Largest signed form. Small, because it is parsed in the reactor before the sender is known."""
 
 FORM_FIELDS_MAX: Final = 1_000
 """Maximum fields in a signed form. Twilio sends fewer than a hundred."""

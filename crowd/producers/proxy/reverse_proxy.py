@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from crowd.producers.proxy.upstream import Upstream, UpstreamRegistry
     from crowd.producers.route_admission import AdmissionRegistry
 
-_NO_PATH: Final = problem_reply(problems.BAD_TARGET, NO_PATH_DETAIL)
+NO_PATH_REPLY: Final = problem_reply(problems.BAD_TARGET, NO_PATH_DETAIL)
 _ALLOW_ORIGIN: Final = b"\naccess-control-allow-origin:"
 
 READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
@@ -93,7 +93,7 @@ class ReverseProxyRoute:
         self._forward(request, headers, proxied, ResponseStream(request, proxied))
 
     def _client_address_and_scheme(self, request: Request) -> tuple[bytes, bytes]:
-        """Return the client's address and the scheme that it used, as trusted proxies report them."""
+        """Return the client's address and scheme, as trusted proxies report them."""
         peer, scheme = request.connection.client, request.connection.scheme
         proxies = self._admissions.trusted_proxies
         if proxies is None:
@@ -108,14 +108,14 @@ class ReverseProxyRoute:
         proxied: ProxiedRequest,
         stream: ResponseStream,
     ) -> None:
-        """Send `request` upstream with `headers`, unless it is invalid, looping or over the limit."""
+        """Send `request` upstream with `headers`, unless it is invalid, loops or exceeds a limit."""
         client, scheme = self._client_address_and_scheme(request)
         hops = parse_crowd_through_header(request.raw_headers) if request.fields.has_through else []
         forwarded = (
             decrement_max_forwards(headers) if request.method == b"OPTIONS" else tuple(headers)
         )
         if not is_origin_form(request.uri):
-            proxied.respond_without_upstream(stream, _NO_PATH)
+            proxied.respond_without_upstream(stream, NO_PATH_REPLY)
         elif forwarded is None:
             proxied.respond_without_upstream(stream, self._options_reply)
         elif self._node_id in hops or len(hops) >= HOPS_MAX:

@@ -101,8 +101,8 @@ class Upstream:
             route.upstream, None, preserves_host_header=options.UPSTREAM_KEEP_HOST.value_in(route)
         )
         secure = self._destination.scheme == "https"
-        self._pool = Pool(clock, endpoint, route.timeout_us / 1e6, secure=secure)
-        self._client = Client(self._pool)
+        self.pool = Pool(clock, endpoint, route.timeout_us / 1e6, secure=secure)
+        self._client = Client(self.pool)
         self._credentials = Credentials(options.UPSTREAM_LOGIN, route, clock.seconds)
         self._unlogged = 0
         self._next_log_s = 0.0
@@ -125,7 +125,7 @@ class Upstream:
     def send_request(
         self, message: Message, visited_node_ids: Iterable[bytes], client_connection: object = None,
         hop_by_hop_lines: bytes = b"",
-        make_exchange: Callable[[bytes, bytes, object], StreamedResponseExchange] = StreamedResponseExchange,
+        make_exchange: Callable[..., StreamedResponseExchange] = StreamedResponseExchange,
     ) -> Deferred[Any]:  # fmt: skip
         """Send a request. Fires with a treq response once the head arrives; cancelling aborts it.
 
@@ -158,12 +158,6 @@ class Upstream:
             )  # fmt: skip
             self._unlogged = 0
 
-    def close(self) -> None:
-        self._pool.close()
-
-    def abort(self) -> None:
-        self._pool.abort()
-
 
 @dataclass(eq=False)
 class UpstreamRegistry:
@@ -192,11 +186,11 @@ class UpstreamRegistry:
     def close_unused_upstreams(self, routes: Iterable[RouteDefinition]) -> None:
         kept = {_connection_settings(route) for route in routes if route.upstream is not None}
         for key in [key for key in self._by_key if key not in kept]:
-            self._by_key.pop(key).close()
+            self._by_key.pop(key).pool.close()
 
     def abort(self) -> None:
         for upstream in self._by_key.values():
-            upstream.abort()
+            upstream.pool.abort()
 
 
 def _connection_settings(route: RouteDefinition) -> tuple[Any, ...]:

@@ -32,7 +32,7 @@ from crowd.producers.proxy.pass_through_slots import (
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.replies import replies_by_route
 from crowd.producers.route_admission import AdmissionRegistry, RejectionCounters
-from crowd.producers.router import Router
+from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI
 from crowd.producers.validation_queue import ValidationQueue
 from crowd.producers.wait_for_response import ConsumerResponseRelay
@@ -180,7 +180,7 @@ class RouterBuilder:
         spawn = partial(spawn_helper_process, reactor, "crowd.producers.validation_process")
         self._validation_queue = ValidationQueue(reactor, spawn)
 
-    def build_router(self, configuration: Configuration) -> Router:
+    def build_router(self, configuration: Configuration) -> KleinRouter:
         """Build a router for `configuration`. Raises ConfigurationError for an invalid route."""
         routes, node, policies = configuration.routes, configuration.node, configuration.policies
         monotonic_s = self._reactor.seconds
@@ -222,7 +222,7 @@ class RouterBuilder:
                 api.add_pass_through(route.path, pass_through_methods(route), proxy.handle_request)
             hosts = [host.encode("ascii") for host in node.hosts]
             streamed_routes = [route.path for route in configuration.pass_through]
-            return Router(api.app, hosts, admissions, replies, streamed_routes)
+            return KleinRouter(api.app, hosts, admissions, replies, streamed_routes)
         except (LookupError, ValueError) as error:
             raise ConfigurationError((f"invalid route: {error}",)) from None
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from crowd.producers.route_admission import AdmissionRegistry
 
 
-class Router:
+class KleinRouter:
     """Passes each HTTP request to the Klein handler of its route. Reactor thread only.
 
     Routes that are added to `app` after the router is built are not supported.

@@ -33,7 +33,7 @@ from crowd.node import gc_tuning, reactor_patch
 from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.api import ProducerAPI
 from crowd.producers.route_admission import AdmissionRegistry
-from crowd.producers.router import Router
+from crowd.producers.router import KleinRouter
 from tests.bench.traffic import Traffic
 
 CANDIDATES = ("open", "key", "once", "both")
@@ -116,7 +116,7 @@ def serve(candidate, seconds):
         message_log, routes, lambda: time.time_ns() // 1000, admissions=admissions
     )
     endpoint = TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
-    router = Router(producer_api.app, admissions=admissions)
+    router = KleinRouter(producer_api.app, admissions=admissions)
     producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=1.0)
     listener.startService()

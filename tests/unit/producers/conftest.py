@@ -24,7 +24,7 @@ from crowd.producers.handshakes import handshakes_by_route
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.replies import replies_by_route
 from crowd.producers.route_admission import AdmissionRegistry, RejectionCounters
-from crowd.producers.router import Router
+from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI, NotFoundReason
 from crowd.producers.wait_for_response import ConsumerResponseRelay
 from tests.unit.http.client.rig import Endpoint
@@ -273,7 +273,7 @@ class InMemoryServer:
             ConsumerResponseRelay(self.waits, waits, self.clock, own), pages, replies,
             handshakes_by_route(policies, self.clock.seconds),
         )  # fmt: skip
-        self.router = Router(self.producer_api.app, (), self.admissions, replies)
+        self.router = KleinRouter(self.producer_api.app, (), self.admissions, replies)
         self.producers = HTTPChannelFactory(
             self.clock, self.router, limits, lambda: WALL_S + self.clock.seconds()
         )

@@ -10,7 +10,7 @@ from twisted.logger import globalLogPublisher
 from crowd.http.server.headers import classify_headers
 from crowd.http.server.request import Request
 from crowd.http.server.response import make_reply
-from crowd.producers.router import Router
+from crowd.producers.router import KleinRouter
 
 
 class _Connection:
@@ -45,7 +45,7 @@ def app() -> Klein:
 def handle(app):
     def run(method: bytes, target: bytes) -> Request:
         request = _request(method, target)
-        Router(app).handle(request)
+        KleinRouter(app).handle(request)
         return request
 
     return run
@@ -108,7 +108,7 @@ def test_handler_failure_returns_500_and_is_logged(app, handle, logged):
 def test_unknown_host_gets_421(app):
     """The port, case and a trailing dot are ignored."""
     app.route("/page")(lambda request: _respond(request, "here"))
-    router = Router(app, [b"a.test", b"[::1]"])
+    router = KleinRouter(app, [b"a.test", b"[::1]"])
     for host, status in (
         (b"a.test", 200), (b"A.Test:2104", 200), (b"a.test.", 200), (b"[::1]:2104", 200),
         (b"b.test", 421), (b"x.a.test", 421), (b"a.test.b", 421), (b"127.0.0.1", 421), (b"", 421),

@@ -10,7 +10,7 @@ from twisted.python.failure import Failure
 
 from crowd.http.server.channel import DRAIN_IDLE_S
 from crowd.model.message import HTTP_1_0_MARK
-from crowd.producers.router import Router
+from crowd.producers.router import KleinRouter
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
@@ -106,7 +106,7 @@ def test_http_1_0_closes_unless_keep_alive_is_requested(server):
 def test_absolute_target_authority_becomes_host_header(server):
     """Without a Host header, the authority is used for `node.hosts` and sent to consumers."""
     producer = server.connect()
-    server.producers.set_router(Router(server.producer_api.app, (b"a.test",)))
+    server.producers.set_router(KleinRouter(server.producer_api.app, (b"a.test",)))
     producer.send(b"POST http://a.test/leads HTTP/1.0\r\nX-A: b\r\n\r\n")
     server.message_log.answer_all()
     (message,) = server.message_log.messages

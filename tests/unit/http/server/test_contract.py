@@ -36,7 +36,7 @@ from crowd.producers.admission.checks import RouteAdmission
 from crowd.producers.api import ProducerAPI
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.route_admission import AdmissionRegistry
-from crowd.producers.router import Router
+from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI, NotFoundReason
 from crowd.producers.wait_for_response import ConsumerResponseRelay
 from crowd.sockets.tls import make_certificate_options, read_certificates, read_private_key
@@ -363,7 +363,7 @@ async def record_transcript(later: Callable[..., object]) -> str:
         ConsumerResponseRelay(Waits(), {"/any/<path:rest>": 9.0}, reactor), pages,
     )  # fmt: skip
     endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
-    router = Router(producer_api.app, (), admissions)
+    router = KleinRouter(producer_api.app, (), admissions)
     producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=2.0)
     listener.startService()
@@ -426,7 +426,7 @@ class TestReadsOverTLS(TestCase):
             self.addCleanup(upstreams.abort)
             producer_api = ProducerAPI(ContractMessageLog(), (route,), lambda: 0, upstreams)
             producers = HTTPChannelFactory(
-                reactor, Router(producer_api.app), HTTPServerLimits(), time.time
+                reactor, KleinRouter(producer_api.app), HTTPServerLimits(), time.time
             )
             listener = ProducerListener(reactor, [listens()], producers, drain_s=2.0)
             listener.startService()
@@ -467,7 +467,7 @@ class TestListener(TestCase):
             taken = endpoints.TCP4ServerEndpoint(
                 reactor, port.getHost().port, interface="127.0.0.1"
             )
-            router = Router(ProducerAPI(ContractMessageLog(), (), lambda: 0).app)
+            router = KleinRouter(ProducerAPI(ContractMessageLog(), (), lambda: 0).app)
             producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
             listener = ProducerListener(reactor, [taken], producers, drain_s=2.0)
             listener.startService()
@@ -487,7 +487,7 @@ class TestListener(TestCase):
         async def run() -> None:
             message_log = ContractMessageLog()
             routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
-            router = Router(ProducerAPI(message_log, routes, lambda: 0).app)
+            router = KleinRouter(ProducerAPI(message_log, routes, lambda: 0).app)
             producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
             plain = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
             context = _tls_options(*create_cluster_ca("leads"))
@@ -528,7 +528,10 @@ class TestListener(TestCase):
             routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
             producer_api = ProducerAPI(message_log, routes, lambda: 0, None, admissions)
             producers = HTTPChannelFactory(
-                reactor, Router(producer_api.app, (), admissions), HTTPServerLimits(), time.time
+                reactor,
+                KleinRouter(producer_api.app, (), admissions),
+                HTTPServerLimits(),
+                time.time,
             )
             plain = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
             endpoint = endpoints.wrapServerTLS(context, plain)
@@ -556,7 +559,7 @@ class TestListener(TestCase):
 
     def test_stopping_closes_idle_connections(self):
         async def run() -> None:
-            router = Router(ProducerAPI(ContractMessageLog(), (), lambda: 0).app)
+            router = KleinRouter(ProducerAPI(ContractMessageLog(), (), lambda: 0).app)
             producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
             endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
             listener = ProducerListener(reactor, [endpoint], producers, drain_s=5.0)

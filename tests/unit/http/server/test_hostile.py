@@ -19,7 +19,7 @@ from crowd.http.server.listener import HTTPChannelFactory
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import MessageIds, Position, RouteId, decode_message
 from crowd.producers.api import ProducerAPI
-from crowd.producers.router import Router
+from crowd.producers.router import KleinRouter
 from tests.unit.http.server.hostile.case import NEXT, Case
 from tests.unit.http.server.hostile.table import THEMES
 from tests.unit.producers.conftest import ResponseReader
@@ -136,7 +136,7 @@ class TestOverSockets(TestCase):
 
     async def _converse(self, case: Case, *, whole: bool) -> tuple[list[int], list[bytes]]:
         message_log = HostileMessageLog()
-        router = Router(ProducerAPI(message_log, ROUTES, lambda: 0).app)
+        router = KleinRouter(ProducerAPI(message_log, ROUTES, lambda: 0).app)
         producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), lambda: 0.0)
         port = await endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1").listen(
             producers

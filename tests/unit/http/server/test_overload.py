@@ -23,7 +23,7 @@ from crowd.http.server.listener import (
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import MessageIds, Position, RouteId
 from crowd.producers.api import ProducerAPI
-from crowd.producers.router import Router
+from crowd.producers.router import KleinRouter
 
 POST = b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx"
 
@@ -95,7 +95,7 @@ class TestOverload(TestCase):
     async def _listen(self, wait_s: float = 0.0, **limits: Any) -> int:
         self.message_log = SlowMessageLog(wait_s)
         routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
-        router = Router(ProducerAPI(self.message_log, routes, lambda: 0).app)
+        router = KleinRouter(ProducerAPI(self.message_log, routes, lambda: 0).app)
         self.producers = HTTPChannelFactory(
             reactor, router, HTTPServerLimits(**limits), lambda: 0.0
         )

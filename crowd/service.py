@@ -26,7 +26,7 @@ from twisted.logger import Logger
 from twisted.python.usage import Options as UsageOptions
 from twisted.python.usage import UsageError
 
-from crowd.admin.server import AdminServer, NodeComponents
+from crowd.admin.server import AdminServer, RunningNodeServices
 from crowd.admin.token import load_or_create_token
 from crowd.config import options
 from crowd.config.loader import load_file, single_node_config
@@ -297,7 +297,7 @@ class Node(Service):
     def _start_admin(self, token: str) -> None:
         """Open the admin port, and start reporting readiness to the log and to systemd."""
         tls, peer = self._tls, self._peer_certificates
-        components = NodeComponents(
+        components = RunningNodeServices(
             self.engine, self.dispatcher, self.ingress, self._waits, self._history, self._config,
             has_failed_reload=lambda: self._reload is not None and self._reload.problems > 0,
             http_certificate_expiry=None if tls is None else lambda: tls.expires,

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from crowd.replica.engine import Engine
 
 
-class NodeComponents(NamedTuple):
+class RunningNodeServices(NamedTuple):
     """The parts of a running node that the admin port reports on and controls."""
 
     engine: Engine
@@ -68,7 +68,7 @@ class AdminServer:
     def __init__(
         self,
         reactor: Any,
-        node: NodeComponents,
+        node: RunningNodeServices,
         token: str,
         rng: random.Random,
         run_in_thread: Callable[..., Deferred[Any]],

@@ -32,7 +32,7 @@ from crowd.config import options
 from crowd.config.loader import load_file, single_node_config
 from crowd.config.value_types import admin_url, is_shareable_by_workers, parse_listener
 from crowd.delivery.dispatcher import Dispatcher
-from crowd.delivery.http_sender import make_sender
+from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.server.tls import ProducerTLS
 from crowd.logs import set_log_level
@@ -177,7 +177,7 @@ def _validate_route_secrets(configuration: Configuration, seconds: Callable[[], 
     }
     for option, ring in rings.items():
         try:
-            ring.current()
+            ring.current_keys()
         except SecretUnreadableError as error:
             problems.append(f"{option}: {error.reference}: cannot load the secret: {error.why}")
     if problems:
@@ -462,7 +462,7 @@ class Node(Service):
         notify, reactor = self._configuration.notify, self._reactor
         if notify is None:
             return None
-        sender = make_sender(reactor, notify, lambda: True, lambda _: None)
+        sender = HTTPSender(reactor, notify, lambda: True, lambda _: None)
         return WebhookNotifier(reactor, wall_us, self.engine, self.dispatcher, sender)
 
     def _make_ingress(self) -> Ingress:

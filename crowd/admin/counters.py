@@ -124,7 +124,7 @@ def consumer_metrics(
         for key, count in count_undelivered_messages(engine.ledger, consumer).items():
             by_state = f'crowd_consumer_letters{{consumer="{name}",state="{key}"}}'
             values[_TOTALS[key] + label if key in _TOTALS else by_state] = count
-    for progress in dispatcher.progress():
+    for progress in dispatcher.progress_of_consumers():
         label = f'{{consumer="{progress.name}"}}'
         values["crowd_consumer_in_flight" + label] = progress.in_flight
         values["crowd_consumer_attempts_total" + label] = progress.attempts

@@ -145,7 +145,7 @@ class NodeStatusView:
         warnings = [each.one_line_text for each in self.sources.config_warnings()]
         warnings += [
             f"{progress.name}: {condition}"
-            for progress in (self.dispatcher.progress() if is_leader else ())
+            for progress in (self.dispatcher.progress_of_consumers() if is_leader else ())
             for condition in progress.troubles.values()
         ]
         if warnings:

@@ -75,7 +75,7 @@ class AdminServer:
     ) -> None:
         engine, config, configuration = node.engine, node.config, node.config.configuration
         name, cluster = configuration.node.name, configuration.cluster
-        queries = StatusQueryClient(reactor, engine, node.dispatcher.progress)
+        queries = StatusQueryClient(reactor, engine, node.dispatcher.progress_of_consumers)
         progress, refresh = queries.delivery_progress, queries.refresh_delivery_progress
         last_backup = LastBackupTimeFile(configuration.node.directory)
         sources = NodeStatusCallbacks(

@@ -5,17 +5,15 @@ Every request uses the batch format: a probe or a redelivered dead letter is a b
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.filter_scanner import BlockedByFilterError
-from crowd.delivery.formats.conversion import convert_body
 from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
 from crowd.delivery.pipeline import DeliveryPipeline
 from crowd.delivery.scheduling.batch_scheduler import BatchScheduler
-from crowd.delivery.scheduling.outcome import AttemptFailure, Outcome
-from crowd.http.client.failure import FailureKind
+from crowd.delivery.scheduling.outcome import Outcome
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.errors import MalformedMessageError
 
@@ -43,8 +41,7 @@ class BatchPipeline(DeliveryPipeline):
     _scheduler_type = BatchScheduler
 
     @cached_property
-    def _messages(self) -> dict[Position, Message]:
-        """The decoded messages of the batch that is being filled."""
+    def _batched_messages(self) -> dict[Position, Message]:
         return {}
 
     def start_next_attempt(self, now_s: float) -> bool:
@@ -59,15 +56,15 @@ class BatchPipeline(DeliveryPipeline):
             self._start_dead_letter_attempt(letter, sender)
             return True
         if not scheduler.is_full:
-            if self._fill_batch(now_s):
+            if self._add_due_messages_to_batch(now_s):
                 return True
             if self._has_more and self._load_from_s <= now_s and scheduler.message_count_to_load():
                 return False  # the next ledger poll adds messages or shows that there are no more
         return self._send_batch_if_due(sender, now_s)
 
-    def _fill_batch(self, now_s: float) -> bool:
+    def _add_due_messages_to_batch(self, now_s: float) -> bool:
         """Read due messages into the batch being filled; return whether any were due."""
-        scheduler, messages = self.scheduler, self._messages
+        scheduler, messages = self.scheduler, self._batched_messages
         if messages and not scheduler.batched_count:
             messages.clear()  # the scheduler returned them to its queue
         read_bytes, found_any = 0, False
@@ -84,17 +81,11 @@ class BatchPipeline(DeliveryPipeline):
                 scheduler.postpone(position, now_s + REPAIR_WAIT_S)
                 continue
             try:
-                message = self._reader.decode(position, stored)
-                if self._filter is not None:
-                    self._filter.require_message_passes_filter(position, message, is_letter=False)
-                if self._conversion != "original":
-                    message = convert_body(message, self._conversion)
+                message = self._decode_for_sending(position, stored)
             except (MalformedMessageError, BlockedByFilterError) as error:
                 self.stats.counts.attempts += 1
                 scheduler.mark_in_flight_alone(retry, now_s)
-                self._on_attempt_result(
-                    AttemptFailure(FailureKind.UNDELIVERABLE, str(error)), position
-                )
+                self._fail_as_undeliverable(position, error)
                 break  # finding that out may have taken a whole time slice
             read_bytes += self._reader.decoding_cost_bytes(position, stored)
             messages[position] = message
@@ -106,21 +97,17 @@ class BatchPipeline(DeliveryPipeline):
         return found_any
 
     def _send_batch_if_due(self, sender: MessageSender, now_s: float) -> bool:
-        ledger = self._deps.ledger
-        batch = self.scheduler.next_batch(
-            now_s, lambda positions: ledger.select_settled_positions(self.consumer, positions)
-        )
-        if batch is None:
-            return False
+        select_finished = partial(self._deps.ledger.select_settled_positions, self.consumer)
+        batch = self.scheduler.next_batch(now_s, select_finished)
         if batch:
             self._send_batch(batch, sender)
-        return True
+        return batch is not None
 
     def _send_batch(self, batch: Sequence[ScheduledAttempt], sender: MessageSender) -> None:
         self.stats.counts.attempts += len(batch)
-        ids, messages = self._deps.ledger.ids, self._messages
+        ids, messages = self._deps.ledger.ids, self._batched_messages
         awaited = [
-            (offset, attempt.position)
+            offset
             for offset, attempt in enumerate(batch)
             if messages[attempt.position].headers[-1:] == self._wait_mark
         ]
@@ -132,11 +119,14 @@ class BatchPipeline(DeliveryPipeline):
                 message_id, position, attempt.number, self.is_replay, False, repeatable
             )
             items.append((messages.pop(position), metadata))
-        memory, size = self._deps.memory, sum(len(message.body) for message, _ in items)
-        memory.reserve(self, size)
+        size = sum(len(message.body) for message, _ in items)
+        received_us = [message.received_us for message, _ in items]
+        self._deps.memory.reserve(self, size)
         deferred = sender.attempt_batch(items)
-        started = self._deps.clock.seconds(), [message.received_us for message, _ in items]
-        deferred.addCallback(self._on_batch_results, positions, size, started, awaited)
+        started_s = self._deps.clock.seconds()
+        deferred.addCallback(
+            self._on_batch_results, positions, size, started_s, received_us, awaited
+        )
         deferred.addErrback(self._on_handler_error)
 
     def _send_message(
@@ -146,17 +136,13 @@ class BatchPipeline(DeliveryPipeline):
 
     def _on_batch_results(
         self, results: Sequence[AttemptResult], positions: Sequence[Position], size_bytes: int,
-        started: tuple[float, Sequence[int]], awaited: Sequence[tuple[int, Position]],
+        started_s: float, received_us: Sequence[int], awaited_offsets: Sequence[int],
     ) -> None:  # fmt: skip
-        """Process the results of one batch request.
-
-        `started` has the request's start time and each message's `received_us`. `awaited` has the
-        batch offset and position of each message whose client is waiting.
-        """
+        """Process a batch's results. Clients are waiting for the messages at `awaited_offsets`."""
         self._deps.memory.release(self, size_bytes)
         if self._closed:
             late = dict(zip(positions, results, strict=True))
-            self._settle_late_deliveries(late, {position for _, position in awaited})
+            self._settle_late_deliveries(late, {positions[each] for each in awaited_offsets})
             return
         deps, scheduler, stats = self._deps, self.scheduler, self.stats
         now_s = deps.clock.seconds()
@@ -165,17 +151,18 @@ class BatchPipeline(DeliveryPipeline):
         dead = scheduler.uncommitted.dead[dead_before:]
         for position, result, outcome in zip(positions, results, outcomes, strict=True):
             stats.record_attempt(position, result, outcome, now_s)
-        stats.attempt_times.observe(now_s - started[0])
-        pairs = zip(outcomes, started[1], strict=True)
+        stats.attempt_times.observe(now_s - started_s)
+        pairs = zip(outcomes, received_us, strict=True)
         delivered_us = [us for outcome, us in pairs if outcome is Outcome.DELIVERED]
         if delivered_us and not self.is_replay:
-            stats.record_delays(delivered_us, now_s)
+            stats.record_ages_at_delivery(delivered_us, now_s)
         stats.count_batch(results, outcomes, len(dead), now_s)
         if dead or delivered_us:
-            self._reporter.schedule_flush(now_s)
+            self._reporter.schedule_proposal(now_s)
         if not scheduler.settings.idempotent:
-            self._reporter.expedite(now_s)
-        for offset, position in awaited:
+            self._reporter.propose_outcomes_soon(now_s)
+        for offset in awaited_offsets:
+            position = positions[offset]
             if outcomes[offset] is Outcome.DELIVERED:
                 self._notify_client("delivered", position, results[offset], now_s)
             elif any(each.position == position for each in dead):

@@ -1,7 +1,7 @@
 """Builds the HTTP response for a client that waits for its consumer (the API) to respond.
 
-crowd's 200 never replaces a response that the API gave in time. If that response cannot be
-returned, the client gets a 502 that says what happened to the write.
+A 200 that only confirms storage never replaces a response that the API gave in time. If that
+response cannot be returned, the client gets a 502 that says what happened to the write.
 """
 
 from __future__ import annotations
@@ -55,19 +55,20 @@ def consumer_gets_unmodified_request(definition: ConsumerDefinition) -> bool:
 
 
 def has_response_for_client(result: AttemptResult) -> bool:
-    """Return whether an attempt has a consumer's response to relay, or a reason why it was dropped."""
-    return isinstance(result, ConsumerResponse) and bool(
-        result.headers_and_body or result.unavailable_reason
-    )
+    """Return whether a waiting client can get the consumer's response, or a 502 in its place."""
+    if not isinstance(result, ConsumerResponse):
+        return False
+    return bool(result.headers_and_body or result.unavailable_reason)
 
 
 def build_waiting_client_result(state: State, result: AttemptResult) -> WaitResult:
-    if isinstance(result, ConsumerResponse) and result.headers_and_body is not None:
+    if not isinstance(result, ConsumerResponse):
+        if outcome_of(result) is Outcome.UNKNOWN:
+            return build_504_response_timed_out(state, result)
+    elif result.headers_and_body is not None:
         return wait_result_from_response(state, result.status, *result.headers_and_body)
-    if isinstance(result, ConsumerResponse) and result.unavailable_reason:
+    elif result.unavailable_reason:
         return build_502_response_unavailable(state, result.unavailable_reason)
-    if not isinstance(result, ConsumerResponse) and outcome_of(result) is Outcome.UNKNOWN:
-        return build_504_response_timed_out(state, result)
     return WaitResult(state)
 
 
@@ -130,7 +131,11 @@ def build_502_response_unavailable(state: State, reason: str) -> WaitResult:
 
 
 def build_504_response_timed_out(state: State, result: AttemptResult | None = None) -> WaitResult:
-    """Return the 504 for a write that was sent, may have been processed, and is not repeated."""
+    """Return the 504 for a write that was sent, may have been processed, and is not repeated.
+
+    `state` is the message's state to report with it. `result` is None while the request is in
+    flight.
+    """
     cause = "still in flight" if result is None else describe_result(result).partition(":")[0]
     detail = f"the request was sent ({cause}). Check whether it was processed before you repeat it"
     reply = problem_reply(NO_RESPONSE, detail)

@@ -1,6 +1,6 @@
 """Authentication headers for consumers and upstreams: HTTP Basic, Bearer and custom headers.
 
-``crowd.delivery.secrets`` loads and refreshes the secrets, and its invariant applies here too.
+``crowd.delivery.secrets`` loads and refreshes the secrets, which never appear in an error or a repr.
 ``crowd.delivery.formats`` handles producer headers that have the same names.
 See RFC 7617 (Basic), RFC 6750, 2.1 (Bearer) and RFC 9110, 5.5 (valid header values).
 """
@@ -43,20 +43,17 @@ class Credentials:
         self._keyring: Keyring[Secret] = Keyring(references, seconds, parse=parse_header_secret)
         self.is_configured = bool(references)
 
-    def expire(self) -> None:
-        self._keyring.expire()
+    def reload_on_next_use(self) -> None:
+        self._keyring.reload_on_next_use()
 
     def auth_headers(self) -> Fields:
         """Return the configured headers, if any; raise SecretUnreadableError if one is unreadable."""
-        secrets = self._keyring.current()
+        secrets = self._keyring.current_keys()
         if not secrets:
             return ()
-        count = len(self._names)
-        custom = tuple(
-            (name, secret.reveal())
-            for name, secret in zip(self._names, secrets[:count], strict=True)
-        )
-        values = [secret.reveal() for secret in secrets[count:]]
+        values = [secret.reveal() for secret in secrets]
+        custom = tuple(zip(self._names, values, strict=False))
+        del values[: len(custom)]
         if self._bearer is not None:
             return (*custom, (b"Authorization", b"Bearer " + values[0]))
         if self._user is not None:

@@ -1,8 +1,11 @@
-"""Loads one consumer's parked and replaying dead letters from the ledger into its scheduler.
+"""Loads the dead letters that are to be redelivered to one consumer into its scheduler.
 
-Also maintains the ordering keys that dead letters block (``on_dead = "hold"``). The ledger has only
-a dead letter's metadata. Its payload may be missing on this node: reading it then requests it from
-a peer, and the dead letter is tried again when it arrives.
+These are dead letters that an operator replays, and *parked* messages: ones that are still retried,
+but were copied out of the Raft log to allow compaction. The loader also maintains the ordering keys
+that dead letters block (``on_dead = "hold"``).
+
+The ledger has only a dead letter's metadata. Its payload may be missing on this node: reading it
+then requests it from a peer, and the dead letter is tried again when it arrives.
 """
 
 from __future__ import annotations
@@ -55,48 +58,45 @@ class DeadLetterLoader:
         self.has_unread_keys = settings.order.is_ordered and settings.dead_letters_block
         """Whether some existing dead letters have yet to be read, to block their ordering keys."""
         self._keys_read: set[int] = set()  # dead letter numbers
-        self._proposed_index = (
-            leadership.last_proposed_log_index()
-        )  # covers a replaced pipeline's proposals
+        # A replaced pipeline may have proposed more dead letters.
+        self._proposed_index = leadership.last_proposed_log_index()
         self._scan_s = -math.inf
         self.scan_due_s: float | None = None
         """When to repeat a scan of the ledger that was throttled or incomplete."""
         self.keys_due_s: float | None = None
         """When to continue reading the ordering keys of the dead letters queued for redelivery."""
-        self._missing: dict[Position, None] = {}  # payloads requested from peers, in order
+        self.missing_payloads: dict[Position, None] = {}  # requested from peers, in order
         self._recheck_count = 0  # how many of them may have arrived
         self._awaited_number, self._awaited_until_s = 0, -math.inf
 
-    def block_keys_of_dead_letters(self) -> None:
-        """Block the ordering keys of existing dead letters, and update `has_unread_keys`."""
-        unread = list(
-            self._ledger.dead_letters.dead_letter_numbers_of(self._consumer, 0, BLOCKING_MAX + 1)
-        )
-        if len(unread) <= BLOCKING_MAX:
-            unread = [
-                n
-                for n in unread
-                if n not in self._keys_read and not self._try_block_ordering_key(n)
-            ]
-        self.has_unread_keys = bool(unread) or self._ledger.applied_index < self._proposed_index
+    def block_ordering_keys_of_dead_letters(self) -> None:
+        """Hold back later messages that have the same ordering key as an existing dead letter.
 
-    def _try_block_ordering_key(self, number: int) -> bool:
-        stored = self._leadership.letters.get_or_load_payload(number)
-        if stored is None:
-            return False
-        position = self._ledger.dead_letters[number].position
-        self._scheduler.queue.block_ordering_key(
-            position, self._reader.ordering_key(position, stored)
+        Call it again while `has_unread_keys` is true, as it is while a payload is missing.
+        """
+        numbers = self._ledger.dead_letters.dead_letter_numbers_of(
+            self._consumer, 0, BLOCKING_MAX + 1
         )
-        self._keys_read.add(number)
-        return True
+        for number in numbers if len(numbers) <= BLOCKING_MAX else ():
+            if number not in self._keys_read:
+                self._block_key_if_payload_is_local(number)
+        is_complete = len(numbers) <= BLOCKING_MAX and self._keys_read.issuperset(numbers)
+        self.has_unread_keys = not is_complete or self._ledger.applied_index < self._proposed_index
+
+    def _block_key_if_payload_is_local(self, letter_number: int) -> None:
+        stored = self._leadership.letters.get_or_load_payload(letter_number)
+        if stored is not None:
+            position = self._ledger.dead_letters[letter_number].position
+            key = self._reader.ordering_key(position, stored)
+            self._scheduler.queue.block_ordering_key(position, key)
+            self._keys_read.add(letter_number)
 
     def poll(self, now_s: float) -> None:
         if now_s < self._scan_s:
             self.scan_due_s = self._scan_s
         else:
             self._sync_dead_letters_from_ledger(now_s)
-        self._read_ordering_keys(now_s)
+        self._read_keys_of_queued_dead_letters(now_s)
         if self._recheck_count:
             self._retry_missing_payloads(now_s)
 
@@ -109,9 +109,11 @@ class DeadLetterLoader:
             is_complete = scheduler.sync_dead_letters(
                 numbers, now_s, lambda number: ledger.dead_letters[number].position
             )
-        if self._missing:
+        if self.missing_payloads:
             wanted = set(map(dead_letter_position, numbers))
-            self._missing = {position: None for position in self._missing if position in wanted}
+            self.missing_payloads = {
+                position: None for position in self.missing_payloads if position in wanted
+            }
         may_block = scheduler.settings.dead_letters_block
         for position in sorted(queue.blocking) if queue.blocking else ():
             if not may_block or not ledger.dead_letters.has_message(self._consumer, position):
@@ -120,7 +122,7 @@ class DeadLetterLoader:
             self._scan_s = now_s + SCAN_EVERY_S
         self.scan_due_s = None if is_complete else self._scan_s
 
-    def _read_ordering_keys(self, now_s: float) -> None:
+    def _read_keys_of_queued_dead_letters(self, now_s: float) -> None:
         """Read the ordering keys of queued dead letters in log order, until a payload is missing.
 
         A dead letter whose payload is still missing after `PAYLOAD_WAIT_S` proceeds without a key.
@@ -137,7 +139,7 @@ class DeadLetterLoader:
                 if stored is None and number != self._awaited_number:
                     self._awaited_number, self._awaited_until_s = number, now_s + PAYLOAD_WAIT_S
                 if stored is None and now_s < self._awaited_until_s:
-                    self._missing[dead_letter_position(number)] = None
+                    self.missing_payloads[dead_letter_position(number)] = None
                     self.keys_due_s = self._awaited_until_s
                     return
                 letter, key = self._ledger.dead_letters.get(number), None
@@ -149,33 +151,35 @@ class DeadLetterLoader:
                 break
         self.keys_due_s = now_s
 
-    def on_payload_fetched(self) -> bool:
-        """Schedule a retry of dead letters that lacked a payload; return whether there are any."""
+    def on_payload_fetched(self) -> None:
         self._recheck_count += RECHECK_MAX
-        return bool(self._missing)
 
     def _retry_missing_payloads(self, now_s: float) -> None:
-        if self._missing:
-            positions = set(islice(self._missing, self._recheck_count))
+        if self.missing_payloads:
+            positions = set(islice(self.missing_payloads, self._recheck_count))
             for position in positions:
-                del self._missing[position]
+                del self.missing_payloads[position]
             self._scheduler.queue.prioritize_dead_letters(positions, now_s)
         self._recheck_count = 0
 
     def read_dead_letter_for_attempt(
         self, position: Position
     ) -> tuple[DeadLetterEntry, bytes] | None:
-        """Return a dead letter and its payload, or cancel or postpone its attempt and return None."""
+        """Return the dead letter that is about to be attempted, and its payload.
+
+        Returns None after cancelling the attempt if the dead letter is no longer for this consumer,
+        or after postponing it if the payload must be fetched from a peer.
+        """
         number = dead_letter_number(position)
         letter = self._ledger.dead_letters.get(number)
         if letter is None or letter.target != self._consumer:  # the last scan may be stale
-            self._missing.pop(position, None)
+            self.missing_payloads.pop(position, None)
             self._scheduler.cancel_attempt(position)
             return None
         stored = self._leadership.letters.get_or_load_payload(number)
         if stored is None:
-            self._missing[position] = None
+            self.missing_payloads[position] = None
             self._scheduler.postpone(position, self._clock.seconds() + PAYLOAD_WAIT_S)
             return None
-        self._missing.pop(position, None)
+        self.missing_payloads.pop(position, None)
         return letter, stored

@@ -20,13 +20,12 @@ from twisted.logger import Logger
 
 from crowd.delivery.batch_pipeline import BatchPipeline
 from crowd.delivery.budgets import MemoryBudget, ReactorTimeBudget
-from crowd.delivery.message_reader import LogEntryMessageCache
+from crowd.delivery.message_reader import LogEntryMessageCache, MessageViewCache
 from crowd.delivery.pipeline import DeliveryPipeline, PipelineDependencies
 from crowd.delivery.response_waiters import ResponseWaiters
 from crowd.delivery.scheduling.attempt_history import AttemptHistory
 from crowd.delivery.scheduling.outcome import describe_result
 from crowd.delivery.stats import DeliveryCounters
-from crowd.delivery.view_cache import MessageViewCache
 from crowd.model.command import PurgeDeadLetters
 from crowd.model.errors import FatalError
 from crowd.model.message import ConsumerId, Position  # noqa: TC001  msgspec reads the types of `DeliveryProgress`
@@ -63,10 +62,10 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
     """One consumer's delivery status, for operators and metrics.
 
     Counters reset with each leadership.
-    - ``held``: why no attempt can start, or ""; ``held_for_s``: the remaining time, if state.
+    - ``held``: why no attempt can start, or ""; ``held_for_s``: the remaining time, if known.
     - ``breaker``: ``closed``, ``open``, or ``probing`` (open, with an attempt in flight);
       ``since_s``: the time since it opened or closed.
-    - ``cause`` and ``do``: a keyword for why the breaker is open, and advice.
+    - ``cause``: a keyword for why the breaker is open; ``do``: what the operator should do.
     - ``alarm``: dead letters are at their limit, and an operator must act.
     - ``limit``: the current concurrency limit.
     - ``troubles``: for each health condition, its description, duration and advice.
@@ -123,30 +122,31 @@ class Dispatcher(Service):
         ledger: LedgerQueries,
         leadership: Leadership,
         senders: SenderFactory,
-        producers_wait: Callable[[], bool],
+        has_waiting_producers: Callable[[], bool],
         on_fatal: Callable[[FatalError], None],
         cpu_time_s: Callable[[], float] | None = None,
     ) -> None:
         """Create an idle dispatcher. `clock` is monotonic.
 
+        While `has_waiting_producers()`, delivery is throttled in favour of accepting messages.
         `on_fatal` is called at most once, with an error that stops the node. `cpu_time_s` returns
         the reactor thread's CPU time; it defaults to elapsed time.
         """
         self._clock = clock
         self._ledger = ledger
         self._leadership = leadership
-        self._producers_wait = producers_wait
+        self._has_waiting_producers = has_waiting_producers
         self._on_fatal = on_fatal
         self._cpu_time_s = cpu_time_s or clock.seconds
         self._run_ended_s = 0.0  # thread CPU time when the last run ended or was deferred
         self._responses_s = 0.0  # time spent handling responses since then
-        self._entries = LogEntryMessageCache(leadership.reader.read_messages)
+        entries = LogEntryMessageCache(leadership.reader.read_messages)
         self.awaited = ResponseWaiters()
         self.attempts = AttemptHistory()
         self.memory = MemoryBudget()
         self.awaited.is_deferred = self._defers_response
         self._deps = PipelineDependencies(
-            clock, rng, ledger, leadership, self._entries, senders, self.awaited, self.attempts,
+            clock, rng, ledger, leadership, entries, senders, self.awaited, self.attempts,
             self.memory, self._request_dispatch_run, self._is_dispatch_run_due,
             self._stop_on_fatal_error, MessageViewCache(ledger),
         )  # fmt: skip
@@ -184,10 +184,10 @@ class Dispatcher(Service):
             return
         self._is_leader = False
         self._log.info("stopped delivering messages")
-        self._close_pipelines(at_once=False)
+        self._close_pipelines(abort=False)
 
     def on_entries_applied(self) -> None:
-        """Deliver newly applied messages now: the next reactor iteration would add 1 to 2 ms."""
+        """Start delivering new messages at once; scheduling it would add 1 to 2 ms of latency."""
         if self._is_leader:
             self._sync_pipelines_with_consumers()
             if not self._is_running:
@@ -197,14 +197,14 @@ class Dispatcher(Service):
         """Retry dead letters whose payloads were missing, after some arrived from a peer."""
         for pipeline in self._pipelines.values():
             pipeline.needs_poll = True
-            if pipeline.dead_letters.on_payload_fetched():
+            pipeline.dead_letters.on_payload_fetched()
+            if pipeline.dead_letters.missing_payloads:
                 self._request_dispatch_run()
 
     def propose_pending_progress(self) -> None:
         """Propose unlogged delivery outcomes and retry state to Raft, before a leadership transfer."""
         for pipeline in self._pipelines.values():
-            pipeline.abort_non_idempotent_requests()
-            pipeline.report_progress(self._clock.seconds(), at_once=True)
+            pipeline.propose_final_progress()
 
     def charge_time(self, seconds: float) -> None:
         """Count time spent handling consumers' responses against delivery's share of the reactor."""
@@ -232,18 +232,18 @@ class Dispatcher(Service):
             return
         self.propose_pending_progress()
         self._is_leader = False
-        self._close_pipelines(at_once=True)
+        self._close_pipelines(abort=True)
         drained.callback(None)
 
     def _defers_response(self, consumer: ConsumerId, position: Position) -> bool:
         pipeline = self._pipelines.get(consumer)
         return pipeline is not None and pipeline.defers_response(position)
 
-    def _close_pipelines(self, *, at_once: bool) -> None:
+    def _close_pipelines(self, *, abort: bool) -> None:
         for pipeline in self._pipelines.values():
-            pipeline.close(at_once=at_once)
+            pipeline.close(abort=abort)
         self._pipelines.clear()
-        self._entries.clear()
+        self._deps.entries.clear()
         self._deps.views.clear()
         self.awaited.clear()
         self.attempts.clear()
@@ -262,32 +262,27 @@ class Dispatcher(Service):
         for consumer, state in self._ledger.consumers.items():
             pipeline = self._pipelines.get(consumer)
             if pipeline is None:
-                pipeline = self._pipelines[consumer] = _make_pipeline(
-                    consumer, state.definition, self._deps
-                )
+                pipeline = self._start_pipeline(consumer, state.definition)
             elif pipeline.seen_changes == state.change_count:
                 continue
             elif pipeline.definition is not state.definition:
-                pipeline = self._pipelines[consumer] = self._apply_definition(
-                    pipeline, state.definition
-                )
+                if pipeline.can_reconfigure(state.definition):
+                    pipeline.reconfigure(state.definition)
+                else:  # attempts in flight used the old order: repeated unless they succeed soon
+                    saved = pipeline.close_for_replacement()
+                    pipeline = self._start_pipeline(consumer, state.definition, saved)
             pipeline.seen_changes = state.change_count
             pipeline.needs_poll = True
 
-    def _apply_definition(
-        self, pipeline: DeliveryPipeline, definition: ConsumerDefinition
+    def _start_pipeline(
+        self,
+        consumer: ConsumerId,
+        definition: ConsumerDefinition,
+        saved: SavedSchedulerState | None = None,
     ) -> DeliveryPipeline:
-        """Apply a consumer's changed settings to its pipeline; return it or its replacement."""
-        if pipeline.can_reconfigure(definition):
-            pipeline.reconfigure(definition)
-            return pipeline
-        # Attempts in flight used the old ordering. They are repeated unless they succeed soon.
-        now_s = self._clock.seconds()
-        pipeline.abort_non_idempotent_requests()
-        pipeline.report_progress(now_s, at_once=True)
-        pipeline.close_for_replacement()
-        saved = pipeline.scheduler.export_state(now_s)
-        return _make_pipeline(pipeline.consumer, definition, self._deps, saved)
+        pipeline_type = DeliveryPipeline if definition.batch is None else BatchPipeline
+        self._pipelines[consumer] = pipeline_type(consumer, definition, self._deps, saved)
+        return self._pipelines[consumer]
 
     # --- Runs ---
 
@@ -325,7 +320,7 @@ class Dispatcher(Service):
             self._cancel_scheduled_run()  # this run replaces the scheduled one
         slice_s = TIME_SLICE_S
         # Producers that wait for a consumer's response gain nothing from throttling delivery.
-        if self._producers_wait() and not self.awaited.waiter_count:
+        if self._has_waiting_producers() and not self.awaited.waiter_count:
             slice_s = self.budget.available_s(started_s, self._non_delivery_cpu_time_s())
             if slice_s <= 0:
                 self._reset_cpu_time_accounting()
@@ -361,7 +356,7 @@ class Dispatcher(Service):
             return
         self._failed = True
         self._is_leader = False
-        self._close_pipelines(at_once=True)
+        self._close_pipelines(abort=True)
         self._on_fatal(error)
 
     def _run_due_pipelines(self, started_s: float, slice_s: float) -> float | None:
@@ -400,13 +395,13 @@ class Dispatcher(Service):
         return [*pipelines[self._rotation :], *pipelines[: self._rotation]]
 
     def _poll_and_start_attempts(
-        self, pipelines: Sequence[DeliveryPipeline], now_s: float, until_s: float
+        self, pipelines: Sequence[DeliveryPipeline], now_s: float, slice_ends_s: float
     ) -> bool:
-        """Let each pipeline poll the ledger and start due attempts until `until_s`.
+        """Poll the pipelines and start due attempts; return False if this node may not deliver.
 
-        Each first gets one attempt. The remaining time goes to the smallest backlogs, so a shortage
-        only slows consumers that are already behind. Replays come last. Returns False if this node
-        may not start attempts (I4).
+        Each first gets one attempt. The rest of the time slice goes to the smallest backlogs, so a
+        shortage only slows consumers that are already behind. Replays come last. Every attempt
+        needs a valid leader lease (I4).
         """
         may_start, active = not self._draining, []
         self._ran_out_of_time = False
@@ -414,7 +409,7 @@ class Dispatcher(Service):
             pipeline.needs_poll = False
             pipeline.poll_ledger(now_s)
             pipeline.report_progress(now_s)
-            if may_start and now_s >= until_s:
+            if may_start and now_s >= slice_ends_s:
                 self._ran_out_of_time = True
                 continue
             may_start = may_start and self._leadership.lease.is_valid()
@@ -425,7 +420,7 @@ class Dispatcher(Service):
         for pipeline in sorted(
             active, key=lambda each: (each.is_replay, consumers[each.consumer].backlog)
         ):
-            while now_s < until_s:
+            while now_s < slice_ends_s:
                 if not self._leadership.lease.is_valid():
                     return False
                 if not pipeline.start_next_attempt(now_s):
@@ -449,7 +444,7 @@ class Dispatcher(Service):
     def pipelines(self) -> tuple[DeliveryPipeline, ...]:
         return tuple(self._pipelines.values())
 
-    def progress(self) -> tuple[DeliveryProgress, ...]:
+    def progress_of_consumers(self) -> tuple[DeliveryProgress, ...]:
         """Return each consumer's delivery status, ordered by id. A follower reports them as idle."""
         return tuple(
             self._consumer_progress(consumer) for consumer in sorted(self._ledger.consumers)
@@ -478,9 +473,7 @@ class Dispatcher(Service):
         )
         pipeline = self._pipelines.get(consumer)
         return (
-            idle
-            if pipeline is None
-            else _progress_with_pipeline_stats(idle, pipeline, self._clock.seconds())
+            idle if pipeline is None else _with_live_status(idle, pipeline, self._clock.seconds())
         )
 
     def pipeline(self, consumer: ConsumerId) -> DeliveryPipeline | None:
@@ -488,8 +481,8 @@ class Dispatcher(Service):
         return self._pipelines.get(consumer)
 
 
-def _progress_with_pipeline_stats(
-    idle: DeliveryProgress, pipeline: DeliveryPipeline, now_s: float
+def _with_live_status(
+    from_ledger: DeliveryProgress, pipeline: DeliveryPipeline, now_s: float
 ) -> DeliveryProgress:
     scheduler, stats, activity = pipeline.scheduler, pipeline.stats, pipeline.stats.activity
     reason, until_s = scheduler.suspension_reason_and_end_s(now_s)
@@ -499,7 +492,7 @@ def _progress_with_pipeline_stats(
         pipeline.health.open_breaker_cause_and_advice() if scheduler.breaker.is_open else ("", "")
     )
     return replace(
-        idle,
+        from_ledger,
         breaker=scheduler.breaker.state,
         held=reason,
         held_for_s=None if until_s is None else max(0.0, until_s - now_s),
@@ -521,13 +514,3 @@ def _progress_with_pipeline_stats(
         do=advice,
         **asdict(stats.counts),
     )
-
-
-def _make_pipeline(
-    consumer: ConsumerId,
-    definition: ConsumerDefinition,
-    deps: PipelineDependencies,
-    saved: SavedSchedulerState | None = None,
-) -> DeliveryPipeline:
-    pipeline = DeliveryPipeline if definition.batch is None else BatchPipeline
-    return pipeline(consumer, definition, deps, saved)

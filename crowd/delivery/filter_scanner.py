@@ -1,8 +1,9 @@
 """Applies one consumer's message filter (``only``, ``unless``) before its messages are queued.
 
 The scanner has its own cursor, so it also advances while the consumer is paused or its circuit
-breaker is open. Messages that do not pass leave the backlog through a `SettleFilteredMessages` entry. No
-other state is replicated: a new leader, or a changed filter, starts again at the watermark.
+breaker is open. Messages that do not pass leave the backlog through a `SettleFilteredMessages`
+entry. No other state is replicated: a new leader, or a changed filter, starts again at the oldest
+pending message.
 
 Invariant: the queue gets a message only after the scanner has passed it, so a filtered message
 never takes an attempt, a share of the rate limit or an ordering key. A message whose body is
@@ -39,7 +40,7 @@ SETTLED_RANGES_MAX: Final = 500_000
 
 
 class BlockedByFilterError(Exception):
-    """A message must become, or remain, a dead letter because of the consumer's filter."""
+    """A consumer's filter cannot read a message's body, or excludes a replayed dead letter."""
 
 
 class FilterScanner:
@@ -64,14 +65,18 @@ class FilterScanner:
         self._proposed: deque[list[Position]] = deque()
         self._uncommitted: set[Position] = set()  # both of the above
 
-    def poll(self, now_s: float) -> list[Position]:
-        """Filter the next messages and log exclusions when due; return the newly excluded positions."""
-        while self._proposed and self._are_all_settled(self._proposed[0]):
+    def exclude_messages(self, now_s: float) -> list[Position]:
+        """Filter the next messages and return those excluded. Proposes them to Raft in batches."""
+        while self._proposed and self._have_left_backlog(self._proposed[0]):
             self._uncommitted.difference_update(self._proposed.popleft())
         self._has_more = self._cursor < self._ledger.last_position
-        excluded = self._scan(now_s) if now_s >= self._scan_from_s and self._may_scan else []
+        excluded = (
+            self._exclude_next_messages(now_s)
+            if now_s >= self._scan_from_s and self._may_filter_more_messages
+            else []
+        )
         is_due = now_s >= self._propose_at_s or len(self._unproposed) >= SETTLE_AT
-        if is_due and self._may_propose:
+        if is_due and self._may_propose_exclusions:
             command = SettleFilteredMessages(self._consumer, positions_to_ranges(self._unproposed))
             if self._leadership.propose(command):
                 self._proposed.append(self._unproposed)
@@ -80,17 +85,19 @@ class FilterScanner:
                 self._propose_at_s = self._scan_from_s = now_s + SETTLE_EVERY_S
         return excluded
 
-    def due_s(self) -> float | None:
-        """Return when the next poll is due, or None if only an applied entry requires one."""
-        dues = [self._scan_from_s] if self._may_scan else []
-        return min([*dues, self._propose_at_s] if self._may_propose else dues, default=None)
+    def next_poll_s(self) -> float | None:
+        """Return when to call `exclude_messages` again; None to wait for a new Raft log entry."""
+        dues = [self._scan_from_s] if self._may_filter_more_messages else []
+        return min(
+            [*dues, self._propose_at_s] if self._may_propose_exclusions else dues, default=None
+        )
 
     @property
-    def _may_propose(self) -> bool:
+    def _may_propose_exclusions(self) -> bool:
         return bool(self._unproposed) and len(self._proposed) < SETTLE_PROPOSED_MAX
 
     @property
-    def _may_scan(self) -> bool:
+    def _may_filter_more_messages(self) -> bool:
         if not self._has_more or len(self._unproposed) >= SETTLE_AT:
             return False
         has_capacity = (
@@ -98,14 +105,14 @@ class FilterScanner:
         )
         return has_capacity or self._queued_through >= self._cursor
 
-    def _are_all_settled(self, positions: list[Position]) -> bool:
+    def _have_left_backlog(self, positions: list[Position]) -> bool:
         # The last one alone proves nothing: an operator may have erased it.
         ledger, consumer = self._ledger, self._consumer
         return ledger.is_settled(consumer, positions[-1]) and len(positions) == len(
             ledger.select_settled_positions(consumer, positions)
         )
 
-    def _scan(self, now_s: float) -> list[Position]:
+    def _exclude_next_messages(self, now_s: float) -> list[Position]:
         pending = self._ledger.pending_positions(self._consumer, self._cursor, SCAN_MESSAGES_MAX)
         if not pending:
             self._cursor = self._ledger.last_position
@@ -122,7 +129,7 @@ class FilterScanner:
                 message = self._reader.decode(position, stored)
             except MalformedMessageError:
                 continue  # its attempt will fail as undeliverable
-            if self._is_excluded(position, MessageView.from_message(message)):
+            if self._does_filter_exclude(position, MessageView.from_message(message)):
                 excluded.append(position)
                 if message.headers[-1:] == self._wait_mark:
                     result = WaitResult("filtered")
@@ -138,7 +145,7 @@ class FilterScanner:
         self._uncommitted.update(excluded)
         return excluded
 
-    def _is_excluded(self, position: Position, view: MessageView) -> bool:
+    def _does_filter_exclude(self, position: Position, view: MessageView) -> bool:
         try:
             return self._filter.excluding_conditions(view) is not None
         except UnreadableBodyError:
@@ -157,13 +164,13 @@ class FilterScanner:
         return []
 
     def require_message_passes_filter(
-        self, position: Position, message: Message, *, is_letter: bool
+        self, position: Position, message: Message, *, is_dead_letter: bool
     ) -> None:
         """Raise BlockedByFilterError if the filter cannot read the body, or excludes a dead letter.
 
         Such a dead letter is kept, because it may be the last copy, replayed to the wrong consumer.
         """
-        if is_letter or position <= self._last_unreadable:
+        if is_dead_letter or position <= self._last_unreadable:
             try:
                 reason = self._filter.describe_exclusion(MessageView.from_message(message))
             except UnreadableBodyError as error:

@@ -73,7 +73,7 @@ _FAILURE_CAUSES: Final = {
 }
 
 
-def failure_cause_and_advice(result: AttemptResult, name: str) -> tuple[str, str]:
+def failure_cause_and_advice(result: AttemptResult, consumer_name: str) -> tuple[str, str]:
     """Return a failed attempt's cause, such as "unreachable", and advice for the operator."""
     if not isinstance(result, ConsumerResponse):
         cause, advice = _FAILURE_CAUSES.get(result.kind, FAILING)
@@ -89,7 +89,7 @@ def failure_cause_and_advice(result: AttemptResult, name: str) -> tuple[str, str
         cause, advice = _REJECTED
     else:
         cause, advice = FAILING
-    return cause, advice.format(name=name)
+    return cause, advice.format(name=consumer_name)
 
 
 class ConsumerHealth:

@@ -2,15 +2,20 @@
 
 Converts every response or failure to an `AttemptResult`, and logs once how a consumer's redirects
 are interpreted. docs/internals/delivery.md has measurements from tests/bench/delivery.py.
+
+A 401 means that the request was not processed (RFC 9110, 15.5.2). If newer credentials are
+available, it is therefore sent once more within the same attempt, even to a consumer that is not
+idempotent.
 """
 
 from __future__ import annotations
 
+import re
 import time
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-import msgspec
+from msgspec.structs import replace
+from twisted.internet.defer import fail
 from twisted.logger import Logger
 
 from crowd.config import options
@@ -18,7 +23,6 @@ from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.delivery.credentials import Credentials
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.delivery.oauth2 import TokenSource
-from crowd.delivery.request_auth import RequestAuthenticator
 from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
     ConsumerResponse,
@@ -51,10 +55,14 @@ if TYPE_CHECKING:
     from crowd.delivery.credentials import Fields
     from crowd.delivery.formats.encoder import EncodedRequest
     from crowd.delivery.formats.signing import SigningKey
+    from crowd.delivery.oauth2 import AccessToken
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
+
+_Send: TypeAlias = "Callable[[Fields], Deferred[Any]]"
+"""Sends a request with the given authentication headers, and fires with treq's response."""
 
 
 class HTTPSender:
@@ -63,33 +71,48 @@ class HTTPSender:
     _log = Logger()
 
     def __init__(
-        self, pool: Pool, definition: ConsumerDefinition, destination: HTTPAddress,
-        keyring: Keyring[SigningKey], auth: RequestAuthenticator, wall_s: Callable[[], float],
-    ) -> None:  # fmt: skip
-        """Create a sender. `wall_s` returns Unix time, for the timestamps in signatures."""
-        self._pool = pool
-        self._definition = definition
+        self,
+        reactor: Any,
+        definition: ConsumerDefinition,
+        may_send: Callable[[], bool],
+        charge_time: Callable[[float], None],
+        wall_s: Callable[[], float] = time.time,
+    ) -> None:
+        """Raise ValueError for a bad address. Secrets are read on first use.
+
+        `wall_s` returns Unix time, for signatures. `make_pool` describes the other callbacks.
+        """
+        self._destination = destination = parse_destination(
+            definition.url,
+            definition.path,
+            preserves_host_header=options.KEEP_HOST.value_in(definition),
+        )
+        self._pool = make_pool(reactor, destination, definition, may_send, charge_time)
+        self._client = Client(self._pool)
+        self._keyring: Keyring[SigningKey] = Keyring(definition.secrets, reactor.seconds)
+        self._credentials = Credentials(options.LOGIN, definition, reactor.seconds)
+        has_oauth2 = options.OAUTH2.token_url.value_in(definition) is not None
+        self._tokens = TokenSource(reactor, definition) if has_oauth2 else None
+        self._has_credentials = self._credentials.is_configured or has_oauth2
+        self._name = definition.name
         self._overrides = StatusOverrides.from_definition(definition)
-        self._destination = destination
         self._encoder = RequestEncoder(definition, destination)
-        self._keyring = keyring
-        self._auth = auth
         self._wall_s = wall_s
-        self._client = Client(pool)
         self._slots = LargeResponseSemaphore()
         self._redirects_logged: set[bool] = set()
+        self._is_closed = False
 
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
         is_relayed = metadata.awaited and self._encoder.sends_original_request
         send = self._send_and_buffer_full_response if is_relayed else self._send
 
         def encode_and_send(auth_headers: Fields) -> Deferred[Any]:
-            keys, now_s = self._keyring.current(), int(self._wall_s())
+            keys, now_s = self._keyring.current_keys(), int(self._wall_s())
             request = self._encoder.encode_message(message, metadata, keys, now_s, auth_headers)
             return send(request, metadata)
 
         to_result = self._result_with_full_response if is_relayed else self._result_from_response
-        return self._auth.send(encode_and_send).addCallbacks(
+        return self._send_authenticated(encode_and_send).addCallbacks(
             to_result, self._result_from_failure, callbackArgs=(message,)
         )
 
@@ -97,7 +120,7 @@ class HTTPSender:
         self, items: Sequence[tuple[Message, DeliveryMetadata]]
     ) -> Deferred[list[AttemptResult]]:
         def encode_and_send(auth_headers: Fields) -> Deferred[Any]:
-            keys, now_s = self._keyring.current(), int(self._wall_s())
+            keys, now_s = self._keyring.current_keys(), int(self._wall_s())
             request = self._encoder.encode_batch(items, keys, now_s, auth_headers)
             return self._send(request, items[0][1])
 
@@ -111,7 +134,7 @@ class HTTPSender:
                 items, self._result_from_failure(failure), b""
             )
 
-        return self._auth.send(encode_and_send).addCallbacks(on_response, on_failure)
+        return self._send_authenticated(encode_and_send).addCallbacks(on_response, on_failure)
 
     def _send(self, request: EncodedRequest, metadata: DeliveryMetadata) -> Deferred[Any]:
         exchange = BufferedExchange(request.head, request.body, request.response_bytes_max)
@@ -128,12 +151,56 @@ class HTTPSender:
         return self._client.send_request(exchange)
 
     def close(self) -> None:
-        self._auth.close()
+        self._stop_authenticating()
         self._pool.close()
 
     def abort(self) -> None:
-        self._auth.close()
+        self._stop_authenticating()
         self._pool.abort()
+
+    # --- Authentication ---
+
+    def _stop_authenticating(self) -> None:
+        self._is_closed = True
+        if self._tokens is not None:
+            self._tokens.close()
+
+    def _send_authenticated(self, send: _Send, *, may_resend: bool = True) -> Deferred[Any]:
+        """Call `send` with credentials, and again after a 401. Fails if they are unavailable."""
+        try:
+            if not self._has_credentials:
+                return send(())
+            if self._tokens is None:
+                return self._send_with_token(None, send, may_resend=may_resend)
+        except SecretUnreadableError as error:
+            return fail(error)
+        return self._tokens.get_token().addCallback(
+            self._send_with_token, send, may_resend=may_resend
+        )
+
+    def _send_with_token(
+        self, token: AccessToken | None, send: _Send, *, may_resend: bool
+    ) -> Deferred[Any]:
+        headers, tokens = self._credentials.auth_headers(), self._tokens
+
+        def resend_if_unauthorized(response: Any) -> Any:
+            original = response.original
+            if token is not None and original.code >= 300:
+                original.body = _redact_token(original.body, token)
+            if original.code != 401:
+                if tokens is not None and token is not None:
+                    tokens.confirm_token(token)
+            elif may_resend and not self._is_closed:
+                self._credentials.reload_on_next_use()
+                is_new = tokens is not None and token is not None and tokens.discard_token(token)
+                if is_new or self._credentials.auth_headers() != headers:
+                    return self._send_authenticated(send, may_resend=False)
+            return response
+
+        bearer = () if token is None else ((b"Authorization", b"Bearer " + token.value.reveal()),)
+        return send((*headers, *bearer)).addCallback(resend_if_unauthorized)
+
+    # --- Results ---
 
     def _result_from_response(self, response: Any, message: Message | None) -> ConsumerResponse:
         """Convert an HTTP response to an attempt's result; `message` is None for a batch."""
@@ -147,8 +214,8 @@ class HTTPSender:
         if retry_after is not None:
             date = headers.getRawHeaders(b"date")
             wait_s = parse_retry_after_s(retry_after[0], date[0] if date else None)
-        takes_none = status >= 300 and self._encoder.has_results_in_body
-        result = ConsumerResponse(status, wait_s, excerpt, is_bulk_rejected=takes_none)
+        is_bulk_rejected = status >= 300 and self._encoder.has_results_in_body
+        result = ConsumerResponse(status, wait_s, excerpt, is_bulk_rejected=is_bulk_rejected)
         if 300 <= status <= 399:
             return self._classify_redirect(result, headers.getRawHeaders(b"location", []), message)
         return result
@@ -159,14 +226,12 @@ class HTTPSender:
         A 401 is withheld if crowd sent its own credentials, because it concerns only crowd.
         """
         result, original = self._result_from_response(response, message), response.original
-        if self._auth.has_credentials and result.status == 401:
+        if self._has_credentials and result.status == 401:
             return result
         if original.is_complete:
-            return msgspec.structs.replace(
-                result, headers_and_body=(tuple(original.raw_headers), original.body)
-            )
+            return replace(result, headers_and_body=(tuple(original.raw_headers), original.body))
         dropped = TOO_LARGE if len(original.body) >= BODY_BYTES_MAX else INCOMPLETE
-        return msgspec.structs.replace(result, unavailable_reason=dropped)
+        return replace(result, unavailable_reason=dropped)
 
     def _classify_redirect(
         self, result: ConsumerResponse, locations: list[bytes], message: Message | None
@@ -178,31 +243,19 @@ class HTTPSender:
         )
         if self._destination.prefix or self._destination.path is not None:
             leads_to = url_origin(leads_to)  # the path may repeat a token from the configured path
-        result = msgspec.structs.replace(
-            result, redirect_target=leads_to, is_successful_redirect=not reason
-        )
-        done = outcome_of(result, self._overrides) is Outcome.DELIVERED
-        if done not in self._redirects_logged:
-            self._redirects_logged.add(done)
-            self._log_redirect(
-                result,
-                done=done,
-                why=reason or "this status is listed in one of the consumer's `answers` options",
-            )
+        result = replace(result, redirect_target=leads_to, is_successful_redirect=not reason)
+        is_delivered = outcome_of(result, self._overrides) is Outcome.DELIVERED
+        if is_delivered not in self._redirects_logged:
+            self._redirects_logged.add(is_delivered)
+            text = "consumer {consumer} responded {status} with a redirect to {leads_to}: "
+            url = leads_to or "an unknown location"
+            fields = {"consumer": self._name, "status": result.status, "leads_to": url}
+            if is_delivered:
+                self._log.info(text + "counted as delivered", **fields)
+            else:
+                why = reason or "this status is listed in one of the consumer's `answers` options"
+                self._log.warn(text + "not counted as delivered because {why}", why=why, **fields)
         return result
-
-    def _log_redirect(self, result: ConsumerResponse, *, done: bool, why: str) -> None:
-        text = "consumer {consumer} responded {status} with a redirect to {leads_to}: "
-        log = partial(
-            self._log.info if done else self._log.warn,
-            consumer=self._definition.name,
-            status=result.status,
-            leads_to=result.redirect_target or "an unknown location",
-        )
-        if done:
-            log(text + "counted as delivered")
-        else:
-            log(text + "not counted as delivered because {why}", why=why)
 
     def _result_from_failure(self, failure: Failure) -> AttemptResult:
         error = failure.value
@@ -214,11 +267,26 @@ class HTTPSender:
         return AttemptFailure(FailureKind.BROKEN, failure.getErrorMessage())
 
 
+def _redact_token(body: bytes, token: AccessToken) -> bytes:
+    """Remove a token from an error response, which is stored with a dead letter and displayed.
+
+    The token is recognized by its start, because the end of the body may have been cut off.
+    """
+    start = token.value.reveal()[:16]
+    if start not in body:
+        return body
+    return re.sub(re.escape(start) + rb"[^\s\"'<>,]*", b"[redacted]", body)
+
+
 def make_pool(
     reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition,
     may_send: Callable[[], bool], charge_time: Callable[[float], None],
 ) -> Pool:  # fmt: skip
-    """Return a consumer's connection pool; raise ValueError if its host or networks are invalid."""
+    """Return a consumer's connection pool; raise ValueError if its host or networks are invalid.
+
+    The pool writes a request only if `may_send()` confirms that this node is still the leader. It
+    reports the seconds that it spends on responses to `charge_reactor_time`.
+    """
     return Pool(
         reactor,
         make_endpoint(reactor, destination, definition),
@@ -228,26 +296,3 @@ def make_pool(
         record_time=charge_time,
         concurrency_max=definition.concurrency,
     )
-
-
-def make_sender(
-    reactor: Any,
-    definition: ConsumerDefinition,
-    may_send: Callable[[], bool],
-    charge_time: Callable[[float], None],
-    wall_s: Callable[[], float] = time.time,
-) -> HTTPSender:
-    """Return an HTTP sender; raise ValueError for a bad address. Secrets are read on first use."""
-    destination = parse_destination(
-        definition.url,
-        definition.path,
-        preserves_host_header=options.KEEP_HOST.value_in(definition),
-    )
-    pool = make_pool(reactor, destination, definition, may_send, charge_time)
-    keyring: Keyring[SigningKey] = Keyring(definition.secrets, reactor.seconds)
-    credentials = Credentials(options.LOGIN, definition, reactor.seconds)
-    has_oauth2 = options.OAUTH2.token_url.value_in(definition) is not None
-    auth = RequestAuthenticator(
-        credentials, TokenSource(reactor, definition) if has_oauth2 else None
-    )
-    return HTTPSender(pool, definition, destination, keyring, auth, wall_s)

@@ -14,9 +14,7 @@ if TYPE_CHECKING:
     from crowd.model.command import Command, Index
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.errors import CorruptEntryError
-    from crowd.model.message import (
-        Message,
-    )
+    from crowd.model.message import Message
     from crowd.replica.delivery_lease import DeliveryLease
     from crowd.replica.format_version import LogFormatNegotiator
     from crowd.replica.message_reader import LogMessageReader

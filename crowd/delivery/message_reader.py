@@ -1,34 +1,41 @@
-"""Reads the messages to deliver from the log, through an LRU cache of decoded entries.
+"""Reads the messages to deliver from the Raft log, through two caches that all consumers share.
 
-An entry holds up to thousands of messages and is decoded as a whole. The cache lets all of its
-messages, and all consumers reading it, share one decoding.
+A log entry holds up to thousands of messages and is decoded as a whole, so the first cache holds
+entries. The second holds parsed bodies, so that each is parsed only once.
 """
 
 from __future__ import annotations
 
 import re
 from collections import OrderedDict
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.options import BODY_CONVERSION
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
-from crowd.model.message import decode_message
+from crowd.model.message import decode_message, producer_name
+from crowd.model.selector import MessageView, MessageWithParseCache, route_regex
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from crowd.delivery.interfaces import Leadership
     from crowd.delivery.scheduling.order import OrderingRule
-    from crowd.delivery.view_cache import MessageViewCache
     from crowd.ledger.position_index import MessageRun
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.command import Index
     from crowd.model.definition import ConsumerDefinition
-    from crowd.model.message import Message, Position
+    from crowd.model.message import Message, Position, RouteId
 
 CACHE_BYTES_MAX: Final = 8 << 20
 """Eight 1 MiB log entries: enough for a few consumers at different positions, plus retries."""
+
+VIEW_CACHE_BYTES_MAX: Final = 32 << 20
+"""About 8,000 small messages, for consumers a few seconds apart at full speed."""
+
+_VIEW_OVERHEAD: Final = 2_000
+"""Approximate interpreter overhead in bytes of a decoded message and its headers."""
 
 READ_BYTES_MAX: Final = 256 << 10
 """Message bytes that one pipeline decodes at a time: about a millisecond."""
@@ -42,7 +49,7 @@ _MESSAGE_OVERHEAD: Final = 64
 _SELECTOR: Final = re.compile(r'(?:^|")(?:json|form|query|path):')
 
 
-def reads_message_values(definition: ConsumerDefinition) -> bool:
+def inspects_message_content(definition: ConsumerDefinition) -> bool:
     """Return whether a consumer's settings may read values from a message's body, query or path."""
     values = dict(definition.options)
     texts = (definition.order, *values.values())
@@ -79,6 +86,72 @@ class LogEntryMessageCache:
         self._bytes = 0
 
 
+class MessageViewCache:
+    """Cache of messages with parsed bodies. FIFO, because consumers read the log in order.
+
+    Invariant: the decoded bodies of all views, including those of messages in flight, take at most
+    the limit plus one body. An evicted view drops its decoded forms, and re-enters if it is used
+    again.
+    """
+
+    def __init__(self, ledger: LedgerQueries, bytes_max: int = VIEW_CACHE_BYTES_MAX) -> None:
+        self._ledger = ledger
+        self._bytes_max = bytes_max
+        self._messages: dict[Position, MessageWithParseCache] = {}
+        self._sizes: OrderedDict[MessageView, tuple[Position, int]] = OrderedDict()
+        self._route_paths: dict[RouteId, str] = {}  # ids are never reused
+        self.size_bytes = 0
+
+    def decode(self, position: Position, stored: bytes) -> MessageWithParseCache:
+        """Return a message with its cached, lazily parsed body. Raises MalformedMessageError."""
+        message = self._messages.get(position)
+        if message is None:
+            m = decode_message(stored)
+            route = partial(self._route_of, position)
+            view = MessageView(m.target, m.headers, m.body, route, producer_name(m))
+            view.on_decoded = partial(self._add_to_size, position)
+            message = self._messages[position] = MessageWithParseCache(
+                m.method, m.target, m.headers, m.body, m.received_us, m.client, m.scheme, view
+            )
+            self._add_to_size(position, view, 0)
+        return message
+
+    def decoded_body_size_bytes(self, position: Position) -> int:
+        message = self._messages.get(position)
+        return 0 if message is None else message.view.decoded_bytes
+
+    def _add_to_size(self, position: Position, view: MessageView, size_bytes: int) -> None:
+        _, before = self._sizes.pop(view, (position, 0))
+        size_bytes += 0 if before else view.raw_request_size_bytes + _VIEW_OVERHEAD
+        self._sizes[view] = position, before + size_bytes
+        self.size_bytes += size_bytes
+        while self.size_bytes > self._bytes_max and len(self._sizes) > 1:
+            oldest, (position, freed) = self._sizes.popitem(last=False)
+            oldest.clear_decoded_body_cache()
+            self._messages.pop(position, None)
+            self.size_bytes -= freed
+
+    def _route_of(self, position: Position, path: str) -> str:
+        try:
+            route = self._ledger.message_run_containing(position).route
+        except LookupError:
+            # A dead letter has outlived the log. As in the router, fixed text takes precedence.
+            found = [each for each in self._ledger.routes if route_regex(each).fullmatch(path)]
+            return min(found, key=_route_specificity_sort_key, default="")
+        if route not in self._route_paths:
+            self._route_paths[route] = self._ledger.route_path(route) or ""
+        return self._route_paths[route]
+
+    def clear(self) -> None:
+        self._messages.clear()
+        self._sizes.clear()
+        self.size_bytes = 0
+
+
+def _route_specificity_sort_key(route: str) -> list[tuple[bool, bool, bool]]:
+    return [("<" in part, "<path:" in part, ":" not in part) for part in route.split("/")]
+
+
 class MessageReader:
     """Reads one consumer's messages by position, and extracts their ordering keys."""
 
@@ -95,15 +168,16 @@ class MessageReader:
         self._order = order
         self._run: MessageRun | None = None  # log location of the last message read
         self.views: MessageViewCache | None = None
-        """The shared cache of decoded messages; None unless the consumer `reads_message_values`."""
+        """The shared cache of decoded messages; None unless the consumer `inspects_message_content`."""
 
     def decode(self, position: Position, stored: bytes) -> Message:
         """Decode the message or dead letter from `position`. Raises MalformedMessageError."""
         return decode_message(stored) if self.views is None else self.views.decode(position, stored)
 
     def decoding_cost_bytes(self, position: Position, stored: bytes) -> int:
-        """Estimate the CPU cost of a decoded message, from its stored and decompressed sizes."""
-        return len(stored) + (0 if self.views is None else self.views.decoded_bytes(position) // 4)
+        """Return how much a message just decoded counts against the `READ_BYTES_MAX` work limit."""
+        body_bytes = 0 if self.views is None else self.views.decoded_body_size_bytes(position)
+        return len(stored) + body_bytes // 4
 
     def read_encoded_message(self, position: Position) -> bytes | None:
         """Return an encoded message. If its log entry is corrupt, request a repair and return None."""
@@ -136,3 +210,20 @@ class MessageReader:
             return self._order.key_of(self.decode(position, stored))
         except MalformedMessageError:
             return None  # its attempt will fail as undeliverable
+
+    def read_ordering_keys(self, positions: Iterable[Position]) -> tuple[list[bytes | None], bool]:
+        """Return the first messages' ordering keys, and whether a corrupt entry cut them short.
+
+        Stops after `READ_BYTES_MAX`.
+        """
+        keys: list[bytes | None] = []
+        read_bytes = 0
+        for position in positions:
+            stored = self.read_encoded_message(position)
+            if stored is None:
+                return keys, True
+            keys.append(self.ordering_key(position, stored))
+            read_bytes += self.decoding_cost_bytes(position, stored)
+            if read_bytes > READ_BYTES_MAX:
+                break
+        return keys, False

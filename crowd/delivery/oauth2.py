@@ -162,7 +162,7 @@ class TokenSource:
     def _build_request(self) -> BufferedExchange:
         definition = self._definition
         client_id = OAUTH2.client_id.value_in(definition) or ""
-        (secret,) = self._keyring.current()
+        (secret,) = self._keyring.current_keys()
         fields: dict[str, str | bytes | None] = {
             "grant_type": "client_credentials",
             "scope": " ".join(OAUTH2.scopes.value_in(definition)),
@@ -184,16 +184,16 @@ class TokenSource:
         lines.append(b"Content-Length: %d\r\n\r\n" % len(body))
         return BufferedExchange(b"\r\n".join(lines), body, RESPONSE_BYTES_MAX)
 
-    def _parse_response(self, response: Any, requested_s: float) -> AccessToken:
+    def _parse_response(self, response: Any, requested_at_s: float) -> AccessToken:
         original = response.original
         if retry_after := original.headers.getRawHeaders(b"retry-after"):
             wait_s = parse_retry_after_s(retry_after[0], None) or 0.0
             self._next_request_s = self._seconds() + min(wait_s, RETRY_AFTER_MAX_S)
-        return parse_token_response(original.code, original.body, requested_s)
+        return parse_token_response(original.code, original.body, requested_at_s)
 
     def _on_token(self, token: AccessToken) -> None:
         self._token, self._error, self._next_request_s = token, "", -inf
-        for waiter in self._finish_request():
+        for waiter in self._end_request_and_pop_waiters():
             waiter.callback(token)
 
     def _on_failure(self, failure: Failure) -> None:
@@ -206,19 +206,19 @@ class TokenSource:
                 words=text,
             )
         self._error = text
-        self._keyring.expire()  # the client secret may have been rotated
+        self._keyring.reload_on_next_use()  # the client secret may have been rotated
         self._next_request_s = max(self._next_request_s, now_s + RETRY_S)
         self._next_refresh_s = max(self._next_request_s, now_s + BACKGROUND_RETRY_S)
         kind, text = (FailureKind.FENCED, _CLOSED) if self._is_closed else (FailureKind.TOKEN, text)
-        for waiter in self._finish_request():
+        for waiter in self._end_request_and_pop_waiters():
             waiter.errback(AttemptFailedError(kind, text))
 
-    def _finish_request(self) -> list[Deferred[AccessToken]]:
+    def _end_request_and_pop_waiters(self) -> list[Deferred[AccessToken]]:
         waiters, self._waiters, self._is_requesting = self._waiters, [], False
         return waiters
 
 
-def parse_token_response(status: int, body: bytes, requested_s: float) -> AccessToken:
+def parse_token_response(status: int, body: bytes, requested_at_s: float) -> AccessToken:
     """Parse a token endpoint's response (RFC 6749, 5.1 and 5.2), or raise ValueError."""
     fields, lifetime_s = _TokenResponse(), LIFETIME_DEFAULT_S
     with suppress(ValueError, RecursionError):
@@ -238,6 +238,6 @@ def parse_token_response(status: int, body: bytes, requested_s: float) -> Access
             lifetime_s = min(max(stated_s, RETRY_S), LIFETIME_MAX_S)
     return AccessToken(
         Secret(fields.access_token.encode()),
-        requested_s + lifetime_s * REFRESH_SHARE,
-        requested_s + lifetime_s * EXPIRY_SHARE,
+        requested_at_s + lifetime_s * REFRESH_SHARE,
+        requested_at_s + lifetime_s * EXPIRY_SHARE,
     )

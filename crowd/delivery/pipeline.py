@@ -11,12 +11,12 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from crowd.config.options import BODY_CONVERSION, message_filter_of
+from crowd.config.options import BODY_CONVERSION, REPLAY_TEXT, message_filter_of
 from crowd.config.replays import is_replay
 from crowd.delivery.client_response import consumer_gets_unmodified_request, has_response_for_client
 from crowd.delivery.dead_letter_loader import DeadLetterLoader
@@ -24,16 +24,14 @@ from crowd.delivery.filter_scanner import BlockedByFilterError, FilterScanner
 from crowd.delivery.formats.conversion import convert_body
 from crowd.delivery.health import ConsumerHealth
 from crowd.delivery.message_reader import (
-    READ_BYTES_MAX,
     REPAIR_WAIT_S,
     MessageReader,
-    reads_message_values,
+    inspects_message_content,
 )
 from crowd.delivery.progress_reporter import ProgressReporter, restore_retry_state
-from crowd.delivery.rejection_gate import GATE_POLL_S, UpstreamAcceptanceGate
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, ReplayOrderingBarrier
-from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, make_replay_filter
-from crowd.delivery.response_passthrough import WaitingClientTracker
+from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, ReplayTextFilter
+from crowd.delivery.response_passthrough import GATE_POLL_S, WaitingClientTracker
 from crowd.delivery.scheduling.order import OrderingRule
 from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
@@ -57,10 +55,11 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Container, Mapping, Sequence
 
+    from twisted.internet.defer import Deferred
+
     from crowd.delivery.budgets import MemoryBudget
     from crowd.delivery.interfaces import Leadership, MessageSender, SenderFactory
-    from crowd.delivery.message_reader import LogEntryMessageCache
-    from crowd.delivery.replay_filter import ReplayTextFilter
+    from crowd.delivery.message_reader import LogEntryMessageCache, MessageViewCache
     from crowd.delivery.response_waiters import ResponseWaiters, State
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.outcome import AttemptResult
@@ -69,7 +68,6 @@ if TYPE_CHECKING:
         SavedSchedulerState,
         ScheduledAttempt,
     )
-    from crowd.delivery.view_cache import MessageViewCache
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock
     from crowd.model.definition import ConsumerDefinition
@@ -102,6 +100,19 @@ class PipelineDependencies(NamedTuple):
     views: MessageViewCache
 
 
+class _SentMessage(msgspec.Struct, gc=False):
+    """The circumstances of one message's attempt, needed to handle its result."""
+
+    position: Position
+    size_bytes: int = 0
+    started_s: float | None = None  # None if nothing was sent
+    received_us: int = 0  # 0 for a replayed message
+    safe_to_resend: bool = True
+    asks_to_wait: bool = False  # the request asked to wait for this consumer
+    had_waiter: bool = False  # its client was still waiting when the attempt started
+    relays_response: bool = False  # the client gets the response, whatever the status
+
+
 class DeliveryPipeline:
     """Loads, sends and retries one consumer's messages and logs the outcomes, on the leader."""
 
@@ -129,7 +140,6 @@ class DeliveryPipeline:
         self._recent_senders: list[MessageSender] = []  # the previous and the current one
         self._closed = self._is_replaced = False
         self._rate_text = ""
-        self._conversion = BODY_CONVERSION.value_in(definition)
         self._seen_successes = 0  # the breaker's delivery count after the last result
         self._wait_mark = (wait_for_consumer_header(consumer),)
         self._skipped = ledger.consumers[consumer].skipped_positions  # covered by the watermark
@@ -141,21 +151,23 @@ class DeliveryPipeline:
             saved = restore_retry_state(ledger.saved_retry_states(consumer), now_s, log_us)
         if saved is not None:
             # The state of a finished message would never be dequeued.
-            saved = replace(saved, retries=tuple(filter(self._is_still_pending, saved.retries)))
+            saved = replace(saved, retries=tuple(filter(self._still_needs_delivery, saved.retries)))
         scheduler = self._scheduler_type(settings, ledger.watermark(consumer), None, now_s, saved)
         self.scheduler = scheduler
         self._has_more = False  # whether the ledger may have more messages to load
         self._load_from_s = -math.inf
         if predecessor is not None or settings.order.is_ordered:
             self._has_more = True
-            self._delay_start("waiting for earlier attempts to finish", now_s)
+            self._postpone_first_attempt("waiting for earlier attempts to finish", now_s)
 
         self._reader = reader = MessageReader(ledger, leadership, deps.entries, settings.order)
-        reader.views = deps.views if reads_message_values(definition) else None
-        # A replaced pipeline's attempts in flight may still turn out to be deliveries.
-        self._filter = self._make_filter_scanner(
-            now_s if predecessor is None else self._load_from_s
-        )
+        self._filter: FilterScanner | None = None
+        if (message_filter := message_filter_of(definition)) is not None:
+            # A replaced pipeline's attempts in flight may still turn out to be deliveries.
+            start_s = now_s if predecessor is None else self._load_from_s
+            self._filter = FilterScanner(
+                consumer, message_filter, ledger, leadership, reader, deps.waiters, start_s
+            )
         self.stats = DeliveryStats(consumer, ledger, deps.history, leadership.log_time_us, now_s)
         self.health = ConsumerHealth(
             definition.name, scheduler, self.stats, is_replay=self.is_replay
@@ -163,39 +175,29 @@ class DeliveryPipeline:
         self._reporter = ProgressReporter(
             consumer, scheduler, ledger, leadership, reader, deps.history
         )
-        self._reporter.dead_bytes_max = definition.dead.bytes_max
         self._passthrough = WaitingClientTracker(
             consumer, scheduler, deps.waiters, ledger, clock, reader
         )
-        self._gate = UpstreamAcceptanceGate(
-            consumer, ledger, deps.waiters, reader.read_encoded_message
+        text = REPLAY_TEXT.value_in(definition)  # fixed for a replay's lifetime
+        self._replay_filter = (
+            None if text is None else ReplayTextFilter(text, reader.read_encoded_message)
         )
-        self._replay_filter = make_replay_filter(definition, reader.read_encoded_message)
         self._barrier: ReplayOrderingBarrier | None = None
         if settings.order.is_ordered and not self.is_replay:
             key_reader = reader if settings.order.key_depends_on_content else None
             self._barrier = ReplayOrderingBarrier(definition.name, ledger, key_reader)
             scheduler.queue.blocking_replay = self._barrier.blocking_replay
         self.dead_letters = DeadLetterLoader(consumer, scheduler, ledger, leadership, reader, clock)
-        self._replace_sender()
+        self._use_definition(definition)
 
-    def _make_filter_scanner(self, start_s: float) -> FilterScanner | None:
-        deps, message_filter = self._deps, message_filter_of(self.definition)
-        if message_filter is None:
-            return None
-        return FilterScanner(
-            self.consumer, message_filter, deps.ledger, deps.leadership, self._reader,
-            deps.waiters, start_s,
-        )  # fmt: skip
-
-    def _is_still_pending(self, retry: RetryState) -> bool:
+    def _still_needs_delivery(self, retry: RetryState) -> bool:
         ledger, number = self._deps.ledger, dead_letter_number(retry.position)
         if not number:
             return not ledger.is_settled(self.consumer, retry.position)
         letter = ledger.dead_letters.get(number)
         return letter is not None and letter.target == self.consumer
 
-    def _delay_start(self, reason: str, now_s: float) -> None:
+    def _postpone_first_attempt(self, reason: str, now_s: float) -> None:
         self._load_from_s = now_s + TAKEOVER_DELAY_S
         self.scheduler.suspend_until(self._load_from_s, reason, now_s)
 
@@ -210,12 +212,15 @@ class DeliveryPipeline:
 
     def reconfigure(self, definition: ConsumerDefinition) -> None:
         """Apply a changed definition. Attempts in flight keep the old settings."""
+        self.scheduler.reconfigure(_scheduler_settings(definition))
+        self.needs_poll = True
+        self._use_definition(definition)
+
+    def _use_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition
         self._conversion = BODY_CONVERSION.value_in(definition)
-        self._reader.views = self._deps.views if reads_message_values(definition) else None
-        self.scheduler.reconfigure(_scheduler_settings(definition))
+        self._reader.views = self._deps.views if inspects_message_content(definition) else None
         self._reporter.dead_bytes_max = definition.dead.bytes_max
-        self.needs_poll = True
         self._replace_sender()
 
     def _replace_sender(self) -> None:
@@ -280,15 +285,13 @@ class DeliveryPipeline:
             self._barrier.scan_replays()
             queue.requeue_messages_blocked_by_replay()
         if self.dead_letters.has_unread_keys and now_s >= self._load_from_s:
-            self.dead_letters.block_keys_of_dead_letters()
+            self.dead_letters.block_ordering_keys_of_dead_letters()
             if self.dead_letters.has_unread_keys:
-                self._delay_start(
-                    "the ordering keys of the consumer's dead letters have not been loaded yet",
-                    now_s,
-                )
+                reason = "the ordering keys of the consumer's dead letters have not been loaded yet"
+                self._postpone_first_attempt(reason, now_s)
         self.dead_letters.poll(now_s)
         if self._filter is not None:
-            queue.drop_previous_leader_retries(self._filter.poll(now_s))
+            queue.drop_previous_leader_retries(self._filter.exclude_messages(now_s))
         if now_s < self._load_from_s or self.dead_letters.has_unread_keys:
             return
         count = scheduler.message_count_to_load()
@@ -296,7 +299,7 @@ class DeliveryPipeline:
             self._load_messages_matching_filter(self._replay_filter, now_s)
         elif count > 0:
             pending = self._pending_positions(queue.cursor, count)
-            self._load_messages(self._messages_past_rejection_gate(pending, now_s), now_s)
+            self._load_messages(self._cut_at_first_rejectable_write(pending, now_s), now_s)
             self._has_more = bool(pending) and queue.cursor < ledger.last_position
             if not pending:
                 self._passthrough.record_backlog_drained()
@@ -308,11 +311,11 @@ class DeliveryPipeline:
             return self._filter.positions_passing_filter(after, limit)
         return self._deps.ledger.pending_positions(self.consumer, after, limit)
 
-    def _messages_past_rejection_gate(
+    def _cut_at_first_rejectable_write(
         self, pending: Sequence[Position], now_s: float
     ) -> Sequence[Position]:
-        """Cut `pending` before the first write that the API may still reject to a waiting client."""
-        count = self._gate.count_deliverable_messages(pending, self._passthrough.old_through, now_s)
+        """Return `pending` up to the first write that another consumer may reject to its client."""
+        count = self._passthrough.count_deliverable_messages(pending, now_s)
         if count == len(pending):
             return pending
         self._load_from_s = now_s + GATE_POLL_S
@@ -324,36 +327,29 @@ class DeliveryPipeline:
             return
         cursor = self.scheduler.queue.cursor
         pending = self._pending_positions(cursor, SCAN_MESSAGES_MAX)
-        scanned, unmatched = text_filter.scan(self._messages_past_rejection_gate(pending, now_s))
+        scanned, unmatched = text_filter.scan(self._cut_at_first_rejectable_write(pending, now_s))
         delay_s = REPAIR_WAIT_S if text_filter.hit_corrupt_entry else SCAN_EVERY_S
         self._load_from_s = now_s + delay_s
         self._load_messages(scanned, now_s, unmatched)
         if unmatched:
-            self._reporter.schedule_flush(now_s)
+            self._reporter.schedule_proposal(now_s)
         self._has_more = bool(pending)
 
     def _load_messages(
-        self, pending: Sequence[Position], now_s: float, excluded: Sequence[Position] = ()
+        self, pending: Sequence[Position], now_s: float, filtered_out: Sequence[Position] = ()
     ) -> None:
-        """Queue `pending` while their ordering keys are readable; mark `excluded` as done, unsent."""
+        """Queue as many of `pending` as can be read at once; `filtered_out` ones are not sent."""
         keys: list[bytes | None] = []
         if self.scheduler.settings.order.key_depends_on_content:
-            read_bytes = 0
-            for position in pending:
-                stored = self._reader.read_encoded_message(position)
-                if stored is None:
-                    self._load_from_s = now_s + REPAIR_WAIT_S
-                    break
-                keys.append(self._reader.ordering_key(position, stored))
-                read_bytes += self._reader.decoding_cost_bytes(position, stored)
-                if read_bytes > READ_BYTES_MAX:
-                    break
+            keys, is_corrupt = self._reader.read_ordering_keys(pending)
+            if is_corrupt:
+                self._load_from_s = now_s + REPAIR_WAIT_S
             pending = pending[: len(keys)]
-        self.scheduler.load_positions(pending, keys, excluded, now_s)
+        self.scheduler.load_positions(pending, keys, filtered_out, now_s)
 
-    def report_progress(self, now_s: float, *, at_once: bool = False) -> None:
-        """Propose outcomes and retry state when they are due, or immediately if `at_once`."""
-        self._reporter.flush_if_due(now_s, at_once=at_once)
+    def report_progress(self, now_s: float, *, force: bool = False) -> None:
+        """Propose delivery outcomes and retry state to Raft if due, or if `force`."""
+        self._reporter.propose_due_progress(now_s, force=force)
         self.stats.burst.end_burst_if_quiet(now_s)
         self.stats.activity.sample_throughput(now_s, self.stats.counts.delivered)
         self.health.log_changes(now_s)
@@ -364,17 +360,17 @@ class DeliveryPipeline:
         # Without memory a request is in flight, and its result triggers the next poll.
         has_memory = deps.memory.has_capacity_for(self)
         dues = [
-            self._reporter.due_s(),
+            self._reporter.next_proposal_s(),
             scheduler.next_due_s() if has_memory else None,
             scheduler.uncommitted.next_redelivery_timeout_s(),
             self.dead_letters.scan_due_s,
             self.dead_letters.keys_due_s,
-            deps.waiters.due_s(self.consumer),
-            self.stats.burst.due_s(),
-            self._passthrough.due_s(),
+            deps.waiters.next_poll_s(self.consumer),
+            self.stats.burst.quiet_at_s(),
+            self._passthrough.next_poll_s(),
         ]
         if self._filter is not None:
-            dues.append(self._filter.due_s())
+            dues.append(self._filter.next_poll_s())
         may_load = self._has_more and not scheduler.paused and scheduler.can_accept_more_work
         if (may_load and scheduler.message_count_to_load()) or self.dead_letters.has_unread_keys:
             dues.append(self._load_from_s)
@@ -407,7 +403,7 @@ class DeliveryPipeline:
         if found := self.dead_letters.read_dead_letter_for_attempt(attempt.position):
             letter, stored = found
             replay = letter.state == "replay"
-            self._send_attempt(attempt, sender, stored, letter.position, replay=replay)
+            self._send_attempt(attempt, sender, stored, letter.position, is_replay=replay)
 
     def _was_settled_while_queued(self, position: Position, *, is_retry: bool) -> bool:
         """Return whether a queued message has since been skipped, rejected or otherwise finished."""
@@ -436,70 +432,76 @@ class DeliveryPipeline:
             self._passthrough.measure_lag_at_first_attempt(position)
         self._send_attempt(attempt, sender, stored, position)
 
+    def _decode_for_sending(
+        self, position: Position, stored: bytes, *, is_dead_letter: bool = False
+    ) -> Message:
+        """Decode, check and convert a message. Raises MalformedMessageError, BlockedByFilterError."""
+        message = self._reader.decode(position, stored)
+        if self._filter is not None:
+            self._filter.require_message_passes_filter(
+                position, message, is_dead_letter=is_dead_letter
+            )
+        if self._conversion == "original":
+            return message
+        return convert_body(message, self._conversion)
+
+    def _fail_as_undeliverable(self, position: Position, error: Exception) -> None:
+        failure = AttemptFailure(FailureKind.UNDELIVERABLE, str(error))
+        self._on_attempt_result(failure, _SentMessage(position))
+
     def _send_attempt(
-        self, attempt: ScheduledAttempt, sender: MessageSender, stored: bytes, position: Position,
-        *, replay: bool = False,
+        self, attempt: ScheduledAttempt, sender: MessageSender, encoded: bytes, position: Position,
+        *, is_replay: bool = False,
     ) -> None:  # fmt: skip
+        """Send a message. For a dead letter, `position` is that of the original message."""
         deps = self._deps
         self.stats.counts.attempts += 1
-        replay = replay or self.is_replay
+        is_replay = is_replay or self.is_replay
         try:
-            message = self._reader.decode(position, stored)
-            if self._filter is not None:
-                self._filter.require_message_passes_filter(
-                    position, message, is_letter=attempt.position < 0
-                )
-            size = len(stored)
-            if self._conversion != "original":
-                message = convert_body(message, self._conversion)
-                size += len(message.body)
+            message = self._decode_for_sending(
+                position, encoded, is_dead_letter=attempt.position < 0
+            )
         except (MalformedMessageError, BlockedByFilterError) as error:
-            failure = AttemptFailure(FailureKind.UNDELIVERABLE, str(error))
-            self._on_attempt_result(failure, attempt.position)
+            self._fail_as_undeliverable(attempt.position, error)
             return
-        headers = message.headers[-2:]
-        repeatable = self.scheduler.settings.idempotent or (
+        size = len(encoded) + (0 if self._conversion == "original" else len(message.body))
+        sent = _SentMessage(attempt.position, size, None, 0 if is_replay else message.received_us)
+        sent.safe_to_resend = self.scheduler.settings.idempotent or (
             message.method in _IDEMPOTENT_METHODS
             and consumer_gets_unmodified_request(self.definition)
         )
+        on_slow_body = None
         # Dead letters are never awaited: their clients got a response long ago.
-        marked = headers[-1:] == self._wait_mark and attempt.position > 0
+        if message.headers[-1:] == self._wait_mark and attempt.position > 0:
+            sent.asks_to_wait = True
+            # Waiters register quickly, so by the time of a retry the waiter table is reliable.
+            is_first = attempt.number == 1
+            sent.had_waiter = is_first or deps.waiters.is_waiting(self.consumer, position)
+            sent.relays_response = self._passthrough.sends_response_to_client(message.headers)
+            if sent.relays_response and not sent.safe_to_resend:
+                self._passthrough.record_non_idempotent_send(position)
+            on_slow_body = partial(self._on_slow_response_body, position)
         metadata = DeliveryMetadata(
-            deps.ledger.ids.id_for_position(position), position, attempt.number, replay, marked,
-            repeatable, partial(self._on_slow_response_body, position) if marked else None,
+            deps.ledger.ids.id_for_position(position), position, attempt.number, is_replay,
+            sent.asks_to_wait, sent.safe_to_resend, on_slow_body,
         )  # fmt: skip
-        # Waiters register quickly, so by the time of a retry the waiter table is reliable.
-        awaited = marked and (
-            attempt.number == 1 or deps.waiters.is_waiting(self.consumer, position)
-        )
-        proxied = marked and self._passthrough.sends_response_to_client(headers)
-        if proxied and not repeatable:
-            self._passthrough.record_non_idempotent_send(position)
         deps.memory.reserve(self, size)
         deferred = self._send_message(sender, message, metadata)
-        started = deps.clock.seconds(), 0 if replay else message.received_us
-        on_result = partial(
-            self._on_attempt_result, position=attempt.position, started=started, marked=marked,
-            awaited=awaited, proxied=proxied, repeatable=repeatable,
-        )  # fmt: skip
-        context = size, position if proxied else None, on_result
-        deferred.addCallbacks(self._on_sender_result, self._on_handler_error, context)
+        sent.started_s = deps.clock.seconds()
+        deferred.addCallbacks(self._on_sender_result, self._on_handler_error, (sent,))
 
-    def _on_sender_result(
-        self, result: AttemptResult, size_bytes: int, proxied_position: Position | None,
-        on_result: Callable[[AttemptResult], None],
-    ) -> None:  # fmt: skip
+    def _on_sender_result(self, result: AttemptResult, sent: _SentMessage) -> None:
         """Release an attempt's memory and handle its result; cheaper than a chain of callbacks."""
         try:
-            self._deps.memory.release(self, size_bytes)
-            if proxied_position is not None:
-                late = self._passthrough.delay_rejection_until_client_waits(
-                    result, proxied_position
-                )
-                if isinstance(late, Deferred):
-                    late.addCallback(on_result).addErrback(self._on_handler_error)
-                    return
-            on_result(result)
+            self._deps.memory.release(self, sent.size_bytes)
+            delayed = None
+            if sent.relays_response:
+                delayed = self._passthrough.wait_for_client_to_register(result, sent.position)
+            if delayed is None:
+                self._on_attempt_result(result, sent)
+            else:
+                delayed.addCallback(self._on_attempt_result, sent)
+                delayed.addErrback(self._on_handler_error)
         except Exception:  # noqa: BLE001  fatal
             self._on_handler_error(Failure())  # type: ignore[no-untyped-call]  # Twisted's
 
@@ -508,53 +510,49 @@ class DeliveryPipeline:
     ) -> Deferred[AttemptResult]:
         return sender.attempt(message, metadata)
 
-    def _on_attempt_result(
-        self, result: AttemptResult, position: Position, started: tuple[float, int] | None = None,
-        *, marked: bool = False, awaited: bool = False, proxied: bool = False,
-        repeatable: bool = True,
-    ) -> None:  # fmt: skip
-        """Pass an attempt's result to the scheduler, the statistics and any waiting client.
-
-        `marked`: the request asked to wait for this consumer. `awaited`: its client was waiting
-        when the attempt started. `proxied`: the client gets this response, whatever the status.
-        """
+    def _on_attempt_result(self, result: AttemptResult, sent: _SentMessage) -> None:
+        """Pass an attempt's result to the scheduler, the statistics and any waiting client."""
+        position, relays, awaited = sent.position, sent.relays_response, sent.had_waiter
         if self._closed:
             self._settle_late_deliveries(
-                {position: result}, {position} if awaited or proxied else set()
+                {position: result}, {position} if awaited or relays else ()
             )
             return
         deps, scheduler, passthrough = self._deps, self.scheduler, self._passthrough
         now_s = deps.clock.seconds()
         dead_before, was_open = len(scheduler.uncommitted.dead), scheduler.breaker.is_open
-        if proxied:
+        if relays:
             awaited = passthrough.may_have_waiting_client(position)
         else:
             awaited = awaited or deps.waiters.is_waiting(self.consumer, position)
         key = scheduler.queue.key_of(position) if position > 0 else None
-        is_returned = proxied and passthrough.client_has_time_for_response(position)
+        is_returned = relays and passthrough.client_has_time_for_response(position)
         is_returned = is_returned and has_response_for_client(result)
-        is_rejected = marked and is_write_rejected_by_consumer(result, scheduler.settings.overrides)
-        if is_rejected:
-            is_rejected = (
-                is_returned if proxied else passthrough.client_may_receive_response(position)
-            )
-        is_logged = is_rejected and self._reporter.rejections.ensure_log_supports_rejections()
+        overrides = scheduler.settings.overrides
+        is_rejected = sent.asks_to_wait and is_write_rejected_by_consumer(result, overrides)
+        is_rejected = is_rejected and (
+            is_returned if relays else passthrough.client_may_receive_response(position)
+        )
+        is_logged = is_rejected and self._reporter.try_enable_rejections()
         # A rejection that the log format cannot record becomes a dead letter instead.
         is_response_relayed = is_returned and (is_logged or not is_rejected)
+        learns_outcome = is_returned or (awaited and not relays)
         outcome = scheduler.complete_attempt(
             position, result, now_s, deps.rng.random(), is_response_relayed=is_response_relayed,
-            client_learns_outcome=is_returned or (awaited and not proxied), safe_to_resend=repeatable,
+            client_learns_outcome=learns_outcome, safe_to_resend=sent.safe_to_resend,
         )  # fmt: skip
         is_delivered = outcome is Outcome.DELIVERED
         is_dead = len(scheduler.uncommitted.dead) > dead_before
-        self.stats.record_attempt(position, result, outcome, now_s, started)
-        self.stats.count_result(result, outcome, now_s, is_dead=is_dead)
+        self.stats.record_attempt(
+            position, result, outcome, now_s, sent.started_s, sent.received_us
+        )
+        self.stats.count_result(result, outcome, now_s, is_dead_lettered=is_dead)
         if key is not None:
             passthrough.record_ordering_key_result(key, failed=not (is_delivered or is_dead))
         if is_delivered or is_dead:
-            self._reporter.schedule_flush(now_s)
+            self._reporter.schedule_proposal(now_s)
             if is_logged:
-                self._reporter.rejections.add(position, as_dead_letter=is_dead)
+                self._reporter.add_rejection(position, is_dead_letter=is_dead)
         if scheduler.breaker.delivered != self._seen_successes:
             self._seen_successes = scheduler.breaker.delivered
             passthrough.bypass.record_success(was_breaker_open=was_open)
@@ -562,16 +560,17 @@ class DeliveryPipeline:
             not is_delivered and position > 0 and consumer_gets_unmodified_request(self.definition)
         ):
             passthrough.record_failure(position, result, outcome)
-        if marked:
+        if sent.asks_to_wait:
             passthrough.record_attempt_end(position)
-        if not repeatable:
-            self._reporter.expedite(now_s)  # until it is logged, a new leader would repeat it
-        if awaited:
+        if not sent.safe_to_resend:
+            self._reporter.propose_outcomes_soon(
+                now_s
+            )  # until it is logged, a new leader would repeat it
+        if awaited and (is_delivered or is_dead):
             state: State = "dead" if is_dead else "rejected" if is_logged else "delivered"
-            is_final = is_delivered or is_dead
-            self._notify_client(
-                state if is_final else None, position, result, now_s, proxied=proxied
-            )
+            self._notify_client(state, position, result, now_s, relays_response=relays)
+        elif awaited and relays:
+            deps.waiters.notify_waiters_response_delayed(self.consumer, position, now_s)
         self._request_poll_after_result(now_s, is_delivered=is_delivered)
 
     def _request_poll_after_result(self, now_s: float, *, is_delivered: bool) -> None:
@@ -579,8 +578,10 @@ class DeliveryPipeline:
         if self._deps.is_run_due(now_s):  # usually requested by an earlier result
             return
         is_idle = is_delivered and not self._has_more and self.scheduler.next_due_s() is None
-        flush_s = self._reporter.due_s() if is_idle else None  # only the proposal remains
-        self._deps.request_run(0.0 if flush_s is None else max(0.0, flush_s - now_s))
+        propose_s = (
+            self._reporter.next_proposal_s() if is_idle else None
+        )  # only the proposal remains
+        self._deps.request_run(0.0 if propose_s is None else max(0.0, propose_s - now_s))
 
     def _on_handler_error(self, failure: Failure) -> None:
         """Stop the node: after an error in a result handler, the scheduler's state is inconsistent."""
@@ -590,7 +591,7 @@ class DeliveryPipeline:
     # --- Waiting clients ---
 
     def defers_response(self, position: Position) -> bool:
-        """Return whether a waiting client gets crowd's 200 now instead of the consumer's response."""
+        """Return whether to confirm storage to a waiting client now: the consumer will be late."""
         is_deferred = self._passthrough.defers_response(position)
         if self.scheduler.bypass_queue:
             self._request_poll()
@@ -601,50 +602,54 @@ class DeliveryPipeline:
         self._request_poll()
 
     def _notify_client(
-        self, state: State | None, position: Position, result: AttemptResult, now_s: float,
-        *, proxied: bool = False,
+        self, state: State, position: Position, result: AttemptResult, now_s: float,
+        *, relays_response: bool = False,
     ) -> None:  # fmt: skip
-        """Pass a result to a waiting client. `state` is None if the message will be retried."""
+        """Report a message's final state to a waiting client, after its commit if necessary."""
         waiters = self._deps.waiters
-        if state is None:
-            if proxied:
-                waiters.notify_waiters_response_delayed(self.consumer, position, now_s)
-        elif state == "dead" or proxied:
-            response = self._passthrough.client_response(state, result)
-            waiters.notify_waiters_after_commit(self.consumer, position, response, now_s)
-            self._reporter.expedite(now_s)
+        if state == "dead" or relays_response:
+            report = self._passthrough.client_response(state, result)
+            waiters.notify_waiters_after_commit(self.consumer, position, report, now_s)
+            self._reporter.propose_outcomes_soon(now_s)
         else:
-            response = self._passthrough.client_response("delivered", result)
-            waiters.notify_waiters_now(self.consumer, position, response, now_s)
+            report = self._passthrough.client_response("delivered", result)
+            waiters.notify_waiters_now(self.consumer, position, report, now_s)
 
     # --- Shutdown ---
 
-    def abort_non_idempotent_requests(self) -> None:
-        """Abort the requests in flight if the consumer is not idempotent, so they become dead letters.
+    def propose_final_progress(self) -> None:
+        """Propose all outcomes and retry state now, before another pipeline or leader takes over.
 
-        Call it before the last outcomes are proposed, or the next pipeline would send them again.
+        Requests in flight to a consumer that is not idempotent are aborted first and become dead
+        letters, or the successor would send them again.
         """
         if not self.scheduler.settings.idempotent:
             for sender in self._recent_senders:
                 sender.abort()
             self._replace_sender()  # an aborted sender fails every later attempt
+        self.report_progress(self._deps.clock.seconds(), force=True)
 
-    def close_for_replacement(self) -> None:
-        """Close, but still log in-flight attempts that succeed; the new pipeline waits for them."""
+    def close_for_replacement(self) -> SavedSchedulerState:
+        """Close and return the retry state. Attempts in flight still count if they succeed."""
+        self.propose_final_progress()
         self._is_replaced = True
         self.close()
+        return self.scheduler.export_state(self._deps.clock.seconds())
 
     def _settle_late_deliveries(
-        self, results: Mapping[Position, AttemptResult], awaited: Container[Position]
+        self, results: Mapping[Position, AttemptResult], with_waiters: Container[Position]
     ) -> None:
-        """Propose the deliveries that succeeded after this pipeline was replaced."""
+        """Record in the Raft log the attempts that succeeded after this pipeline was replaced.
+
+        `with_waiters` has the messages whose clients were waiting when the attempts started.
+        """
         deps, now_s = self._deps, self._deps.clock.seconds()
         delivered = []
         for position, result in results.items() if self._is_replaced else ():
             if outcome_of(result, self.scheduler.settings.overrides) is Outcome.DELIVERED:
                 delivered.append(position)
                 self.stats.record_attempt(position, result, Outcome.DELIVERED, now_s)
-                if position in awaited or deps.waiters.is_waiting(self.consumer, position):
+                if position in with_waiters or deps.waiters.is_waiting(self.consumer, position):
                     response = self._passthrough.client_response("delivered", result)
                     deps.waiters.notify_waiters_after_commit(
                         self.consumer, position, response, now_s
@@ -654,11 +659,11 @@ class DeliveryPipeline:
         if numbers := sorted(dead_letter_number(each) for each in delivered if each < 0):
             deps.leadership.propose(SettleDeadLetters(self.consumer, tuple(numbers)))
 
-    def close(self, *, at_once: bool = False) -> None:
-        """Close the pipeline. Attempts in flight finish unreported, or are aborted if `at_once`."""
+    def close(self, *, abort: bool = False) -> None:
+        """Close the pipeline. Attempts in flight are aborted, or finish without being reported."""
         self._closed = True
         for sender in self._recent_senders:
-            if at_once:
+            if abort:
                 sender.abort()
             else:
                 sender.close()

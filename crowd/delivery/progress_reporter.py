@@ -1,17 +1,17 @@
-"""Batches one consumer's deliveries, dead letters and retry state into Raft proposals.
+"""Batches one consumer's delivery outcomes and retry state into Raft proposals.
 
 Proposals can be lost in a leader change. The next leader then finds the same messages pending and
-attempts them again (I4).
+attempts them again, as delivery is at least once (I4).
 """
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING, Final, Literal
 
 from msgspec.structs import replace
 
-from crowd.delivery.rejections import RejectedWriteProposer
 from crowd.delivery.scheduling.outcome import ConsumerResponse, dead_letter_error_text
 from crowd.delivery.scheduling.retry_state import (
     RetryState,
@@ -21,12 +21,16 @@ from crowd.delivery.scheduling.retry_state import (
 )
 from crowd.model.command import (
     DEAD_LETTER_BATCH_MAX,
+    REJECT_BATCH_MAX,
+    REJECT_SINCE,
     CreateDeadLetters,
     DeadLetterPayload,
+    RecordRejectedWrites,
     SettleDeadLetters,
     SettleMessages,
     StoredRetryState,
     StoreRetryStates,
+    UpgradeLogFormat,
 )
 from crowd.model.message import ConsumerId
 
@@ -39,6 +43,7 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.retry_state import PendingDeadLetter
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
     from crowd.ledger.queries import LedgerQueries
+    from crowd.model.message import Position
 
 SETTLE_EVERY_S: Final = 0.1
 """How long outcomes are batched: at most ten entries per second per consumer, and a leader crash
@@ -63,7 +68,6 @@ PARKED_MAX: Final = 16
 SAVE_STATE_EVERY_S: Final = 1.0
 """Interval between proposals of retry state. A leader crash loses at most a second of failures."""
 
-
 LETTERS_TIMEOUT_S: Final = 5.0
 """A `CreateDeadLetters` without effect after this long is proposed again: other dead letters may
 have used up the capacity. Duplicates are harmless, and a commit takes milliseconds.
@@ -71,7 +75,7 @@ have used up the capacity. Duplicates are harmless, and a commit takes milliseco
 
 
 class _DeadLetterProposal:
-    """Size of a Raft proposal to create dead letters, counted against capacity until it is applied."""
+    """An unapplied proposal to create dead letters, which counts against their capacity."""
 
     def __init__(self, payloads: Sequence[DeadLetterPayload], now_s: float) -> None:
         self.last_position = payloads[-1].position
@@ -98,50 +102,49 @@ class ProgressReporter:
         self._leadership = leadership
         self._reader = reader
         self._history = history
-        self._due_s: float | None = None
+        self._due_s = math.inf
         self._is_urgent = False
-        self._overflow_retry_s = float("-inf")
-        self.rejections = RejectedWriteProposer(consumer, ledger, leadership)
+        self._overflow_retry_s = -math.inf
+        self._is_upgrading = False
+        self._rejected: list[Position] = []  # writes whose clients got the rejection
+        self._rejected_dead: list[Position] = []  # the same, but kept as dead letters
         self._saved_revision = scheduler.revision
-        self._save_s = float("-inf")
+        self._save_s = -math.inf
         self._proposals: list[_DeadLetterProposal] = []
         self.dead_bytes_max = 0
 
-    def schedule_flush(self, now_s: float) -> None:
-        if self._due_s is None or self._due_s > now_s + SETTLE_EVERY_S:
-            self._due_s = now_s + SETTLE_EVERY_S
+    def schedule_proposal(self, now_s: float) -> None:
+        self._due_s = min(self._due_s, now_s + SETTLE_EVERY_S)
 
-    def expedite(self, now_s: float) -> None:
-        """Propose delivery outcomes early, for a waiting client: once earlier ones have committed.
+    def propose_outcomes_soon(self, now_s: float) -> None:
+        """Skip the batching delay: propose as soon as the earlier proposals have committed.
 
-        Under load this is group commit: one entry carries what ended during the previous commit.
+        Under load this is group commit: one entry has the outcomes from during the previous commit.
         """
         self._is_urgent = True
-        self.schedule_flush(now_s)
+        self.schedule_proposal(now_s)
 
     @property
     def _should_skip_batching_delay(self) -> bool:
         is_idle = not self._uncommitted.proposals_in_flight
-        return self._is_urgent and is_idle and not self.rejections.awaits_format_upgrade
+        return self._is_urgent and is_idle and not self._rejections_await_upgrade
 
-    def due_s(self) -> float | None:
-        """Return when to next propose outcomes or retry state to Raft, or None if nothing is due."""
+    def next_proposal_s(self) -> float | None:
         if self._should_skip_batching_delay:
-            return float("-inf")
+            return -math.inf
         due_s = self._due_s
         if self._scheduler.overflow.unrepeatable:
-            due_s = self._overflow_retry_s if due_s is None else min(due_s, self._overflow_retry_s)
+            due_s = min(due_s, self._overflow_retry_s)
         if self._uncommitted.proposals_in_flight >= SETTLE_PROPOSED_MAX:
-            due_s = None
+            due_s = math.inf
         if self._proposals:
-            again_s = self._proposals[0].since_s + LETTERS_TIMEOUT_S
-            due_s = again_s if due_s is None else min(due_s, again_s)
-        if self._scheduler.revision == self._saved_revision:
-            return due_s
-        return self._save_s if due_s is None else min(due_s, self._save_s)
+            due_s = min(due_s, self._proposals[0].since_s + LETTERS_TIMEOUT_S)
+        if self._scheduler.revision != self._saved_revision:
+            due_s = min(due_s, self._save_s)
+        return None if due_s == math.inf else due_s
 
-    def flush_if_due(self, now_s: float, *, at_once: bool = False) -> None:
-        """Propose outcomes and retry state when due, when a batch is full, or if `at_once`."""
+    def propose_due_progress(self, now_s: float, *, force: bool = False) -> None:
+        """Propose deliveries, dead letters and retry state to Raft if due, or if `force`."""
         scheduler = self._scheduler
         scheduler.park_retries_blocking_compaction(now_s, PARKED_MAX)
         if self._proposals:
@@ -150,33 +153,36 @@ class ProgressReporter:
             self._overflow_retry_s = now_s + OVERFLOW_RETRY_S
             scheduler.overflow.retry_dead_lettering()
         if self._uncommitted.dead:
-            self.schedule_flush(now_s)
-        if self._due_s is not None:
-            due = at_once or self._due_s <= now_s or self._should_skip_batching_delay
+            self.schedule_proposal(now_s)
+        if self._due_s < math.inf:
+            due = force or self._due_s <= now_s or self._should_skip_batching_delay
             if due or len(self._uncommitted.delivered) + len(self._uncommitted.dead) >= SETTLE_AT:
-                self._due_s = None if self._propose_outcomes(now_s) else now_s + SETTLE_EVERY_S
-        if scheduler.revision != self._saved_revision and (at_once or self._save_s <= now_s):
+                self._due_s = (
+                    math.inf if self._try_propose_all_outcomes(now_s) else now_s + SETTLE_EVERY_S
+                )
+        if scheduler.revision != self._saved_revision and (force or self._save_s <= now_s):
             self._propose_retry_state(now_s)
 
-    def _propose_outcomes(self, now_s: float) -> bool:
-        """Propose rejections, deliveries and dead letters to Raft; return whether all were proposed."""
-        if self.rejections.awaits_format_upgrade:
+    def _try_propose_all_outcomes(self, now_s: float) -> bool:
+        if self._rejections_await_upgrade:
             return False
         self._is_urgent = False
-        if not self.rejections.propose_message_rejections():
+        # A rejection must precede the entry that settles its message, but follow its dead letter.
+        if not self._try_propose_rejections(self._rejected, are_dead_letters=False):
             return False
+        self._rejected = []
         done = (
-            self._propose_deliveries(),
-            self._propose_dead_letters(now_s),
-            self._propose_delivered_dead_letters(now_s),
+            self._try_propose_all_deliveries(),
+            self._try_propose_all_dead_letters(now_s),
+            self._try_propose_all_redeliveries(now_s),
         )
-        self.rejections.propose_dead_letter_rejections(
-            {dead.position for dead in self._uncommitted.dead}
-        )
+        unproposed = {dead.position for dead in self._uncommitted.dead}
+        proposed = [each for each in self._rejected_dead if each not in unproposed]
+        self._rejected_dead = [each for each in self._rejected_dead if each in unproposed]
+        self._try_propose_rejections(proposed, are_dead_letters=True)
         return all(done)
 
-    def _propose_deliveries(self) -> bool:
-        """Propose to Raft that delivered messages are done; return whether all were proposed."""
+    def _try_propose_all_deliveries(self) -> bool:
         results = self._uncommitted
         while results.delivered and results.proposals_in_flight < SETTLE_PROPOSED_MAX:
             command = SettleMessages(self._consumer, results.delivered_ranges_to_propose())
@@ -185,28 +191,60 @@ class ProgressReporter:
             results.on_deliveries_proposed()
         return not results.delivered
 
-    def _propose_delivered_dead_letters(self, now_s: float) -> bool:
-        """Propose the removal of redelivered dead letters; return whether all were proposed."""
+    def _try_propose_all_redeliveries(self, now_s: float) -> bool:
+        """Propose the removal of dead letters that were delivered; return whether none is left."""
         redelivered = self._uncommitted.redelivered[:DEAD_LETTER_BATCH_MAX]
         if not redelivered:
             return True
-        if not self._leadership.propose(
-            SettleDeadLetters(self._consumer, tuple(sorted(redelivered)))
-        ):
+        command = SettleDeadLetters(self._consumer, tuple(sorted(redelivered)))
+        if not self._leadership.propose(command):
             return False
         self._uncommitted.on_redeliveries_proposed(len(redelivered), now_s)
         return not self._uncommitted.redelivered
 
+    # --- Rejected writes ---
+
+    def try_enable_rejections(self) -> bool:
+        """Return whether the Raft log can record rejected writes; propose an upgrade if needed.
+
+        It cannot while its format is too old and a member is disconnected or runs an older version.
+        """
+        if self._ledger.format >= REJECT_SINCE or self._is_upgrading:
+            return True
+        if not self._leadership.formats.describe_upgrade_blockers(REJECT_SINCE):
+            self._is_upgrading = self._leadership.propose(UpgradeLogFormat(REJECT_SINCE))
+        return self._is_upgrading
+
+    def add_rejection(self, position: Position, *, is_dead_letter: bool) -> None:
+        """Queue a write that the consumer rejected, once `try_enable_rejections` has succeeded."""
+        (self._rejected_dead if is_dead_letter else self._rejected).append(position)
+
+    @property
+    def _rejections_await_upgrade(self) -> bool:
+        """Whether rejected writes await a newer log format. No other outcome may overtake them."""
+        return bool(self._rejected or self._rejected_dead) and self._ledger.format < REJECT_SINCE
+
+    def _try_propose_rejections(self, positions: list[Position], *, are_dead_letters: bool) -> bool:
+        ordered = tuple(sorted(set(positions)))
+        return all(
+            self._leadership.propose(
+                RecordRejectedWrites(
+                    self._consumer, ordered[start : start + REJECT_BATCH_MAX], are_dead_letters
+                )
+            )
+            for start in range(0, len(ordered), REJECT_BATCH_MAX)
+        )
+
     # --- Dead letters ---
 
-    def _propose_dead_letters(self, now_s: float) -> bool:
+    def _try_propose_all_dead_letters(self, now_s: float) -> bool:
         """Propose turning failed messages into dead letters; return whether none is left.
 
         A message that does not fit in the dead-letter queue stays pending, and the others proceed.
         """
         results = self._uncommitted
         while results.dead and results.proposals_in_flight < SETTLE_PROPOSED_MAX:
-            results.drop_stale_dead_letters(self._is_dead_letter_pending)
+            results.drop_stale_dead_letters(self._is_assigned_to_consumer)
             if not results.dead:
                 break
             payloads = self._next_dead_letter_batch(now_s)
@@ -225,8 +263,8 @@ class ProgressReporter:
             results.on_dead_letters_proposed(len(payloads), now_s)
         return not results.dead
 
-    def _is_dead_letter_pending(self, number: int) -> bool:
-        letter = self._ledger.dead_letters.get(number)
+    def _is_assigned_to_consumer(self, letter_number: int) -> bool:
+        letter = self._ledger.dead_letters.get(letter_number)
         return letter is not None and letter.target == self._consumer
 
     def _original_consumer(self, dead: PendingDeadLetter) -> ConsumerId:
@@ -313,33 +351,22 @@ class ProgressReporter:
         state, log_us = self._scheduler.export_state(now_s), max(0, self._leadership.log_time_us())
         retries = []
         for retry in state.retries:
-            position, letter = retry.position, 0
-            if position < 0:
-                letter = dead_letter_number(position)
-                known = self._ledger.dead_letters.get(letter)
-                if known is None:
+            position, number = retry.position, dead_letter_number(retry.position)
+            if number:
+                if (letter := self._ledger.dead_letters.get(number)) is None:
                     continue
-                position = known.position
-            retries.append(
-                StoredRetryState(
-                    position,
-                    letter,
-                    retry.attempts,
-                    _to_log_time_us(retry.first_s, now_s, log_us),
-                    _to_log_time_us(retry.due_s, now_s, log_us),
-                    retry.uncounted,
-                    round(retry.age_clock_start_s * 1e6),
-                )
+                position = letter.position
+            first_us = _to_log_time_us(retry.first_s, now_s, log_us)
+            due_us = _to_log_time_us(retry.due_s, now_s, log_us)
+            start_us = round(retry.age_clock_start_s * 1e6)
+            stored = StoredRetryState(
+                position, number, retry.attempts, first_us, due_us, retry.uncounted, start_us
             )
+            retries.append(stored)
         retries.sort(key=lambda retry: (retry.position, retry.letter))
         # The next leader determines for itself how long the breaker stays open.
-        command = StoreRetryStates(
-            self._consumer,
-            int(state.breaker_open),
-            0,
-            round(state.age_clock_s * 1e6),
-            tuple(retries),
-        )
+        is_open, clock_us = int(state.breaker_open), round(state.age_clock_s * 1e6)
+        command = StoreRetryStates(self._consumer, is_open, 0, clock_us, tuple(retries))
         if self._leadership.propose(command):
             self._saved_revision = self._scheduler.revision
         self._save_s = now_s + SAVE_STATE_EVERY_S

@@ -1,20 +1,22 @@
-"""Keeps each ordering key's new messages behind its replayed ones.
+"""Keeps new messages behind replayed ones that have the same ordering key.
 
-A replay is a separate consumer. Without this barrier it would send an old write after a newer one
-for the same key, undoing an update or resurrecting a deleted resource.
+A replay redelivers old messages, and runs as a separate consumer. Without this barrier it would
+send an old write after a newer one for the same key, undoing an update or resurrecting a deleted
+resource.
 
-The barrier reads the keys of the replay's pending messages. A key is blocked until its last replayed
-message is settled. Until all keys are known, every key is blocked.
+The barrier reads the keys of the messages that the replay has yet to send, and blocks each key
+until none is left for it. Until all keys are known, every key is blocked.
 
-A message can also be settled out of order: by the replay's filter, an erasure or a rejection. So the barrier
-keeps every position of a key, not only the last.
+A message can also leave the replay out of order, by being filtered, erased or rejected. So the
+barrier keeps every message of a key, not only the last.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.message_reader import READ_BYTES_MAX
+import msgspec
+
 from crowd.delivery.scheduling.pending_queue import READ_MAX
 from crowd.model.message import Position
 
@@ -30,27 +32,26 @@ BARRIER_POLL_S: Final = 0.02
 """How often blocked messages are examined again."""
 
 
-class _ReplayPositionsByOrderingKey:
-    """Positions of the messages that one replay must send, by ordering key, read up to `cursor`."""
+class _ReplayIndex(msgspec.Struct):
+    """The messages that one replay has yet to send, by ordering key, as far as they were read."""
 
-    def __init__(self) -> None:
-        self.cursor = Position(0)
-        self.is_complete = False
-        self.positions: dict[bytes, list[Position]] = {}
-        self.count = 0
+    cursor: Position = Position(0)  # the last position read
+    is_complete: bool = False
+    positions: dict[bytes, list[Position]] = {}
+    count: int = 0
 
 
 class ReplayOrderingBarrier:
-    """Barrier that keeps new messages behind replayed ones with the same ordering key.
+    """Holds back the new messages of consumer `name` while a replay has older ones of their key.
 
-    `reader` is None if all messages have the same ordering key.
+    `reader` extracts ordering keys; it is None if all messages have the same key.
     """
 
     def __init__(self, name: str, ledger: LedgerQueries, reader: MessageReader | None) -> None:
         self._name = name
         self._ledger = ledger
         self._reader = reader
-        self._replays: dict[ConsumerId, _ReplayPositionsByOrderingKey] = {}
+        self._replays: dict[ConsumerId, _ReplayIndex] = {}
         self._seen = (0, 0)  # the number of consumers and the newest id
         self.is_reading = False
         """Whether `scan_replays` has more messages to read right away."""
@@ -62,48 +63,42 @@ class ReplayOrderingBarrier:
         if seen != self._seen:
             self._seen = seen
             self._replays = {
-                number: self._replays.get(number) or _ReplayPositionsByOrderingKey()
+                number: self._replays.get(number) or _ReplayIndex()
                 for number, consumer in consumers.items()
                 if consumer.replay_of == self._name
             }
         self.is_reading = False
         for replay, keys in self._replays.items():
             if self._reader is not None and not keys.is_complete:
-                self.is_reading |= self._read_ordering_keys(replay, keys, self._reader)
+                self.is_reading |= self._index_next_messages(replay, keys, self._reader)
 
-    def _read_ordering_keys(
-        self, replay: ConsumerId, keys: _ReplayPositionsByOrderingKey, reader: MessageReader
+    def _index_next_messages(
+        self, replay: ConsumerId, keys: _ReplayIndex, reader: MessageReader
     ) -> bool:
-        """Read the ordering keys of a replay's next messages; return whether more can be read now."""
+        """Read the keys of more messages that `replay` must send; return whether to continue now."""
         if keys.count >= POSITIONS_MAX:
             if self._ledger.watermark(replay) < keys.cursor:
                 return False
             keys.positions, keys.count = {}, 0
         pending = self._ledger.pending_positions(replay, keys.cursor, READ_MAX)
         keys.is_complete = not pending
-        read_bytes = 0
-        for position in pending:
-            stored = reader.read_encoded_message(position)
-            if stored is None:
-                return False
-            if (key := reader.ordering_key(position, stored)) is not None:
+        found, is_corrupt = reader.read_ordering_keys(pending)
+        for position, key in zip(pending, found, strict=False):
+            keys.cursor = position
+            if key is not None:
                 keys.positions.setdefault(key, []).append(position)
                 keys.count += 1
-            keys.cursor = position
-            read_bytes += reader.decoding_cost_bytes(position, stored)
-            if read_bytes > READ_BYTES_MAX:
-                break
-        return bool(pending)
+        return bool(pending) and not is_corrupt
 
-    def blocking_replay(self, key: bytes) -> ConsumerId | None:
-        """Return a replay that may still send a message with this key, or None."""
+    def blocking_replay(self, ordering_key: bytes) -> ConsumerId | None:
+        """Return the consumer id of a replay that may still send a message with this key."""
         ledger = self._ledger
         for replay, keys in self._replays.items():
             if replay not in ledger.consumers or not ledger.consumers[replay].backlog:
                 continue
             if not keys.is_complete:
                 return replay
-            positions = keys.positions.get(key, [])
+            positions = keys.positions.get(ordering_key, [])
             while positions and ledger.is_settled(replay, positions[-1]):
                 positions.pop()
             if positions:

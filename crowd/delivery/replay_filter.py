@@ -1,6 +1,6 @@
 """Incremental body-text filter for replays.
 
-A message that does not match is settled as if delivered, without an attempt. It does not count
+A message that does not match is recorded as delivered, without an attempt. It does not count
 against the replay's rate, and the next leader does not search it again.
 """
 
@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.config import options
 from crowd.model.body_search import BodySearch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
 
-    from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Position
 
 SCAN_MESSAGES_MAX: Final = 64
@@ -30,23 +28,23 @@ SCAN_EVERY_S: Final = 0.002
 class ReplayTextFilter:
     """Filter that selects the messages to replay whose bodies contain `text`.
 
-    `stored` reads a message, or returns None if it is corrupt.
+    `read_message` returns an encoded message, or None if it is corrupt.
     """
 
-    def __init__(self, text: str, stored: Callable[[Position], bytes | None]) -> None:
+    def __init__(self, text: str, read_message: Callable[[Position], bytes | None]) -> None:
         self._text = BodySearch(text)
-        self._stored = stored
+        self._read_message = read_message
         self._position = 0
         self._search: Generator[int, None, bool] | None = None
         self.hit_corrupt_entry = False
 
     def scan(self, positions: Sequence[Position]) -> tuple[Sequence[Position], list[Position]]:
-        """Search bodies within a budget; return the positions searched, and those without a match."""
+        """Search up to `SCAN_BYTES_MAX`; return the messages searched, and those with no match."""
         budget_bytes, self.hit_corrupt_entry = SCAN_BYTES_MAX, False
         unmatched: list[Position] = []
         for count, position in enumerate(positions[:SCAN_MESSAGES_MAX]):
             if self._search is None or position != self._position:
-                stored = self._stored(position)
+                stored = self._read_message(position)
                 self.hit_corrupt_entry = stored is None
                 if stored is None:
                     return positions[:count], unmatched
@@ -62,11 +60,3 @@ class ReplayTextFilter:
             else:
                 return positions[:count], unmatched
         return positions[:SCAN_MESSAGES_MAX], unmatched
-
-
-def make_replay_filter(
-    definition: ConsumerDefinition, stored: Callable[[Position], bytes | None]
-) -> ReplayTextFilter | None:
-    """Return the body-text filter of a replay, if any. It is fixed for the replay's lifetime."""
-    text = options.REPLAY_TEXT.value_in(definition)
-    return None if text is None else ReplayTextFilter(text, stored)

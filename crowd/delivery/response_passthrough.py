@@ -1,8 +1,9 @@
 """Handles the clients that wait for one consumer's response, on the leader.
 
-A client of a route with ``answer = "upstream"`` gets the API's response as its own. This module
-decides when a rejection counts as received by that client, which clients bypass an open circuit
-breaker, and which get crowd's 200 at once because the API's response would take too long.
+A client of a route with ``answer = "upstream"`` gets the response of one consumer, the API, as its
+own. If that would take too long, the client instead gets a 200 that only confirms storage. This
+module decides when that happens, when a rejection counts as received by the client, and which
+clients bypass an open circuit breaker.
 
 The API is often faster than the node that has the client's connection:
 
@@ -11,6 +12,10 @@ The API is often faster than the node that has the client's connection:
 3. Node b applies the message and registers. The rejection is logged, and then returned to b.
 
 If the client has disconnected, no waiter registers, and the 422 is retried like any other failure.
+
+A write that the client saw rejected did not happen, so an audit trail or a queue must not get it.
+Other consumers therefore wait until the API's outcome is in the log or the client gets its 200,
+which takes at most the route's `wait`.
 """
 
 from __future__ import annotations
@@ -36,16 +41,26 @@ from crowd.delivery.scheduling.outcome import (
     outcome_of,
 )
 from crowd.model.client_identity import client_identity
-from crowd.model.message import RESPONSE_MARK, Position, wait_for_consumer_header
+from crowd.model.errors import MalformedMessageError
+from crowd.model.message import (
+    RESPONSE_MARK,
+    ConsumerId,
+    Position,
+    pack_headers,
+    peek_last_headers_and_received_us,
+    wait_for_consumer_header,
+)
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.response_waiters import ResponseWaiters, State, WaitResult
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock
-    from crowd.model.message import ConsumerId, Message
+    from crowd.model.message import Message
 
 REGISTER_WAIT_S: Final = 1.0
 """How long a rejection is kept for its waiter to register: one commit, plus a stall of that node.
@@ -68,6 +83,13 @@ over by then; the backlog of an outage is not.
 RECHECK_MAX: Final = 64
 """Waiting clients re-examined per poll: about a millisecond."""
 
+GATE_POLL_S: Final = 0.01
+"""How soon a write that another consumer may still reject is examined again."""
+
+_MARK: Final = pack_headers([RESPONSE_MARK])[1:]
+_HEAD_BYTES_MAX: Final = 64 << 10
+"""A stored message's headers end within this many bytes."""
+
 
 class WaitingClientTracker:
     def __init__(
@@ -79,10 +101,10 @@ class WaitingClientTracker:
         self._waiters = waiters
         self._ledger = ledger
         self._clock = clock
-        self._read_message = reader.read_message
+        self._reader = reader
         self._marks = (RESPONSE_MARK, wait_for_consumer_header(consumer))
-        self.old_through = self._last_position = ledger.last_position
-        """Messages up to here were accepted at least `REGISTER_WAIT_S` ago, or under another leader."""
+        self._registered_through = self._last_position = ledger.last_position
+        """Messages up to here are `REGISTER_WAIT_S` old, or predate this leader."""
         self._sampled_s = clock.seconds()
         self._older_positions = deque([Position(0)] * LAG_FACTOR, LAG_FACTOR)
         self._is_behind = False
@@ -93,17 +115,17 @@ class WaitingClientTracker:
         self._needs_recheck = False
         self._to_recheck: list[Position] = []  # waits that are still to be re-examined
         self._at_deadline: dict[Position, WaitResult] = {}
-        """In-flight requests whose client gets this error, not crowd's 200, when its wait ends."""
+        """In-flight requests whose client gets this error, not a 200, when its wait ends."""
 
     def sends_response_to_client(self, headers: tuple[tuple[bytes, bytes], ...]) -> bool:
-        """Return whether a message's headers ask to relay this consumer's response to the client."""
+        """Return whether a message's last headers ask for this consumer's response to be relayed."""
         return headers[-2:] == self._marks
 
     def recheck_waiting_clients(self, now_s: float) -> None:
-        """End the waits for responses that will be late, as when the circuit breaker has opened."""
+        """Stop clients from waiting for a consumer that cannot respond in time, as in an outage."""
         if now_s >= self._sampled_s + REGISTER_WAIT_S:
-            self._older_positions.append(self.old_through)
-            self.old_through = self._last_position
+            self._older_positions.append(self._registered_through)
+            self._registered_through = self._last_position
             self._last_position, self._sampled_s = self._ledger.last_position, now_s
         is_stopped = self._scheduler.paused or self._scheduler.breaker.is_open
         has_stopped, self._is_stopped = is_stopped and not self._is_stopped, is_stopped
@@ -117,12 +139,11 @@ class WaitingClientTracker:
             if waiters.is_waiting(consumer, position) and self.defers_response(position):
                 waiters.notify_waiters_response_delayed(consumer, position, now_s)
         for position, error in self._at_deadline.items():
-            if waiters.is_waiting(consumer, position) and not self.client_has_time_for_response(
-                position
-            ):
-                waiters.fail_waiters(consumer, position, error)
+            is_waiting = waiters.is_waiting(consumer, position)
+            if is_waiting and not self.client_has_time_for_response(position):
+                waiters.end_waits(consumer, position, error)
 
-    def due_s(self) -> float | None:
+    def next_poll_s(self) -> float | None:
         if self._to_recheck:
             return -math.inf
         return self._clock.seconds() + DEADLINES_EVERY_S if self._at_deadline else None
@@ -130,14 +151,13 @@ class WaitingClientTracker:
     # --- Progress of delivery ---
 
     def measure_lag_at_first_attempt(self, position: Position) -> None:
-        """Record whether delivery lags, judging by the age of a message at its first attempt."""
+        """Note that delivery lags if a message's first attempt is `LAG_FACTOR` seconds late."""
         self._is_behind = position <= self._older_positions[0]
 
     def record_backlog_drained(self) -> None:
         self._is_behind = False
-        if not (
-            self._scheduler.breaker.is_open or self._scheduler.queue.is_catching_up_after_outage
-        ):
+        scheduler = self._scheduler
+        if not (scheduler.breaker.is_open or scheduler.queue.is_catching_up_after_outage):
             self.bypass.end_outage_backlog()
 
     def record_ordering_key_result(self, key: bytes, *, failed: bool) -> None:
@@ -149,32 +169,69 @@ class WaitingClientTracker:
             self._needs_recheck = True
 
     def record_failure(self, position: Position, result: AttemptResult, outcome: Outcome) -> None:
-        """Record a failed attempt. Waiting clients may then no longer bypass the circuit breaker."""
-        message = self._read_message(position)
+        """Record a failed attempt for the policy on which clients bypass the circuit breaker."""
+        message = self._reader.read_message(position)
         if message is not None:
             self.bypass.record_failure(_client_id(message), result, outcome, self._clock.seconds())
-            self._needs_recheck |= self._scheduler.breaker.is_open and bool(
-                self._scheduler.bypass_queue
-            )
+            if self._scheduler.breaker.is_open and self._scheduler.bypass_queue:
+                self._needs_recheck = True
 
     def record_non_idempotent_send(self, position: Position) -> None:
-        """Record an unrepeatable request in flight, so that its client gets 504 if the wait ends."""
+        """Record a request that cannot be resent: its client gets 504 if it times out waiting."""
         self._at_deadline[position] = build_504_response_timed_out("unknown")
 
     def record_slow_response_body(self, position: Position) -> None:
-        """Record a 2xx whose body is still arriving, so that its client gets 502 if the wait ends."""
+        """Record a 2xx whose body is still arriving: its client gets 502 if it times out waiting."""
         self._at_deadline[position] = build_502_response_unavailable("unknown", INCOMPLETE)
 
     def record_attempt_end(self, position: Position) -> None:
         self._at_deadline.pop(position, None)
 
+    # --- Writes that another consumer may reject ---
+
+    def count_deliverable_messages(self, pending: Sequence[Position], now_s: float) -> int:
+        """Return how many of `pending` precede the first that another consumer may still reject."""
+        if len(self._ledger.consumers) > 1:
+            for count, position in enumerate(pending):
+                is_recent = position > self._registered_through
+                may_wait = is_recent or (
+                    self._waiters.waiter_count and self._waiters.has_waiter_for(position)
+                )
+                if may_wait and self._may_other_consumer_reject(
+                    position, now_s, is_recent=is_recent
+                ):
+                    return count
+        return len(pending)
+
+    def _may_other_consumer_reject(
+        self, position: Position, now_s: float, *, is_recent: bool
+    ) -> bool:
+        api = self._consumer_that_responds_to_client(position)
+        if api is None or api == self._consumer or api not in self._ledger.consumers:
+            return False
+        if self._ledger.is_settled(api, position):
+            return False
+        may_register = is_recent and not self._waiters.has_final_response(api, position)
+        return may_register or self._waiters.is_waiting(api, position, now_s)
+
+    def _consumer_that_responds_to_client(self, position: Position) -> ConsumerId | None:
+        """Return the consumer whose HTTP response is relayed to this message's client, if any."""
+        stored = self._reader.read_encoded_message(position)
+        if stored is None or stored.find(_MARK, 0, _HEAD_BYTES_MAX) < 0:
+            return None  # nearly always, and without decoding
+        try:
+            marks, _ = peek_last_headers_and_received_us(stored)
+        except MalformedMessageError:
+            return None
+        return ConsumerId(int(marks[1][1])) if marks[:1] == (RESPONSE_MARK,) and marks[1:] else None
+
     # --- One client ---
 
     def defers_response(self, position: Position) -> bool:
-        """Return whether a client gets crowd's 200 now instead of waiting for the API's response.
+        """Return whether to confirm storage to a waiting client now: the consumer will be late.
 
-        Expedites a request that may bypass the breaker. A ``Prefer: wait`` client always keeps
-        waiting.
+        If the request may instead bypass the circuit breaker, it is queued to do so. A client that
+        sent ``Prefer: wait`` always keeps waiting.
         """
         scheduler = self._scheduler
         is_delayed = self._is_stopped or self._is_behind
@@ -183,7 +240,7 @@ class WaitingClientTracker:
         if position > self._ledger.last_position:
             self._needs_recheck = True
             return False
-        message = None if scheduler.is_in_flight(position) else self._read_message(position)
+        message = None if scheduler.is_in_flight(position) else self._reader.read_message(position)
         if message is None or message.headers[-1:] != self._marks[-1:]:
             return False
         is_key_failing = (
@@ -198,8 +255,10 @@ class WaitingClientTracker:
         return (is_delayed or is_key_failing) and self.sends_response_to_client(message.headers)
 
     def may_have_waiting_client(self, position: Position) -> bool:
-        """Return whether a client waits for a message's response, or its wait may be yet to arrive."""
-        return position > self.old_through or self._waiters.is_waiting(self._consumer, position)
+        """Return whether a client waits for a message's response, or may not have registered yet."""
+        return position > self._registered_through or self._waiters.is_waiting(
+            self._consumer, position
+        )
 
     def client_has_time_for_response(self, position: Position) -> bool:
         """Return whether a message's client will wait at least `REMAINING_WAIT_MIN_S` longer."""
@@ -207,8 +266,8 @@ class WaitingClientTracker:
         return self._waiters.is_waiting(self._consumer, position, until_s)
 
     def client_may_receive_response(self, position: Position) -> bool:
-        """Return whether a client has time left for a response, or its wait may be yet to arrive."""
-        return position > self.old_through or self.client_has_time_for_response(position)
+        """Return whether a client has time left for a response, or may not have registered yet."""
+        return position > self._registered_through or self.client_has_time_for_response(position)
 
     def client_response(self, state: State, result: AttemptResult) -> WaitResult:
         """Return what a waiting client gets for an attempt that left its message in `state`."""
@@ -216,37 +275,33 @@ class WaitingClientTracker:
         has_capacity = self._waiters.has_capacity_for(response)
         return response if has_capacity else build_502_response_unavailable(state, NO_MEMORY)
 
-    def delay_rejection_until_client_waits(
+    def wait_for_client_to_register(
         self, result: AttemptResult, position: Position
-    ) -> AttemptResult | Deferred[AttemptResult]:
-        """Delay an API's rejection until the client's wait reaches the leader, or no longer can."""
-        overrides = self._scheduler.settings.overrides
-        is_final = is_write_rejected_by_consumer(
-            result, overrides
-        ) or is_failure_returned_to_client(result, overrides)
-        if not is_final or outcome_of(result, overrides) is Outcome.DELIVERED:
-            return result
-        deferred: Deferred[AttemptResult] = Deferred()
-        self._poll_for_waiter(deferred, result, position, self._clock.seconds() + REGISTER_WAIT_S)
-        return deferred
+    ) -> Deferred[AttemptResult] | None:
+        """If `result` rejects a write, fire with it once it is known whether a client is waiting.
 
-    def _poll_for_waiter(
-        self,
-        deferred: Deferred[AttemptResult],
-        result: AttemptResult,
-        position: Position,
-        until_s: float,
-    ) -> None:
-        is_over = position <= self.old_through or self._clock.seconds() >= until_s
-        is_over = is_over or self._waiters.has_final_response(self._consumer, position)
-        if is_over or self._waiters.is_waiting(self._consumer, position):
-            deferred.callback(result)
-        else:
-            self._clock.callLater(
-                REGISTER_POLL_S, self._poll_for_waiter, deferred, result, position, until_s
-            )
+        That takes up to `REGISTER_WAIT_S`. Returns None for any other result.
+        """
+        overrides, waiters = self._scheduler.settings.overrides, self._waiters
+        is_rejected = is_write_rejected_by_consumer(result, overrides)
+        is_final = is_rejected or is_failure_returned_to_client(result, overrides)
+        if not is_final or outcome_of(result, overrides) is Outcome.DELIVERED:
+            return None
+        deferred: Deferred[AttemptResult] = Deferred()
+        until_s = self._clock.seconds() + REGISTER_WAIT_S
+
+        def poll() -> None:
+            is_over = position <= self._registered_through or self._clock.seconds() >= until_s
+            is_over = is_over or waiters.has_final_response(self._consumer, position)
+            if is_over or waiters.is_waiting(self._consumer, position):
+                deferred.callback(result)
+            else:
+                self._clock.callLater(REGISTER_POLL_S, poll)
+
+        poll()
+        return deferred
 
 
 def _client_id(message: Message) -> bytes:
-    """Identify a message's client by its credentials, or else by its address."""
+    """Return a hash of the request's credentials or, if it has none, the client's address."""
     return client_identity(message.headers, with_cookies=True) or message.client

@@ -1,8 +1,9 @@
 """The leader's table of clients that wait for a delivery, and a cache of their responses. No I/O.
 
-A message has a header if its client waits, so its response is cached before a waiter registers: the
-leader may deliver a message before a follower has applied it. A later request with the same
-idempotency key finds the response for `CACHE_TTL_S`. All others get the state in the ledger.
+The node that has a client's connection registers as a *waiter* once it has applied the message. The
+leader may deliver it earlier, so the stored message itself says that a client waits, and the
+response is cached. A later request with the same idempotency key finds the response for
+`CACHE_TTL_S`. All others get the state in the ledger.
 
 Invariant: ``dead`` and ``rejected`` are reported only once the ledger shows them, and so is every
 response on a route with ``answer = "upstream"``. Otherwise the next leader would send the write
@@ -13,7 +14,8 @@ Invariant: a response is not evicted before its client has had time to register.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+import math
+from collections import OrderedDict, defaultdict
 from itertools import chain
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
@@ -63,10 +65,10 @@ _REJECTED_AFTER_SKIP: Final = (
 
 
 class WaitResult(msgspec.Struct, frozen=True, gc=False):
-    """A message's final state for one consumer, with the response if it can be returned.
+    """How a message's delivery ended, for a waiting client, with the response if it is available.
 
-    Without a response, ``status`` is 0. ``settled`` means that the reason for settling is not
-    recorded, and ``unknown`` that the state cannot be determined.
+    Without a response, ``status`` is 0. The state ``settled`` means that the message needs no more
+    delivery but the reason is not recorded, and ``unknown`` that the state cannot be determined.
     """
 
     state: State
@@ -87,63 +89,53 @@ class _ResponseWaiter(msgspec.Struct, frozen=True):
     callback: Callable[[WaitResult], None]
 
 
-class _CachedResult(msgspec.Struct, gc=False):
+class _CachedResponse(msgspec.Struct, gc=False):
     until_s: float
     result: WaitResult
     size_bytes: int
     is_confirmed: bool  # if False, the ledger must confirm it first
 
-    def confirm(self, recorded: State | None) -> bool:
+    def confirm(self, committed_state: State | None) -> bool:
         """Mark the result as final if it agrees with the state in the ledger; return whether it does.
 
         The ledger may record only ``settled``, not why. It always records a rejection, unless a
         skip or an erasure was committed first. The client must then not be told that the write is
         void, nor that it succeeded, so the result becomes an error.
         """
-        if recorded == "settled" and self.result.state == "rejected":
+        if committed_state == "settled" and self.result.state == "rejected":
             reply = problem_reply(RESPONSE_UNAVAILABLE, _REJECTED_AFTER_SKIP)
             self.result = WaitResult("settled", reply.status, reply.headers, reply.body)
-        agrees = recorded == self.result.state or (
-            recorded == "settled" and self.result.state in {"delivered", "filtered"}
+        agrees = committed_state == self.result.state or (
+            committed_state == "settled" and self.result.state in {"delivered", "filtered"}
         )
         self.is_confirmed |= agrees
         return agrees
 
 
-class _ConsumerWaiters:
-    """The clients that wait for one consumer's responses, by message position and node.
+class _ConsumerWaiters(msgspec.Struct):
+    """The clients that wait for one consumer's responses, by message position and node."""
 
-    Also tracks the positions whose results are not committed yet. Their number is limited by
-    ``crowd.delivery.scheduling.uncommitted_results``, or by the recently accepted messages.
-    """
-
-    __slots__ = ("is_poll_deferred", "poll_s", "uncommitted", "waiters")
-
-    def __init__(self) -> None:
-        self.waiters: dict[Position, dict[str, _ResponseWaiter]] = {}
-        self.uncommitted: set[Position] = set()
-        self.poll_s = float("-inf")
-        self.is_poll_deferred = False
+    waiters: dict[Position, dict[str, _ResponseWaiter]] = {}
+    uncommitted: set[Position] = set()
+    """Messages whose result awaits commit: only recent ones, or those in uncommitted proposals."""
+    poll_s: float = -math.inf
+    is_poll_deferred: bool = False
 
 
 class ResponseWaiters:
     def __init__(self) -> None:
-        self._by_consumer: dict[ConsumerId, _ConsumerWaiters] = {}
+        self._by_consumer: dict[ConsumerId, _ConsumerWaiters] = defaultdict(_ConsumerWaiters)
         self.waiter_count = 0  # includes expired waiters
-        self._cache: OrderedDict[tuple[ConsumerId, Position], _CachedResult] = OrderedDict()
+        self._cache: OrderedDict[tuple[ConsumerId, Position], _CachedResponse] = OrderedDict()
         self._cache_bytes = 0
-        self._pinned: OrderedDict[tuple[ConsumerId, Position], _CachedResult] = OrderedDict()
+        self._pinned: OrderedDict[tuple[ConsumerId, Position], _CachedResponse] = OrderedDict()
         self._pinned_bytes = 0
         self.is_deferred: Callable[[ConsumerId, Position], bool] = lambda *_: False
         """Returns whether a new waiter is notified at once that the response is delayed."""
 
     @property
-    def cached_count(self) -> int:
-        return len(self._cache) + len(self._pinned)
-
-    @property
     def has_uncommitted_response(self) -> bool:
-        """Whether a client waits for a response whose outcome is not in the ledger yet."""
+        """Whether a consumer's response is being withheld from a client until Raft commits it."""
         return any(
             not table.uncommitted.isdisjoint(table.waiters) for table in self._by_consumer.values()
         )
@@ -157,16 +149,16 @@ class ResponseWaiters:
         return any(position in table.waiters for table in self._by_consumer.values())
 
     def has_final_response(self, consumer: ConsumerId, position: Position) -> bool:
-        """Return whether a message's client has a confirmed, cached response: the API's or crowd's."""
+        """Return whether a client's result is decided: a response, or that it will be late."""
         cached = self._cached_result(consumer, position)
         return cached is not None and cached.is_confirmed
 
-    def is_waiting(self, consumer: ConsumerId, position: Position, until_s: float = 0.0) -> bool:
-        """Return whether a waiter is registered for this message until at least `until_s`."""
+    def is_waiting(self, consumer: ConsumerId, position: Position, at_s: float = 0.0) -> bool:
+        """Return whether a client waits for this message, with a deadline of `at_s` or later."""
         table = self._by_consumer.get(consumer)
         if table is None or position not in table.waiters:
             return False
-        return any(waiter.until_s >= until_s for waiter in table.waiters[position].values())
+        return any(waiter.until_s >= at_s for waiter in table.waiters[position].values())
 
     def awaited_positions(self, consumer: ConsumerId) -> Sequence[Position]:
         table = self._by_consumer.get(consumer)
@@ -176,31 +168,31 @@ class ResponseWaiters:
 
     def add_waiter(
         self, consumer: ConsumerId, position: Position, node: str, callback: Callable[[WaitResult], None],
-        now_s: float, until_s: float, recorded: State | None,
+        now_s: float, until_s: float, committed_state: State | None,
     ) -> None:  # fmt: skip
         """Register `callback` to be called once with the message's result, possibly at once.
 
         After `until_s` it may never be called. Each `node` is notified once for all of its clients.
-        `recorded` is the message's state in the ledger, or None if it is pending.
+        `committed_state` is the message's state in the ledger, or None if it is pending.
         """
         self._evict_expired(now_s)
         cached = self._cached_result(consumer, position)
-        if cached is not None and cached.result is UNKNOWN and recorded is not None:
+        if cached is not None and cached.result is UNKNOWN and committed_state is not None:
             cached = None  # the message has ended since
-        if cached is not None and (cached.is_confirmed or cached.confirm(recorded)):
+        if cached is not None and (cached.is_confirmed or cached.confirm(committed_state)):
             self._make_response_evictable(consumer, position)
             callback(cached.result)
             return
-        if recorded is not None:
-            callback(WaitResult(recorded))
+        if committed_state is not None:
+            callback(WaitResult(committed_state))
             return
         is_deferred = cached is None and self.is_deferred(consumer, position)
         if is_deferred:
             self.notify_waiters_response_delayed(consumer, position, now_s)
-        if is_deferred or self._is_full(now_s):
+        if is_deferred or self._is_full_after_dropping_expired(now_s):
             callback(UNKNOWN)
             return
-        waiters = self._waiters_of(consumer).waiters.setdefault(position, {})
+        waiters = self._by_consumer[consumer].waiters.setdefault(position, {})
         before = waiters.get(node)
         if before is None:
             self.waiter_count += 1
@@ -223,7 +215,7 @@ class ResponseWaiters:
     ) -> None:
         """Notify the message's waiters, and cache the response for later ones."""
         self._cache_result(consumer, position, result, now_s, is_confirmed=True)
-        self._notify(consumer, position, result)
+        self.end_waits(consumer, position, result)
 
     def notify_waiters_response_delayed(
         self, consumer: ConsumerId, position: Position, now_s: float
@@ -233,19 +225,24 @@ class ResponseWaiters:
         if table is not None and position in table.uncommitted:
             return  # the API has responded, and the outcome is being committed
         self._cache_result(consumer, position, UNKNOWN, now_s, is_confirmed=True)
-        self._notify(consumer, position, UNKNOWN)
+        self.end_waits(consumer, position, UNKNOWN)
         self._make_response_evictable(consumer, position)
 
-    def fail_waiters(self, consumer: ConsumerId, position: Position, error: WaitResult) -> None:
-        """End the waits for a message with an error while its request is still in flight."""
-        self._notify(consumer, position, error)
+    def end_waits(self, consumer: ConsumerId, position: Position, result: WaitResult) -> None:
+        """Notify the clients that are waiting for a message now, without caching `result`."""
+        table = self._by_consumer.get(consumer)
+        if table is not None:
+            table.uncommitted.discard(position)
+            if position in table.waiters:
+                self._make_response_evictable(consumer, position)
+                self._notify_all(table.waiters.pop(position), result)
 
     def notify_waiters_after_commit(
         self, consumer: ConsumerId, position: Position, result: WaitResult, now_s: float
     ) -> None:  # fmt: skip
-        """Cache a response, to be reported once the ledger shows the message as settled or dead."""
+        """Cache a response, to be reported once the message's outcome is committed."""
         self._cache_result(consumer, position, result, now_s, is_confirmed=False)
-        self._waiters_of(consumer).uncommitted.add(position)
+        self._by_consumer[consumer].uncommitted.add(position)
 
     def notify_committed(self, consumer: ConsumerId, ledger: LedgerQueries, now_s: float) -> None:
         """Notify the clients that wait for messages whose final state is now committed.
@@ -262,12 +259,13 @@ class ResponseWaiters:
             table.poll_s = now_s + POLL_EVERY_S
             positions = table.uncommitted | table.waiters.keys()
         for position in ledger.select_settled_positions(consumer, positions) if positions else ():
-            recorded = ledger.final_outcome(consumer, position)
-            if recorded is not None:
-                self._confirm_result_and_notify_waiters(consumer, position, recorded)
+            if (state := ledger.final_outcome(consumer, position)) is not None:
+                cached = self._cached_result(consumer, position)
+                result = cached.result if cached and cached.confirm(state) else WaitResult(state)
+                self.end_waits(consumer, position, result)
 
-    def due_s(self, consumer: ConsumerId) -> float | None:
-        """Return when to next check for committed outcomes; None to wait for an applied entry."""
+    def next_poll_s(self, consumer: ConsumerId) -> float | None:
+        """Return when to call `notify_committed` again; None to wait for a new Raft log entry."""
         table = self._by_consumer.get(consumer)
         return table.poll_s if table is not None and table.is_poll_deferred else None
 
@@ -281,8 +279,8 @@ class ResponseWaiters:
     def clear(self) -> None:
         """Drop all waiters and cached responses, on loss of leadership.
 
-        A waiter whose outcome may still be committed is not notified: it registers with the next
-        leader.
+        Waiters are notified that the state is unknown, unless their message's outcome may still be
+        committed. Those ask the next leader instead.
         """
         self._cache.clear()
         self._pinned.clear()
@@ -295,29 +293,8 @@ class ResponseWaiters:
 
     # --- Internals ---
 
-    def _waiters_of(self, consumer: ConsumerId) -> _ConsumerWaiters:
-        if consumer not in self._by_consumer:
-            self._by_consumer[consumer] = _ConsumerWaiters()
-        return self._by_consumer[consumer]
-
-    def _cached_result(self, consumer: ConsumerId, position: Position) -> _CachedResult | None:
+    def _cached_result(self, consumer: ConsumerId, position: Position) -> _CachedResponse | None:
         return self._pinned.get((consumer, position)) or self._cache.get((consumer, position))
-
-    def _confirm_result_and_notify_waiters(
-        self, consumer: ConsumerId, position: Position, recorded: State
-    ) -> None:
-        cached, result = self._cached_result(consumer, position), WaitResult(recorded)
-        if cached is not None and cached.confirm(recorded):
-            result = cached.result
-        self._notify(consumer, position, result)
-
-    def _notify(self, consumer: ConsumerId, position: Position, result: WaitResult) -> None:
-        table = self._by_consumer.get(consumer)
-        if table is not None:
-            table.uncommitted.discard(position)
-            if position in table.waiters:
-                self._make_response_evictable(consumer, position)
-                self._notify_all(table.waiters.pop(position), result)
 
     def _notify_all(self, waiters: dict[str, _ResponseWaiter], result: WaitResult) -> None:
         self.waiter_count -= len(waiters)
@@ -328,12 +305,13 @@ class ResponseWaiters:
         self, consumer: ConsumerId, position: Position, result: WaitResult, now_s: float,
         *, is_confirmed: bool,
     ) -> None:  # fmt: skip
+        """Cache a response. Unless `is_confirmed`, it is used only once the ledger agrees."""
         self._evict_expired(now_s)
         self._make_response_evictable(consumer, position)
         before = self._cache.pop((consumer, position), None)
         if before is not None:
             self._cache_bytes -= before.size_bytes
-        entry = _CachedResult(now_s + CACHE_TTL_S, result, result.size_bytes, is_confirmed)
+        entry = _CachedResponse(now_s + CACHE_TTL_S, result, result.size_bytes, is_confirmed)
         self._pinned[consumer, position] = entry
         self._pinned_bytes += entry.size_bytes
         if len(self._pinned) > WAITERS_MAX:
@@ -363,8 +341,7 @@ class ResponseWaiters:
         _, cached = self._cache.popitem(last=False)
         self._cache_bytes -= cached.size_bytes
 
-    def _is_full(self, now_s: float) -> bool:
-        """Return whether the waiter limit is reached, after dropping expired waiters."""
+    def _is_full_after_dropping_expired(self, now_s: float) -> bool:
         if self.waiter_count >= WAITERS_MAX:
             expired = [
                 (consumer, position, node)

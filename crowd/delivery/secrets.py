@@ -2,7 +2,9 @@
 
 Definitions and policies contain only references (``file:/path`` or ``env:NAME``), which each node
 resolves locally. ``crowd.delivery.formats.signing`` parses keys for outgoing requests, and
-``crowd.producers.admission.signatures`` for incoming ones. Their invariant applies here too.
+``crowd.producers.admission.signatures`` for incoming ones.
+
+Invariant: a secret never appears in a repr, an error message or the frames of a traceback.
 """
 
 from __future__ import annotations
@@ -41,27 +43,27 @@ class Keyring(Generic[K]):
         self,
         references: Sequence[str],
         seconds: Callable[[], float],
-        variable: Callable[[str], str | None] = os.getenv,
+        getenv: Callable[[str], str | None] = os.getenv,
         parse: Callable[[Secret], K] = parse_signing_key,  # type: ignore[assignment]  # K is a Key then
         on_error: Callable[[SecretUnreadableError], None] = lambda _: None,
     ) -> None:
         """Create a keyring that reads on first use. `seconds` is a monotonic clock.
 
         `parse` turns a secret into a key, or raises a ValueError that does not reveal it.
-        `on_error` is called at most once per `READ_AGAIN_S`. `variable` looks up one environment
+        `on_error` is called at most once per `READ_AGAIN_S`. `getenv` looks up one environment
         variable: the whole environment is never passed, because a traceback could print all of its
         secrets.
         """
         self._references = tuple(references)
         self._seconds = seconds
-        self._variable = variable
+        self._getenv = getenv
         self._parse = parse
-        self._report = on_error
+        self._on_error = on_error
         self._keys: tuple[K, ...] = ()
         self._error: SecretUnreadableError | None = None
         self._read_at_s = self._last_read_s = float("-inf")
 
-    def current(self) -> tuple[K, ...]:
+    def current_keys(self) -> tuple[K, ...]:
         """Return one key per reference, in order.
 
         Raises SecretUnreadableError if any is unreadable. Previously loaded keys are not used then,
@@ -76,43 +78,43 @@ class Keyring(Generic[K]):
             raise self._error.with_traceback(None)
         return self._keys
 
-    def expire(self) -> None:
-        """Reread the secrets on next use, after a server rejected them; at most once a second."""
+    def reload_on_next_use(self) -> None:
+        """Reread the secrets early, after a server rejected them; at most once a second."""
         self._read_at_s = self._last_read_s + READ_AGAIN_S
 
     def _reload(self, now_s: float) -> None:
         self._last_read_s = now_s
         try:
             self._keys = tuple(
-                [read_key(each, self._variable, self._parse) for each in self._references]
+                [load_secret_key(each, self._getenv, self._parse) for each in self._references]
             )
         except SecretUnreadableError as error:
             self._keys, self._error = (), error
             self._read_at_s = now_s + READ_AGAIN_S
-            self._report(error)
+            self._on_error(error)
         else:
             self._error = None
             self._read_at_s = now_s + READ_EVERY_S
 
 
-def read_key(
-    reference: str, variable: Callable[[str], str | None], parse: Callable[[Secret], K]
+def load_secret_key(
+    reference: str, getenv: Callable[[str], str | None], parse: Callable[[Secret], K]
 ) -> K:
     """Read and parse the secret at ``file:/path`` or ``env:NAME``, or raise SecretUnreadableError."""
     try:
-        return parse(_read_secret(reference, variable))
+        return parse(_read_secret(reference, getenv))
     except OSError as error:
         raise SecretUnreadableError(reference, error.strerror or "read failed") from None
     except ValueError as error:
         raise SecretUnreadableError(reference, str(error)) from None
 
 
-def _read_secret(reference: str, variable: Callable[[str], str | None]) -> Secret:
+def _read_secret(reference: str, getenv: Callable[[str], str | None]) -> Secret:
     kind, _, name = reference.partition(":")
     if kind == "env":
-        if variable(name) is None:
+        if getenv(name) is None:
             raise ValueError("the environment variable is not set")
-        return Secret(os.fsencode(variable(name) or ""))
+        return Secret(os.fsencode(getenv(name) or ""))
     if kind == "file":
         return _read_file(name)
     raise ValueError("expected file:/path or env:NAME")

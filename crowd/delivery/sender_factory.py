@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from crowd.config.destinations import destination_of, missing_library_error
-from crowd.delivery.http_sender import make_sender
+from crowd.delivery.http_sender import HTTPSender
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,16 +21,15 @@ def create_sender(
     reactor: Any,
     definition: ConsumerDefinition,
     may_send: Callable[[], bool],
-    spent: Callable[[float], None],
+    charge_time: Callable[[float], None],
 ) -> MessageSender:
     """Return a sender for a consumer; raise ValueError if this node cannot create one.
 
     `may_send` is called before each write and returns whether this node is still the leader.
-    `spent` receives the seconds of reactor time that the sender uses.
+    `charge_time` receives the seconds of reactor time that the sender uses.
     """
-    destination = destination_of(definition.url)
-    if destination is None:
-        return make_sender(reactor, definition, may_send, spent)
+    if destination_of(definition.url) is None:
+        return HTTPSender(reactor, definition, may_send, charge_time)
     if error := missing_library_error(definition):
         raise ValueError(error)
     scheme = definition.url.partition(":")[0]
@@ -41,17 +40,17 @@ def create_sender(
     if scheme.startswith("kafka"):
         from crowd.delivery.destinations.kafka import KafkaSender  # noqa: PLC0415
 
-        return KafkaSender(reactor, definition, may_send, spent)
+        return KafkaSender(reactor, definition, may_send, charge_time)
     if scheme in {"amqp", "amqps"}:
         from crowd.delivery.destinations.amqp import AMQPSender  # noqa: PLC0415
 
-        return AMQPSender(reactor, definition, may_send, spent)
+        return AMQPSender(reactor, definition, may_send, charge_time)
     if scheme == "sqs":
         from crowd.delivery.destinations.sqs import SQSSender  # noqa: PLC0415
 
-        return SQSSender(reactor, definition, may_send, spent)
+        return SQSSender(reactor, definition, may_send, charge_time)
     if scheme == "postgresql":
         from crowd.delivery.destinations.postgresql import PostgreSQLSender  # noqa: PLC0415
 
-        return PostgreSQLSender(reactor, definition, may_send, spent)
+        return PostgreSQLSender(reactor, definition, may_send, charge_time)
     raise ValueError(f"this version of crowd does not support the scheme of {definition.url}")

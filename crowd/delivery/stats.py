@@ -56,8 +56,8 @@ class DeadLetterBurst:
         elif len(self._times_s) == BURST_MIN and self._times_s[0] >= now_s - BURST_WINDOW_S:
             self.count, self.since_s = max(count, BURST_MIN), self._times_s[0]
 
-    def due_s(self) -> float | None:
-        """Return the earliest time at which the burst can end, or None outside a burst."""
+    def quiet_at_s(self) -> float | None:
+        """Return when the burst ends unless another dead letter follows; None outside a burst."""
         return self._times_s[-1] + BURST_WINDOW_S if self.count else None
 
     def end_burst_if_quiet(self, now_s: float) -> None:
@@ -87,18 +87,19 @@ class DeliveryStats:
 
     def record_attempt(
         self, position: Position, result: AttemptResult, outcome: Outcome, now_s: float,
-        started: tuple[float, int] | None = None,
+        started_s: float | None = None, received_us: int = 0,
     ) -> None:  # fmt: skip
         """Add an attempt to the history; a dead letter's goes under its original message.
 
-        `started` has the attempt's start time, and the message's `received_us` or 0 for a replay.
+        With `started_s`, its duration is recorded too. With `received_us`, the time at which the
+        message was accepted, so is the age of a delivered message.
         """
         if isinstance(result, AttemptFailure) and result.kind is FailureKind.FENCED:
             return  # nothing was sent
-        if started is not None:
-            self.attempt_times.observe(now_s - started[0])
-            if started[1] and outcome is Outcome.DELIVERED:
-                self.record_delays((started[1],), now_s)
+        if started_s is not None:
+            self.attempt_times.observe(now_s - started_s)
+            if received_us and outcome is Outcome.DELIVERED:
+                self.record_ages_at_delivery((received_us,), now_s)
         consumer = self._consumer
         if position < 0:
             letter = self._ledger.dead_letters.get(dead_letter_number(position))
@@ -109,8 +110,8 @@ class DeliveryStats:
         self.activity.attempts.append(record)
         self._history.record(consumer, position, record)
 
-    def record_delays(self, received_us: Sequence[int], now_s: float) -> None:
-        """Record the ages of delivered messages. A negative age, from clock skew, counts as zero."""
+    def record_ages_at_delivery(self, received_us: Sequence[int], now_s: float) -> None:
+        """Record the time from acceptance to delivery; zero if clock skew makes it negative."""
         # Read log time only once a second: it costs as much as the rest of this method.
         if now_s >= self._offset_expires_s:
             self._offset_expires_s = now_s + 1.0
@@ -123,27 +124,24 @@ class DeliveryStats:
             self.delays.observe_many_longest_first(ages_s)
 
     def count_result(
-        self, result: AttemptResult, outcome: Outcome, now_s: float, *, is_dead: bool
+        self, result: AttemptResult, outcome: Outcome, now_s: float, *, is_dead_lettered: bool
     ) -> None:
         if outcome is Outcome.DELIVERED:
             self.counts.delivered += 1
             self.last_problem = ""
-            return
-        self.last_problem = describe_result(result)
-        if is_dead:
-            self.counts.dead += 1
-            self.burst.record_dead_letters(1, now_s, self.last_problem)
-        elif outcome is Outcome.UNKNOWN:
-            self.counts.unknown += 1
         else:
-            self.counts.retried += 1
+            self.count_batch([result], [outcome], int(is_dead_lettered), now_s)
 
     def count_batch(
-        self, results: Sequence[AttemptResult], outcomes: Sequence[Outcome], dead: int, now_s: float
+        self,
+        results: Sequence[AttemptResult],
+        outcomes: Sequence[Outcome],
+        dead_count: int,
+        now_s: float,
     ) -> None:
-        """Count a batch's outcomes. `dead` of its failed messages become dead letters."""
+        """Count a batch's outcomes. `dead_count` of its failed messages become dead_count letters."""
         delivered = outcomes.count(Outcome.DELIVERED)
-        failed = len(outcomes) - delivered - dead
+        failed = len(outcomes) - delivered - dead_count
         unknown = min(failed, outcomes.count(Outcome.UNKNOWN))
         self.counts.delivered += delivered
         self.counts.unknown += unknown
@@ -151,6 +149,6 @@ class DeliveryStats:
         pairs = zip(results, outcomes, strict=True)
         failure = next((each for each, outcome in pairs if outcome is not Outcome.DELIVERED), None)
         self.last_problem = "" if failure is None else describe_result(failure)
-        if dead:
-            self.counts.dead += dead
-            self.burst.record_dead_letters(dead, now_s, self.last_problem)
+        if dead_count:
+            self.counts.dead += dead_count
+            self.burst.record_dead_letters(dead_count, now_s, self.last_problem)

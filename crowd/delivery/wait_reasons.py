@@ -44,7 +44,7 @@ def explain_pending(
     pipeline: DeliveryPipeline,
     consumer: Consumer,
     message: QueriedMessage,
-    ids: MessageIds,
+    message_ids: MessageIds,
     now_s: float,
 ) -> WaitReason:
     """Explain why a message is still pending for a consumer that is not paused. Takes up to 10 ms."""
@@ -56,9 +56,9 @@ def explain_pending(
         return WaitReason("under_way", f"in flight; {name} has not responded yet", NO_ACTION, 0.0)
     if scheduler.breaker.is_open:
         return _open_breaker_wait_reason(pipeline, now_s)
-    return _message_specific_wait_reason(pipeline, message, ids, now_s) or _backlog_wait_reason(
-        pipeline, consumer, message.position, now_s
-    )
+    return _message_specific_wait_reason(
+        pipeline, message, message_ids, now_s
+    ) or _backlog_wait_reason(pipeline, consumer, message.position, now_s)
 
 
 def _open_breaker_wait_reason(pipeline: DeliveryPipeline, now_s: float) -> WaitReason:
@@ -73,7 +73,7 @@ def _open_breaker_wait_reason(pipeline: DeliveryPipeline, now_s: float) -> WaitR
 def _message_specific_wait_reason(
     pipeline: DeliveryPipeline, message: QueriedMessage, ids: MessageIds, now_s: float
 ) -> WaitReason | None:
-    """Return a reason that is specific to this message or its ordering key, if there is one."""
+    """Return why this message is pending, if the cause is the message or its ordering key."""
     scheduler, name = pipeline.scheduler, pipeline.definition.name
     if message.position in scheduler.overflow.positions:
         why = f"delivery to {name} failed, and {scheduler.overflow.reason}"
@@ -98,16 +98,16 @@ def _message_specific_wait_reason(
     return WaitReason("key", why, f"Resolve the blocking message first: see `crowd why {head_id}`")
 
 
-def _retry_wait_reason(name: str, message: QueriedMessage, next_s: float) -> WaitReason:
+def _retry_wait_reason(name: str, message: QueriedMessage, retry_in_s: float) -> WaitReason:
     if not message.attempts:
         why = f"delivery to {name} failed under a previous leader"
-        return WaitReason("fails", why, FAILING[1].format(name=name), next_s)
+        return WaitReason("fails", why, FAILING[1].format(name=name), retry_in_s)
     result = message.attempts[-1].result
     kind, advice = failure_cause_and_advice(result, name)
     why = f"delivery to {name} failed: {describe_result(result)}"
     if isinstance(result, ConsumerResponse) and result.retry_after_s is not None:
         why += f", Retry-After {result.retry_after_s:g} s"
-    return WaitReason(kind, why, advice, next_s)
+    return WaitReason(kind, why, advice, retry_in_s)
 
 
 def _suspension_reason_and_time_left(

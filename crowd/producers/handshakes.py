@@ -111,7 +111,7 @@ class WebhookVerification:
         return _rejection(f"The query parameter {self.parameter} is missing")
 
     def _secret(self) -> bytes:
-        return self.keyring.current()[0].reveal()
+        return self.keyring.current_keys()[0].reveal()
 
     def _respond_to_get(self, view: MessageView, challenge: bytes) -> Reply | Rejection:
         return _ok_reply()

@@ -190,7 +190,7 @@ class RouterBuilder:
         for keyring in [*secrets, *keyrings.values()]:
             # load the secrets in each process now, just after their validation
             with suppress(SecretUnreadableError):
-                keyring.current()
+                keyring.current_keys()
         try:
             by_route = {
                 policy.path: RouteAdmission(policy, keyrings.get(policy.path))

@@ -27,7 +27,7 @@ from zope.interface import implementer
 
 from crowd.config.loader import from_text
 from crowd.delivery.dispatcher import Dispatcher
-from crowd.delivery.http_sender import make_sender
+from crowd.delivery.http_sender import HTTPSender
 from crowd.http.server.listener import HTTPChannelFactory
 from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.response_waits import WaitingClientRegistry
@@ -153,7 +153,7 @@ class Workload:
         clock = self._clock
 
         def sender(definition):
-            return make_sender(clock, definition, engine.lease.is_valid, dispatcher.charge_time)
+            return HTTPSender(clock, definition, engine.lease.is_valid, dispatcher.charge_time)
 
         dispatcher = Dispatcher(
             clock, self.stage.cluster.chance, engine.ledger, engine, sender,

@@ -37,7 +37,7 @@ from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
 from crowd.delivery.dispatcher import Dispatcher
-from crowd.delivery.http_sender import make_sender
+from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.client.buffered_exchange import BufferedExchange
 from crowd.http.client.endpoint import make_endpoint
@@ -126,7 +126,7 @@ def agent_alone(url, concurrency):
 
 
 def sender(url, concurrency):
-    made = make_sender(reactor, definition(url, concurrency), lambda: True, lambda _: None)
+    made = HTTPSender(reactor, definition(url, concurrency), lambda: True, lambda _: None)
 
     def once():
         return made.attempt(next(MESSAGES), METADATA).addCallback(check)
@@ -211,7 +211,7 @@ async def dispatched(log):
         random.Random(1),
         log.ledger,
         log,
-        lambda known: make_sender(reactor, known, lambda: True, dispatcher.charge_time),
+        lambda known: HTTPSender(reactor, known, lambda: True, dispatcher.charge_time),
         lambda: False,
         print,
     )

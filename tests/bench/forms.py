@@ -24,7 +24,7 @@ from twisted.internet.defer import Deferred, DeferredList
 
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.delivery.formats.signing import Secret, parse_signing_key
-from crowd.delivery.http_sender import make_sender
+from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.client.request import DeliveryMetadata, parse_destination
 from crowd.model.definition import BatchLimits, ConsumerDefinition, RetryPolicy
@@ -61,7 +61,7 @@ async def send(url, stored, metadata_list, batches):
 
     for form in ("ndjson", "json", "cloudevents"):
         known = msgspec.structs.replace(definition(form, batch=True), url=url)
-        sender = make_sender(reactor, known, lambda: True, lambda _: None)
+        sender = HTTPSender(reactor, known, lambda: True, lambda _: None)
         left = batches
 
         async def worker(sender=sender):

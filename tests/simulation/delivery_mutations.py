@@ -422,7 +422,7 @@ DELIVERY = (
     Mutation(
         "keep the previous definition", "a new definition takes effect",
         "crowd/delivery/dispatcher.py",
-        "            pipeline.reconfigure(definition)\n", "",
+        "pipeline.reconfigure(state.definition)", "pass",
         profile="operators",
     ),
     Mutation(
@@ -574,7 +574,7 @@ DELIVERY = (
     Mutation(
         "keep retry state of settled messages", "only pending messages have retry state",
         "crowd/delivery/pipeline.py",
-        "tuple(filter(self._is_still_pending, saved.retries))", "saved.retries",
+        "tuple(filter(self._still_needs_delivery, saved.retries))", "saved.retries",
         test=OF_DISPATCHER + "test_settled_message_is_dropped_from_retry_state",
     ),
     Mutation(
@@ -751,7 +751,7 @@ DELIVERY = (
         "a waiting client gets the result dead only once the ledger has the letter",
         "crowd/delivery/response_waiters.py",
         "        self._cache_result(consumer, position, result, now_s, is_confirmed=False)\n",
-        "        self._cache_result(consumer, position, result, now_s, is_confirmed=False)\n        self._notify(consumer, position, result)\n",
+        "        self._cache_result(consumer, position, result, now_s, is_confirmed=False)\n        self.end_waits(consumer, position, result)\n",
         profile="waiting",
     ),
     Mutation(

@@ -19,7 +19,7 @@ FILTERS = (
     ),
     Mutation(
         "filter: one settled position proves a commit", "a proposal is applied once all of it is settled",
-        SCANNER, "self._are_all_settled(self._proposed[0])",
+        SCANNER, "self._have_left_backlog(self._proposed[0])",
         "self._ledger.is_settled(self._consumer, self._proposed[0][-1])",
         test=OF_FILTERS + "test_erasing_one_filtered_message_does_not_release_the_uncommitted_others",
     ),
@@ -35,7 +35,7 @@ FILTERS = (
     ),
     Mutation(
         "filter: dead letters bypass it", "a replayed dead letter must pass the filter",
-        SCANNER, "if is_letter or position <= self._last_unreadable:", "if position <= self._last_unreadable:",
+        SCANNER, "if is_dead_letter or position <= self._last_unreadable:", "if position <= self._last_unreadable:",
         test=OF_FILTERS + "test_replayed_dead_letter_that_the_filter_excludes_is_kept_and_not_sent",
     ),
     Mutation(

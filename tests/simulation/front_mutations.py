@@ -21,13 +21,13 @@ FRONT = (
     ),
     Mutation(
         "a rejection is a delivery", "a rejection that the client receives is logged", PIPELINE,
-        "is_rejected = marked and is_write_rejected_by_consumer(result, scheduler.settings.overrides)", "is_rejected = False",
+        "is_rejected = sent.asks_to_wait and is_write_rejected_by_consumer(result, overrides)", "is_rejected = False",
         profile="front",
     ),
     Mutation(
         "a rejection is settled first", "SettleMessages does not overtake RecordRejectedWrites",
-        "crowd/delivery/progress_reporter.py", "        if not self.rejections.propose_message_rejections():\n",
-        "        if not (self._propose_deliveries() and self.rejections.propose_message_rejections()):\n", profile="front",
+        "crowd/delivery/progress_reporter.py", "        if not self._try_propose_rejections(self._rejected, are_dead_letters=False):\n",
+        "        if not (self._try_propose_all_deliveries() and self._try_propose_rejections(self._rejected, are_dead_letters=False)):\n", profile="front",
     ),
     Mutation(
         "a rejected key stays", "a retry after a rejection is stored", LEDGER,
@@ -45,13 +45,13 @@ FRONT = (
     ),
     Mutation(
         "log a rejection despite old members", "RecordRejectedWrites needs every member's support",
-        "crowd/delivery/rejections.py",
+        "crowd/delivery/progress_reporter.py",
         "if not self._leadership.formats.describe_upgrade_blockers(REJECT_SINCE):", "if True:",
         test="tests/unit/delivery/test_rejections.py::test_rejection_is_a_dead_letter_while_a_member_is_too_old",
     ),
     Mutation(
         "others get a rejected write", "other consumers wait for the API's outcome",
-        "crowd/delivery/rejection_gate.py", "if len(self._ledger.consumers) > 1:", "if False:",
+        "crowd/delivery/response_passthrough.py", "if len(self._ledger.consumers) > 1:", "if False:",
         test="tests/unit/delivery/test_rejections.py::test_other_consumers_get_only_the_writes_that_were_not_rejected",
     ),
     Mutation(

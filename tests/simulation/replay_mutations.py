@@ -54,7 +54,7 @@ REPLAYS = (
     Mutation(
         "replayed messages are not marked", "a replay's requests carry Crowd-Replay",
         "crowd/delivery/pipeline.py",
-        "        replay = replay or self.is_replay\n", "",
+        "        is_replay = is_replay or self.is_replay\n", "",
         profile="replays", seeds=20,
     ),
     Mutation(

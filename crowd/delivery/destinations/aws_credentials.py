@@ -61,7 +61,7 @@ class ConfiguredAWSKey:
     def current_key(self) -> Deferred[AWSKey]:
         """Fire at once with the AWS key. Raises SecretUnreadableError if a secret is unreadable."""
         key_id, secret = self._login.user_and_password() or ("", "")
-        tokens = (token.reveal().decode("latin-1") for token in self._token.current())
+        tokens = (token.reveal().decode("latin-1") for token in self._token.current_keys())
         return succeed(AWSKey(key_id, secret, *tokens))
 
 

@@ -90,7 +90,9 @@ class DestinationLogin:
 
         Raises SecretUnreadableError if either cannot be read.
         """
-        secrets = [secret.reveal().decode("utf-8", "replace") for secret in self._keyring.current()]
+        secrets = [
+            secret.reveal().decode("utf-8", "replace") for secret in self._keyring.current_keys()
+        ]
         if not secrets:
             return None
         return (secrets[1] if len(secrets) > 1 else self._user), secrets[0]

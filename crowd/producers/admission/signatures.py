@@ -159,7 +159,7 @@ class SignatureAuthenticator:
             return presented
         timestamp = presented.timestamp
         try:
-            secrets = self._secrets.current()
+            secrets = self._secrets.current_keys()
         except SecretUnreadableError:
             detail = "The signing secrets cannot be read; retry later"
             return Rejection(RejectionReason.UNCHECKED, detail, retry_after_s=5)

@@ -40,7 +40,9 @@ class Member:
         engine.applied_hooks.append(self.dispatcher.on_entries_applied)
         lead, step_down = self.dispatcher.start_delivering, self.dispatcher.stop_delivering
         engine.leading_hooks.append(lambda leads: lead() if leads else step_down())
-        self.queries = StatusQueryClient(cluster.clock, engine, self.dispatcher.progress)
+        self.queries = StatusQueryClient(
+            cluster.clock, engine, self.dispatcher.progress_of_consumers
+        )
         self.why = DeliveryStateExplainer(cluster.clock, engine, self.dispatcher, self.queries)
         self.node_report = dict
         StatusQueryResponder(

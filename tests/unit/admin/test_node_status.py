@@ -143,7 +143,7 @@ class Ingress:
         return []
 
 
-IDLE = SimpleNamespace(progress=list, pipelines=list)
+IDLE = SimpleNamespace(progress_of_consumers=list, pipelines=list)
 WAITS = SimpleNamespace(in_flight=3, counters=ResponseWaitCounters(delivered=5))
 
 

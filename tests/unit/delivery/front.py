@@ -71,7 +71,7 @@ class Front:
 
     @property
     def breaker(self):
-        return self.node.dispatcher.progress()[0].breaker
+        return self.node.dispatcher.progress_of_consumers()[0].breaker
 
     @property
     def received(self):

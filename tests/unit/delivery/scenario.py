@@ -191,7 +191,7 @@ class Scenario:
         for number in sorted(self.letters - kept.keys()):
             self.shown.append(f"{now} dead letter {number} is gone")
         self.letters = set(kept)
-        for progress in self.node.dispatcher.progress():
+        for progress in self.node.dispatcher.progress_of_consumers():
             held = f"is suspended: {progress.held}" if progress.held else "is not suspended"
             if self.seen.get(progress.name, "is not suspended") != held:
                 left = f", {progress.held_for_s:.2f} s" if progress.held_for_s is not None else ""

@@ -88,7 +88,7 @@ def test_bulk_items_have_separate_outcomes():
     )
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.2)
-    progress = node.dispatcher.progress()[0]
+    progress = node.dispatcher.progress_of_consumers()[0]
     assert (progress.delivered, progress.dead, progress.retried) == (1, 1, 1)
     assert progress.last_problem == "answered 400"
     assert dead(cluster) == [2]
@@ -102,12 +102,12 @@ def test_concurrency_counts_requests_and_counters_count_messages():
     cluster.accept(*[b"%d" % n for n in range(1, 10)])
     node.pass_s(0.5)
     assert positions(node) == [[1, 2, 3], [4, 5, 6]]
-    progress = node.dispatcher.progress()[0]
+    progress = node.dispatcher.progress_of_consumers()[0]
     assert (progress.in_flight, progress.attempts) == (2, 6)
     node.end()
     node.pass_s(0.1)
     assert positions(node)[2:] == [[7, 8, 9]]
-    assert node.dispatcher.progress()[0].delivered == 6
+    assert node.dispatcher.progress_of_consumers()[0].delivered == 6
 
 
 def test_rate_limit_counts_messages_not_requests():

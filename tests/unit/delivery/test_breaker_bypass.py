@@ -78,7 +78,7 @@ def test_bypass_keeps_the_concurrency_and_the_rate():
     results = [front.post(b"x", user=b"%d" % number) for number in range(8)]
     for _ in range(300):
         front.pass_s(0.01)
-        assert front.node.dispatcher.progress()[0].in_flight <= 2
+        assert front.node.dispatcher.progress_of_consumers()[0].in_flight <= 2
     assert results == [[("rejected", 401)]] * 8
     starts = front.node.started_s[before:]
     assert min(b - a for a, b in zip(starts, starts[1:], strict=False)) > 0.09  # noqa: RUF007

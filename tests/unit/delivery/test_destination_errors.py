@@ -51,7 +51,7 @@ class Table:
 
     @property
     def is_breaker_open(self):
-        return bool(self.node.dispatcher.progress()[0].held)
+        return bool(self.node.dispatcher.progress_of_consumers()[0].held)
 
 
 @each_rejection

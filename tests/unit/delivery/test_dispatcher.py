@@ -72,7 +72,7 @@ def test_only_the_leader_delivers():
     cluster.accept(b"one")
     node.pass_s(1)
     assert node.attempts == []
-    assert node.dispatcher.progress()[0].backlog == 1
+    assert node.dispatcher.progress_of_consumers()[0].backlog == 1
 
 
 def test_idle_leader_has_no_timer():
@@ -162,7 +162,7 @@ def test_down_consumer_does_not_slow_another():
         node.pass_s(0.05)
     assert len(node.bodies("live")) == 200
     assert len(node.bodies("dead")) < 20
-    dead, live = node.dispatcher.progress()
+    dead, live = node.dispatcher.progress_of_consumers()
     assert (dead.breaker, live.breaker) == ("open", "closed")
     assert dead.held == "connect: refused"
     assert 0 < dead.held_for_s <= 2
@@ -195,7 +195,7 @@ def test_rate_limited_consumer_uses_one_timer_and_delays_no_other():
     cluster.accept(*[b"x"] * 100)
     node.pass_s(1)
     assert (len(node.bodies("slow")), len(node.bodies("live"))) == (1, 100)
-    slow, _ = node.dispatcher.progress()
+    slow, _ = node.dispatcher.progress_of_consumers()
     assert slow.in_flight == 0
     (timer,) = cluster.clock.getDelayedCalls()
     assert timer.getTime() == pytest.approx(2.0, abs=0.02)
@@ -229,7 +229,7 @@ def test_invalid_rate_is_reported_and_nothing_is_attempted():
     cluster.accept(b"one")
     node.pass_s(1)
     assert (node.bodies("c"), node.bodies("d")) == ([], [b"one"])
-    assert "invalid rate 'often'" in node.dispatcher.progress()[0].last_problem
+    assert "invalid rate 'often'" in node.dispatcher.progress_of_consumers()[0].last_problem
     assert node.fatal == []
 
 
@@ -253,7 +253,7 @@ def test_paused_consumer_gets_nothing_until_resumed():
     cluster.accept(b"one")
     node.pass_s(2)
     assert node.attempts == []
-    assert node.dispatcher.progress()[0].paused
+    assert node.dispatcher.progress_of_consumers()[0].paused
     cluster.append(PauseOrResumeConsumer(identity, "resume"))
     node.pass_s(0.1)
     assert node.bodies("c") == [b"one"]
@@ -331,7 +331,10 @@ def test_invalid_url_is_reported_and_can_be_corrected():
     cluster.accept(b"one")
     node.pass_s(1)
     assert node.bodies("d") == [b"one"]
-    assert node.dispatcher.progress()[0].last_problem == "has an invalid configuration: no address"
+    assert (
+        node.dispatcher.progress_of_consumers()[0].last_problem
+        == "has an invalid configuration: no address"
+    )
     cluster.define(consumer("c"), consumer("d"))
     node.pass_s(1)
     assert node.bodies("c") == [b"one"]
@@ -347,7 +350,7 @@ def test_undecodable_message_becomes_a_letter_and_blocks_nothing():
     )
     node.pass_s(1)
     assert node.bodies("c") == [b"good"]
-    progress = node.dispatcher.progress()[0]
+    progress = node.dispatcher.progress_of_consumers()[0]
     assert (progress.backlog, progress.waiting, progress.dead) == (0, 0, 1)
     (letter,) = cluster.ledger.dead_letters.values()
     assert (letter.reason, cluster.letter_bytes) == ("undeliverable", {letter.number: b"\xff"})
@@ -419,7 +422,7 @@ def test_dead_letters_are_logged_with_payload_and_response():
     assert (letter.detail, letter.attempts, letter.message) == ("no such shop", 1, stored(b"two"))
     assert letter.first_us <= letter.last_us <= cluster.log_time_us()
     assert cluster.ledger.lowest_watermark == 3
-    assert node.dispatcher.progress()[0].dead == 3
+    assert node.dispatcher.progress_of_consumers()[0].dead == 3
 
 
 def test_parked_message_records_its_last_failure(monkeypatch):
@@ -466,7 +469,7 @@ def test_full_dead_letter_queue_raises_an_alarm():
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x" * 50] * 20)
     node.pass_s(5)
-    (progress,) = node.dispatcher.progress()
+    (progress,) = node.dispatcher.progress_of_consumers()
     assert (progress.alarm, progress.held) == (True, "")
     assert progress.troubles["no_room"].startswith(
         "18 failed messages remain pending because the consumer's dead-letter queue is full"
@@ -482,7 +485,7 @@ def test_full_dead_letter_queue_raises_an_alarm():
     cluster.define(consumer("c", dead=DeadLetterRetention(bytes_max=10_000)))
     node.pass_s(30)
     assert len(cluster.ledger.dead_letters) == 20
-    assert not node.dispatcher.progress()[0].alarm
+    assert not node.dispatcher.progress_of_consumers()[0].alarm
 
 
 @pytest.mark.parametrize("batch", [None, BatchLimits("ndjson", 10, 1 << 20, 0)])
@@ -496,7 +499,7 @@ def test_replay_frees_capacity_in_a_full_dead_letter_queue(batch, breaker):
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x" * 50] * 3)
     node.pass_s(5)
-    assert node.dispatcher.progress()[0].alarm
+    assert node.dispatcher.progress_of_consumers()[0].alarm
     assert dict(cluster.ledger.dead_letters).keys() == {1, 2}
     cluster.accept(b"new")
     order = ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1, 2))
@@ -504,11 +507,11 @@ def test_replay_frees_capacity_in_a_full_dead_letter_queue(batch, breaker):
     node.pass_s(5)
     again = dict(cluster.ledger.dead_letters)
     assert {letter.state for letter in again.values()} == {"dead"}, "refused again, and kept"
-    assert node.dispatcher.progress()[0].alarm
+    assert node.dispatcher.progress_of_consumers()[0].alarm
     node.answer = lambda *_: OK
     cluster.append(ReplayDeadLetters(order.consumer, tuple(again)))
     node.pass_s(5)
-    assert not node.dispatcher.progress()[0].alarm
+    assert not node.dispatcher.progress_of_consumers()[0].alarm
     assert not dict(cluster.ledger.dead_letters)
     assert cluster.ledger.watermark(order.consumer) == 4
 
@@ -765,7 +768,7 @@ def test_skipped_messages_are_not_attempted():
     tried = len(node.attempts)
     node.pass_s(30)
     assert node.bodies("c")[tried:] == [b"7", b"8"]
-    assert node.dispatcher.progress()[0].waiting == 0
+    assert node.dispatcher.progress_of_consumers()[0].waiting == 0
 
 
 def test_messages_erased_after_they_were_loaded_are_not_attempted():
@@ -838,13 +841,13 @@ def test_skipping_an_overflow_message_clears_the_alarm():
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
-    assert node.dispatcher.progress()[0].alarm
+    assert node.dispatcher.progress_of_consumers()[0].alarm
     cluster.append(SkipMessages(cluster.ledger.consumer_id("c"), Position(1)))
     node.answer = lambda *_: OK
     cluster.accept(b"two")
     node.pass_s(1)
     assert node.bodies("c") == [b"one", b"two"]
-    assert not node.dispatcher.progress()[0].alarm
+    assert not node.dispatcher.progress_of_consumers()[0].alarm
 
 
 def test_removed_consumer_gets_no_more_attempts():
@@ -859,7 +862,7 @@ def test_removed_consumer_gets_no_more_attempts():
     node.pass_s(30)
     assert len(node.bodies("c")) == tried
     assert node.bodies("d") == [b"one", b"two"]
-    assert [progress.name for progress in node.dispatcher.progress()] == ["d"]
+    assert [progress.name for progress in node.dispatcher.progress_of_consumers()] == ["d"]
     assert len(node.closed) == 1, "the removed consumer's sender is closed"
     assert node.fatal == []
 
@@ -916,7 +919,7 @@ def test_changed_order_takes_effect():
     node.open.clear()
     node.pass_s(0.2)
     assert node.bodies("c") == [b"one", b"two", b"one"]
-    assert node.dispatcher.progress()[0].in_flight == 1
+    assert node.dispatcher.progress_of_consumers()[0].in_flight == 1
 
 
 @pytest.mark.parametrize(
@@ -970,7 +973,7 @@ def test_invalid_order_is_reported_and_nothing_is_attempted():
     cluster.accept(b"one")
     node.pass_s(3)
     assert (node.bodies("c"), node.bodies("d")) == ([], [b"one"])
-    assert "invalid order 'by weight'" in node.dispatcher.progress()[0].last_problem
+    assert "invalid order 'by weight'" in node.dispatcher.progress_of_consumers()[0].last_problem
     cluster.define(consumer("c"), consumer("d"))
     node.pass_s(3)
     assert node.bodies("c") == [b"one"]
@@ -990,7 +993,7 @@ def test_dead_letter_just_before_an_order_change_blocks_its_key():
     node.pass_s(3 * TAKEOVER_DELAY_S)
     assert CreateDeadLetters in map(type, cluster.pending)
     assert (
-        node.dispatcher.progress()[0].held
+        node.dispatcher.progress_of_consumers()[0].held
         == "the ordering keys of the consumer's dead letters have not been loaded yet"
     )
     cluster.commit()
@@ -1043,7 +1046,7 @@ def test_too_many_dead_letters_to_read_halt_an_ordered_consumer():
     second.pass_s(5)
     assert second.attempts == []
     assert (
-        second.dispatcher.progress()[0].held
+        second.dispatcher.progress_of_consumers()[0].held
         == "the ordering keys of the consumer's dead letters have not been loaded yet"
     )
     cluster.append(PurgeDeadLetters("operator", (1,)))
@@ -1188,12 +1191,12 @@ def test_breaker_opening_and_closing_are_each_logged_once(logged):
     node.dispatcher.start_delivering()
     cluster.accept(*[b"%d" % n for n in range(12)])
     node.pass_s(95)
-    (progress,) = node.dispatcher.progress()
+    (progress,) = node.dispatcher.progress_of_consumers()
     assert progress.troubles["held"].startswith("circuit breaker open for 95 s (answered 404)")
     assert "next attempt in" in progress.troubles["held"]
     node.answer = lambda *_: OK
     node.pass_s(70)
-    assert node.dispatcher.progress()[0].troubles == {}
+    assert node.dispatcher.progress_of_consumers()[0].troubles == {}
     lines = [line for line in logged() if "consumer c" in line]
     assert len(lines) == 2, lines
     assert re.search(r"circuit breaker open for [23] s \(answered 404\)", lines[0])
@@ -1206,7 +1209,7 @@ def test_dead_letter_burst_is_logged_at_its_start_and_end(logged):
     node.dispatcher.start_delivering()
     cluster.accept(*[b"%d" % n for n in range(50)])
     node.pass_s(5)
-    description = node.dispatcher.progress()[0].troubles["refuses"]
+    description = node.dispatcher.progress_of_consumers()[0].troubles["refuses"]
     assert description.startswith("50 messages became dead letters in 5 s (answered 4")
     node.pass_s(70)
     lines = [line for line in logged() if "consumer c" in line]

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from crowd.config.replays import build_replay_consumer
-from crowd.delivery.view_cache import MessageViewCache
+from crowd.delivery.message_reader import MessageViewCache
 from crowd.ledger import Ledger
 from crowd.ledger.backlog import cluster_backlog
 from crowd.ledger.consumers import FILTERED_RANGES_MAX
@@ -74,7 +74,7 @@ def test_filtered_message_costs_no_attempt_and_no_rate(batch):
     stage.accept(INVOICE, *[CHARGE] * 1_000, INVOICE)
     assert stage.positions() == [1, 1_002]
     assert stage.outcomes() == ["delivered", *["filtered"] * 1_000, "delivered"]
-    (progress,) = stage.node.dispatcher.progress()
+    (progress,) = stage.node.dispatcher.progress_of_consumers()
     assert (progress.attempts, progress.delivered, progress.backlog) == (2, 2, 0)
     assert (stage.crm.filtered.count, stage.crm.skipped) == (1_000, 0)
 
@@ -87,7 +87,7 @@ def test_filtered_messages_leave_the_backlog_of_a_stopped_consumer(state, batch)
     if state == "paused":
         stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
     stage.accept(*[INVOICE] * 20, wait_s=10)
-    assert state == "paused" or stage.node.dispatcher.progress()[0].breaker != "closed"
+    assert state == "paused" or stage.node.dispatcher.progress_of_consumers()[0].breaker != "closed"
     stage.accept(*[CHARGE, CHARGE, INVOICE] * 500, wait_s=0.5)
     assert stage.crm.backlog == cluster_backlog(stage.ledger).messages == 520
     stage.response = OK

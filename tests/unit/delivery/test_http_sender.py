@@ -14,7 +14,7 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import formatEvent, globalLogPublisher
 
 from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
-from crowd.delivery.http_sender import make_sender
+from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
@@ -52,7 +52,7 @@ def definition(url, path=None, timeout_us=2_000_000):
 
 
 def attempt(reactor, message, url, *, number=1, sender=None, **fields):
-    sender = sender or make_sender(reactor, definition(url, **fields), lambda: True, lambda _: None)
+    sender = sender or HTTPSender(reactor, definition(url, **fields), lambda: True, lambda _: None)
     metadata = DeliveryMetadata("0123abcd-0000000000000009", Position(9), number)
     answers = []
     sender.attempt(message, metadata).addBoth(answers.append)
@@ -174,7 +174,7 @@ def test_reported_redirect_omits_the_consumers_configured_path(reactor, consumer
 def test_cookies_are_not_stored(reactor, consumer):
     consumer.answer = b"HTTP/1.1 200 OK\r\nSet-Cookie: s=1; Path=/\r\nContent-Length: 0\r\n\r\n"
     url = f"http://127.0.0.1:{consumer.port}"
-    sender = make_sender(reactor, definition(url), lambda: True, lambda _: None)
+    sender = HTTPSender(reactor, definition(url), lambda: True, lambda _: None)
     for number in (1, 2, 3):
         assert attempt(reactor, MESSAGE, url, number=number, sender=sender) == ConsumerResponse(200)
     assert b"ookie" not in consumer.read
@@ -232,7 +232,7 @@ def test_untrusted_certificate_is_a_tls_failure(reactor, consumer):
 def awaited(reactor, consumer, answer, **fields):
     """Run an attempt that a producer waits for; return its result."""
     consumer.answer = answer
-    sender = make_sender(
+    sender = HTTPSender(
         reactor,
         msgspec.structs.replace(definition(f"http://127.0.0.1:{consumer.port}"), **fields),
         lambda: True,
@@ -283,7 +283,7 @@ def test_oversized_awaited_response_is_dropped(reactor, consumer, size):
     answer = awaited(reactor, consumer, head + bytes(size))
     assert answer.status == 200
     assert (answer.headers_and_body is not None) == (size == BODY_BYTES_MAX)
-    assert answer.dropped == ("" if size == BODY_BYTES_MAX else TOO_LARGE)
+    assert answer.unavailable_reason == ("" if size == BODY_BYTES_MAX else TOO_LARGE)
 
 
 def test_response_to_an_event_is_not_kept_for_the_producer(reactor, consumer):
@@ -295,7 +295,7 @@ def redirects(reactor, consumer, *locations, status=303, **fields):
     fields = {"name": "shop", **fields}
     url = f"http://127.0.0.1:{consumer.port}"
     made = msgspec.structs.replace(definition(url), **fields)
-    sender = make_sender(reactor, made, lambda: True, lambda _: None)
+    sender = HTTPSender(reactor, made, lambda: True, lambda _: None)
     lines = []
 
     def keep(event):
@@ -347,7 +347,7 @@ def test_redirect_delivers_no_message_of_a_batch(reactor, consumer, form):
     consumer.ends = b"\n" if form != "json" else b"]"
     url = f"http://127.0.0.1:{consumer.port}"
     made = msgspec.structs.replace(definition(url), batch=BatchLimits(form))
-    sender = make_sender(reactor, made, lambda: True, lambda _: None)
+    sender = HTTPSender(reactor, made, lambda: True, lambda _: None)
     message = msgspec.structs.replace(MESSAGE, body=b"{}")
     items = [(message, DeliveryMetadata(f"0123abcd-{n:016x}", Position(n), 1)) for n in (1, 2)]
     answers = []

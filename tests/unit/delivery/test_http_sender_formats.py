@@ -18,7 +18,7 @@ from twisted.internet.selectreactor import SelectReactor
 from twisted.logger import globalLogPublisher
 
 from crowd.delivery.dispatcher import Dispatcher
-from crowd.delivery.http_sender import make_sender
+from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
@@ -110,14 +110,14 @@ def test_credentials_are_sent_in_every_format(reactor, consumer, tmp_path):
         secret.unlink(missing_ok=True)
         consumer.read.clear()
         made = definition(consumer.url, options=known, **fields)
-        sender = make_sender(reactor, made, lambda: True, lambda _: None)
+        sender = HTTPSender(reactor, made, lambda: True, lambda _: None)
         (item,) = items(1)
         answer = wait(reactor, sender.attempt(*item))
         assert answer.kind is FailureKind.UNSIGNED
         assert f"file:{secret}" in answer.reason
         assert not consumer.read
         secret.write_text("changeme\n")
-        sender = make_sender(reactor, made, lambda: True, lambda _: None)
+        sender = HTTPSender(reactor, made, lambda: True, lambda _: None)
         assert wait(reactor, sender.attempt(*item)) == ConsumerResponse(200)
         ((_, headers, _),) = consumer.read
         assert headers["Authorization"] == "Basic ZWxhc3RpYzpjaGFuZ2VtZQ=="
@@ -125,7 +125,7 @@ def test_credentials_are_sent_in_every_format(reactor, consumer, tmp_path):
     for form in ("bulk", "ndjson"):
         consumer.read.clear()
         made = definition(consumer.url, options=known, batch=BatchLimits(form))
-        sender = make_sender(reactor, made, lambda: True, lambda _: None)
+        sender = HTTPSender(reactor, made, lambda: True, lambda _: None)
         wait(reactor, sender.attempt_batch(items(3)))
         ((_, headers, _),) = consumer.read
         assert headers["Authorization"] == "Basic ZWxhc3RpYzpjaGFuZ2VtZQ=="
@@ -155,12 +155,12 @@ def wait(reactor, deferred):
 
 
 def attempt(reactor, consumer, stored=None, **fields):
-    sender = make_sender(reactor, definition(consumer.url, **fields), lambda: True, lambda _: None)
+    sender = HTTPSender(reactor, definition(consumer.url, **fields), lambda: True, lambda _: None)
     return wait(reactor, sender.attempt(*(stored or items(1)[0])))
 
 
 def attempt_batch(reactor, consumer, many, **fields):
-    sender = make_sender(reactor, definition(consumer.url, **fields), lambda: True, lambda _: None)
+    sender = HTTPSender(reactor, definition(consumer.url, **fields), lambda: True, lambda _: None)
     return wait(reactor, sender.attempt_batch(many))
 
 
@@ -210,7 +210,7 @@ def test_signing_secret_is_never_logged(reactor, consumer, tmp_path):
     try:
         for content in (SECRET, SECRET[:-4] + "!!!!", OLDER):
             (tmp_path / "secret").write_text(content)
-            sender = make_sender(
+            sender = HTTPSender(
                 reactor, definition(consumer.url, secrets=(f"file:{tmp_path}/secret",)),
                 lambda: True, lambda _: None,
             )  # fmt: skip
@@ -288,7 +288,7 @@ def test_connect_failure_applies_to_every_message_of_a_batch(reactor, consumer):
     url = consumer.url
     reactor.disconnectAll()
     reactor.iterate(0)
-    sender = make_sender(
+    sender = HTTPSender(
         reactor, definition(url, batch=BatchLimits("bulk")), lambda: True, lambda _: None
     )
     answers = wait(reactor, sender.attempt_batch(items(3)))
@@ -303,7 +303,7 @@ def test_dispatcher_indexes_batches_and_dead_letters_rejected_documents(reactor,
     fatal = []
     dispatcher = Dispatcher(
         reactor, random.Random(1), cluster.ledger, cluster,
-        lambda known: make_sender(reactor, known, lambda: True, lambda _: None),
+        lambda known: HTTPSender(reactor, known, lambda: True, lambda _: None),
         lambda: False, fatal.append,
     )  # fmt: skip
     cluster.listeners.append(dispatcher)

@@ -15,7 +15,7 @@ import pytest
 from flask import Flask, Response, redirect, request, stream_with_context, url_for
 from werkzeug.serving import make_server
 
-from crowd.delivery.http_sender import make_sender
+from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, outcome_of
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.definition import ConsumerDefinition, RetryPolicy, TlsFiles
@@ -32,7 +32,7 @@ def attempt(reactor, url, target=b"/orders", *, awaited=False, **fields):
     made = ConsumerDefinition(
         "c", url, None, (), 4, None, 8_000_000, "none", "now", retry, 10**9, "refuse"
     )
-    sender = make_sender(
+    sender = HTTPSender(
         reactor, msgspec.structs.replace(made, **fields), lambda: True, lambda _: None
     )
     metadata = DeliveryMetadata("0123abcd-0000000000000009", Position(9), 1, awaited=awaited)

@@ -93,7 +93,7 @@ def test_request_is_not_repeated_while_the_dead_letter_queue_is_full():
     front.store(b"two")
     front.pass_s(600, step=0.5)
     assert (front.received, len(front.ledger.dead_letters)) == ([b"one", b"two"], 1)
-    assert front.node.dispatcher.progress()[0].alarm
+    assert front.node.dispatcher.progress_of_consumers()[0].alarm
     front.cluster.append(PurgeDeadLetters("operator", (1,)))
     front.pass_s(2)
     assert (front.received, front.ledger.final_outcome(API, 2)) == ([b"one", b"two"], "dead")

@@ -21,7 +21,7 @@ def with_letter_limit(count, *consumers):
 
 
 def alarms(node):
-    return {each.name: each.alarm for each in node.dispatcher.progress()}
+    return {each.name: each.alarm for each in node.dispatcher.progress_of_consumers()}
 
 
 def test_message_waits_with_an_alarm_at_the_cluster_letter_limit():

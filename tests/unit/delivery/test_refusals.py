@@ -90,7 +90,7 @@ def test_breaker_still_opens_when_partial_rejection_becomes_total():
     api.good(300)
     api.is_down, tried = True, len(api.node.attempts)
     api.good(900)
-    (progress,) = api.node.dispatcher.progress()
+    (progress,) = api.node.dispatcher.progress_of_consumers()
     assert progress.held == "answered 422"
     new = [body for body in api.node.bodies("c")[tried:] if body.startswith(b"good")]
     assert len(new) < 320 + 2 * 180, "two probes a second"

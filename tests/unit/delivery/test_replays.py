@@ -49,7 +49,7 @@ def test_open_breaker_of_a_replay_raises_no_alert():
     node.answer = lambda *_: DOWN
     cluster.define(build_replay_consumer(crm, "crm.replay-1", (), "100/s", 1, 30))
     node.pass_s(30)
-    crm_progress, replay_progress = node.dispatcher.progress()
+    crm_progress, replay_progress = node.dispatcher.progress_of_consumers()
     assert (crm_progress.held, crm_progress.troubles, replay_progress.troubles) == ("", {}, {})
     assert replay_progress.breaker != "closed"
     assert replay_progress.held

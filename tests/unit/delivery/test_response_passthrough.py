@@ -146,7 +146,7 @@ def test_returned_rejections_keep_the_breaker_closed():
         notified = ask(node, position)
         node.pass_s(0.1)
         assert notified == RESULTS[422]
-    assert node.dispatcher.progress()[0].breaker == "closed"
+    assert node.dispatcher.progress_of_consumers()[0].breaker == "closed"
 
 
 @pytest.mark.parametrize("early", [True, False])
@@ -156,7 +156,7 @@ def test_producer_does_not_wait_while_the_breaker_is_open(early):
     for _ in range(10):
         node.cluster.accept(b"x")
     node.pass_s(0.2)
-    assert node.dispatcher.progress()[0].breaker == "open"
+    assert node.dispatcher.progress_of_consumers()[0].breaker == "open"
     if early:
         notified, waits = ask(node, 11), ask(node, 12)
     node.cluster.accept(posted(), stored(b"x", headers=(wait_for_consumer_header(FIRST),)))

@@ -33,6 +33,10 @@ CREATED = ConsumerResponse(
 FIRST, OTHER = ConsumerId(1), ConsumerId(2)
 
 
+def cached_count(waiters):
+    return len(waiters._cache) + len(waiters._pinned)
+
+
 def ask(awaited, position=1, now_s=0.0, until_s=10.0, *, end=None, who="a", of=FIRST):
     notified = []
     awaited.add_waiter(of, Position(position), who, notified.append, now_s, until_s, end)
@@ -50,14 +54,14 @@ def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
     deliver(awaited, now_s=1.0)
     assert early == [DONE]
     assert ask(awaited, now_s=1.0 + CACHE_TTL_S - 0.01) == [DONE]
-    assert (awaited.waiter_count, awaited.cached_count) == (0, 1)
+    assert (awaited.waiter_count, cached_count(awaited)) == (0, 1)
 
 
 def test_cached_response_expires():
     awaited = ResponseWaiters()
     deliver(awaited, now_s=1.0)
     assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [WaitResult("delivered")]
-    assert awaited.cached_count == 0
+    assert cached_count(awaited) == 0
 
 
 @pytest.mark.parametrize("end", ["delivered", "dead", "settled", "unknown"])
@@ -97,7 +101,7 @@ def test_losing_leadership_reports_unknown_to_all_waiters():
     deliver(awaited, 9)
     awaited.clear()
     assert notified == [[UNKNOWN]] * 3
-    assert (awaited.waiter_count, awaited.cached_count) == (0, 0)
+    assert (awaited.waiter_count, cached_count(awaited)) == (0, 0)
 
 
 def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
@@ -105,13 +109,13 @@ def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
     for position in range(1, CACHED_MAX + 3):
         ask(awaited, position)
         deliver(awaited, position)
-    assert awaited.cached_count == CACHED_MAX
+    assert cached_count(awaited) == CACHED_MAX
     assert ask(awaited, 2, end="delivered") == [WaitResult("delivered")]
     large = WaitResult("delivered", 200, (), bytes(1 << 20))
     for position in range(1000, 1000 + CACHED_MAX):
         ask(awaited, position)
         deliver(awaited, position, ending=large)
-    assert awaited.cached_count == CACHED_BYTES_MAX >> 20
+    assert cached_count(awaited) == CACHED_BYTES_MAX >> 20
 
 
 def test_response_is_not_evicted_before_its_client_asks():
@@ -125,7 +129,7 @@ def test_response_is_not_evicted_before_its_client_asks():
     assert ask(awaited, 1, now_s=PINNED_S - 0.1, end="delivered")[0] is large
     assert awaited.has_capacity_for(large)
     ask(awaited, 99, now_s=PINNED_S + 0.1)
-    assert awaited.cached_count == CACHED_BYTES_MAX >> 24, "nobody asked for the others in time"
+    assert cached_count(awaited) == CACHED_BYTES_MAX >> 24, "nobody asked for the others in time"
 
 
 def test_i7_waiters_are_limited_and_expired_ones_free_their_slots():
@@ -224,7 +228,7 @@ def test_unawaited_messages_cache_no_response():
     node.dispatcher.start_delivering()
     cluster.accept(b"one", stored(b"two", headers=((b"Crowd-Wait", b"7"),)))
     node.pass_s(0.5)
-    assert node.dispatcher.awaited.cached_count == 0
+    assert cached_count(node.dispatcher.awaited) == 0
     assert not any(metadata.awaited for _, _, metadata in node.attempts)
 
 

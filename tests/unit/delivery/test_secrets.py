@@ -17,20 +17,20 @@ TWO = "whsec_BBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBB"
 
 
 def signed(keyring):
-    return [key.sign(b"x") for key in keyring.current()]
+    return [key.sign(b"x") for key in keyring.current_keys()]
 
 
 def test_keys_load_from_files_and_variables_in_order(tmp_path):
     (tmp_path / "one").write_text(ONE + "\n")
     keyring = Keyring([f"file:{tmp_path}/one", "env:TWO"], Clock().seconds, {"TWO": TWO}.get)
-    keys = keyring.current()
+    keys = keyring.current_keys()
     assert [type(key) for key in keys] == [SymmetricKey] * 2
     assert keys[0].sign(b"x") != keys[1].sign(b"x")
-    assert keyring.current() is keys
+    assert keyring.current_keys() is keys
 
 
 def test_no_references_give_no_keys():
-    assert Keyring([], Clock().seconds).current() == ()
+    assert Keyring([], Clock().seconds).current_keys() == ()
 
 
 def test_changed_file_is_reloaded_after_a_minute(tmp_path):
@@ -50,20 +50,20 @@ def test_missing_file_fails_until_it_appears_and_again_when_removed(tmp_path):
     keyring = Keyring([f"file:{path}"], clock.seconds)
     for _ in range(3):
         with pytest.raises(SecretUnreadableError) as caught:
-            keyring.current()
+            keyring.current_keys()
     assert str(caught.value) == (
         f"the secret file:{path} cannot be used: No such file or directory"
     )
     assert len(traceback.extract_tb(caught.value.__traceback__)) == 2  # the traceback does not grow
     path.write_text(ONE)
     with pytest.raises(SecretUnreadableError):
-        keyring.current()
+        keyring.current_keys()
     clock.advance(READ_AGAIN_S)
-    assert len(keyring.current()) == 1
+    assert len(keyring.current_keys()) == 1
     path.unlink()
     clock.advance(READ_EVERY_S)
     with pytest.raises(SecretUnreadableError):
-        keyring.current()
+        keyring.current_keys()
 
 
 def make_pipe(path):
@@ -90,7 +90,7 @@ def test_unusable_secret_is_reported_without_leaking_it(tmp_path, make, why):
     make(path)
     keyring = Keyring(["env:ONE", f"file:{path}"], Clock().seconds, {"ONE": ONE}.get)
     with pytest.raises(SecretUnreadableError, match=why) as caught:
-        keyring.current()
+        keyring.current_keys()
     assert caught.value.reference == f"file:{path}"
     shown = "".join(traceback.format_exception(caught.value))
     frames = [frame for frame, _ in traceback.walk_tb(caught.value.__traceback__)]
@@ -105,14 +105,14 @@ def test_missing_variable_is_named_in_the_error():
     with pytest.raises(
         SecretUnreadableError, match="env:NONE cannot be used: the environment variable is not set"
     ):
-        Keyring(["env:NONE"], Clock().seconds, {}.get).current()
+        Keyring(["env:NONE"], Clock().seconds, {}.get).current_keys()
     with pytest.raises(SecretUnreadableError, match="file:/path or env:NAME"):
-        Keyring(["NONE"], Clock().seconds, {}.get).current()
+        Keyring(["NONE"], Clock().seconds, {}.get).current_keys()
 
 
 def test_variables_default_to_the_process_environment(monkeypatch):
     monkeypatch.setenv("CROWD_TEST_SECRET", ONE)
-    assert len(Keyring(["env:CROWD_TEST_SECRET"], Clock().seconds).current()) == 1
+    assert len(Keyring(["env:CROWD_TEST_SECRET"], Clock().seconds).current_keys()) == 1
 
 
 def test_unreadable_secret_is_reported_once_per_reload(tmp_path):
@@ -120,9 +120,9 @@ def test_unreadable_secret_is_reported_once_per_reload(tmp_path):
     keyring = Keyring([f"file:{tmp_path}/none"], clock.seconds, on_error=errors.append)
     for _ in range(3):
         with pytest.raises(SecretUnreadableError):
-            keyring.current()
+            keyring.current_keys()
     assert [error.reference for error in errors] == [f"file:{tmp_path}/none"]
     clock.advance(READ_AGAIN_S)
     with pytest.raises(SecretUnreadableError):
-        keyring.current()
+        keyring.current_keys()
     assert len(errors) == 2

@@ -19,7 +19,7 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.protocols.tls import TLSMemoryBIOFactory
 from zope.interface import implementer
 
-from crowd.delivery.http_sender import make_sender
+from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import FilteredEndpoint
@@ -111,7 +111,7 @@ def create_sender(reactor, url, *, proof=None, reach=None):
         "c", url, None, (), 4, None, 5_000_000, "none", "now", retry, 10**9, "refuse",
         proof=proof or TlsFiles(), reach=reach or EgressRules(),
     )  # fmt: skip
-    return make_sender(reactor, definition, lambda: True, lambda _: None)
+    return HTTPSender(reactor, definition, lambda: True, lambda _: None)
 
 
 def attempts(reactor, sender, count=1):

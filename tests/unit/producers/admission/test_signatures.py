@@ -92,7 +92,7 @@ class Secrets:
         self.keys = [secret_parser_for_scheme(form)(Secret(text)) for text in texts]
         self.trouble = None
 
-    def current(self):
+    def current_keys(self):
         if self.trouble is not None:
             raise self.trouble
         return self.keys

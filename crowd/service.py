@@ -81,7 +81,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.config.loader import Configuration
-    from crowd.delivery.secrets import Keyring
+    from crowd.delivery.secrets import SecretKeyring
     from crowd.peers.transport import PeerListener
     from crowd.peers.wire import Hello
     from crowd.producers.ingress import Ingress
@@ -171,7 +171,7 @@ def _validate_route_secrets(configuration: Configuration, seconds: Callable[[], 
     problems = []
     signatures = build_signature_keyrings(configuration, seconds).items()
     handshakes = handshakes_by_route(configuration.policies, seconds).items()
-    rings: dict[str, Keyring[Any]] = {
+    rings: dict[str, SecretKeyring[Any]] = {
         **{f"route[{path}].signature.secrets": ring for path, ring in signatures},
         **{f"route[{path}].handshake.secret": each.keyring for path, each in handshakes},
     }
@@ -440,7 +440,9 @@ class Node(Service):
 
         def sender(definition: Any) -> Any:
             options.CONSUMER.check_options_supported(definition)  # a ValueError suspends delivery
-            return create_sender(reactor, definition, engine.lease.is_valid, dispatcher.charge_time)
+            return create_sender(
+                reactor, definition, engine.lease.is_valid, dispatcher.charge_reactor_time
+            )
 
         dispatcher = Dispatcher(
             reactor,

@@ -134,7 +134,7 @@ def consumer_metrics(
             values[trouble] = kind in progress.troubles
     for pipeline in dispatcher.pipelines():
         label = f'{{consumer="{pipeline.definition.name}"}}'
-        values["crowd_consumer_held_seconds" + label] = pipeline.breaker_open_s
+        values["crowd_consumer_held_seconds" + label] = pipeline.breaker_open_duration_s
         values["crowd_consumer_attempt_seconds" + label] = pipeline.stats.attempt_times
         values["crowd_consumer_delay_seconds" + label] = pipeline.stats.delays
     return values

@@ -71,7 +71,7 @@ class BatchPipeline(DeliveryPipeline):
         for retry in islice(scheduler.pop_batch_candidates(now_s), READ_MESSAGES_MAX):
             found_any = True
             position = retry.position
-            if self._was_settled_while_queued(position, is_retry=retry.attempts > 0):
+            if self._was_finished_while_queued(position, is_retry=retry.attempts > 0):
                 scheduler.mark_in_flight_alone(retry, now_s)
                 scheduler.cancel_attempt(position)
                 continue
@@ -142,7 +142,7 @@ class BatchPipeline(DeliveryPipeline):
         self._deps.memory.release(self, size_bytes)
         if self._closed:
             late = dict(zip(positions, results, strict=True))
-            self._settle_late_deliveries(late, {positions[each] for each in awaited_offsets})
+            self._record_deliveries_after_close(late, {positions[each] for each in awaited_offsets})
             return
         deps, scheduler, stats = self._deps, self.scheduler, self.stats
         now_s = deps.clock.seconds()

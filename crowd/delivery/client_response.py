@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.response_waiters import WaitResult
+from crowd.delivery.response_waiters import DeliveryReport
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, describe_result, outcome_of
 from crowd.http.client.rewrite_plans import HeaderRewritePlanCache
 from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, problem_reply
@@ -19,7 +19,7 @@ from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, proble
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.delivery.response_waiters import Field, State
+    from crowd.delivery.response_waiters import Field, FinalState
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.rewrite_plans import HeaderNames
     from crowd.model.definition import ConsumerDefinition
@@ -61,15 +61,15 @@ def has_response_for_client(result: AttemptResult) -> bool:
     return bool(result.headers_and_body or result.unavailable_reason)
 
 
-def build_waiting_client_result(state: State, result: AttemptResult) -> WaitResult:
+def report_from_attempt(state: FinalState, result: AttemptResult) -> DeliveryReport:
     if not isinstance(result, ConsumerResponse):
         if outcome_of(result) is Outcome.UNKNOWN:
             return build_504_response_timed_out(state, result)
     elif result.headers_and_body is not None:
-        return wait_result_from_response(state, result.status, *result.headers_and_body)
+        return report_with_response(state, result.status, *result.headers_and_body)
     elif result.unavailable_reason:
         return build_502_response_unavailable(state, result.unavailable_reason)
-    return WaitResult(state)
+    return DeliveryReport(state)
 
 
 class _RelayedHeaderLayout(msgspec.Struct, frozen=True):
@@ -96,9 +96,9 @@ def _build_relayed_header_layout(names: HeaderNames) -> _RelayedHeaderLayout:
 _LAYOUTS: Final = HeaderRewritePlanCache(_build_relayed_header_layout)
 
 
-def wait_result_from_response(
-    state: State, status: int, headers: Sequence[Field], body: bytes
-) -> WaitResult:
+def report_with_response(
+    state: FinalState, status: int, headers: Sequence[Field], body: bytes
+) -> DeliveryReport:
     """Return a complete response for the client, without hop-by-hop and crowd's own headers.
 
     The other headers keep their order and case, and ``Via`` is added.
@@ -119,18 +119,20 @@ def wait_result_from_response(
     size = sum(map(len, chain.from_iterable(kept)))
     if len(kept) > RESPONSE_HEADERS_MAX or size > HEAD_BYTES_MAX:
         return build_502_response_unavailable(state, "the API's response has too many headers")
-    return WaitResult(state, status, tuple(kept), body)
+    return DeliveryReport(state, status, tuple(kept), body)
 
 
-def build_502_response_unavailable(state: State, reason: str) -> WaitResult:
+def build_502_response_unavailable(state: FinalState, reason: str) -> DeliveryReport:
     """Return the 502 for a waiting client when the consumer's response cannot be relayed."""
     outcome = _OUTCOMES.get(state, "The write succeeded")
     detail = f"{outcome}, but {reason}. A route with `store = false` passes any response through"
     reply = problem_reply(RESPONSE_UNAVAILABLE, detail)
-    return WaitResult(state, reply.status, reply.headers, reply.body)
+    return DeliveryReport(state, reply.status, reply.headers, reply.body)
 
 
-def build_504_response_timed_out(state: State, result: AttemptResult | None = None) -> WaitResult:
+def build_504_response_timed_out(
+    state: FinalState, result: AttemptResult | None = None
+) -> DeliveryReport:
     """Return the 504 for a write that was sent, may have been processed, and is not repeated.
 
     `state` is the message's state to report with it. `result` is None while the request is in
@@ -139,4 +141,4 @@ def build_504_response_timed_out(state: State, result: AttemptResult | None = No
     cause = "still in flight" if result is None else describe_result(result).partition(":")[0]
     detail = f"the request was sent ({cause}). Check whether it was processed before you repeat it"
     reply = problem_reply(NO_RESPONSE, detail)
-    return WaitResult(state, reply.status, reply.headers, reply.body)
+    return DeliveryReport(state, reply.status, reply.headers, reply.body)

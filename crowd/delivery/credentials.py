@@ -13,7 +13,7 @@ from codecs import BOM_UTF8
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from crowd.delivery.formats.signing import Secret
-from crowd.delivery.secrets import Keyring
+from crowd.delivery.secrets import SecretKeyring
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,7 +40,9 @@ class Credentials:
         values = (auth.password.value_in(definition), self._bearer, self._user)
         # A secret reference contains a colon; a literal user name cannot.
         references = custom + [value for value in values if value is not None and ":" in value]
-        self._keyring: Keyring[Secret] = Keyring(references, seconds, parse=parse_header_secret)
+        self._keyring: SecretKeyring[Secret] = SecretKeyring(
+            references, seconds, parse=parse_header_secret
+        )
         self.is_configured = bool(references)
 
     def reload_on_next_use(self) -> None:

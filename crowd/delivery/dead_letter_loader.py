@@ -20,7 +20,7 @@ from crowd.delivery.scheduling.pending_queue import DEAD_LETTERS_MAX, READ_MAX
 from crowd.delivery.scheduling.retry_state import dead_letter_number, dead_letter_position
 
 if TYPE_CHECKING:
-    from crowd.delivery.interfaces import Leadership
+    from crowd.delivery.interfaces import RaftLeader
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
     from crowd.ledger.dead_letters import DeadLetterEntry
@@ -46,7 +46,7 @@ in request order; the others are retried after `PAYLOAD_WAIT_S`.
 class DeadLetterLoader:
     def __init__(
         self, consumer: ConsumerId, scheduler: DeliveryScheduler, ledger: LedgerQueries,
-        leadership: Leadership, reader: MessageReader, clock: Clock,
+        leadership: RaftLeader, reader: MessageReader, clock: Clock,
     ) -> None:  # fmt: skip
         self._consumer = consumer
         self._scheduler = scheduler

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.interfaces import Leadership, SenderFactory
+    from crowd.delivery.interfaces import RaftLeader, SenderFactory
     from crowd.delivery.scheduling.retry_state import SavedSchedulerState
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock, Timer
@@ -120,7 +120,7 @@ class Dispatcher(Service):
         clock: Clock,
         rng: random.Random,
         ledger: LedgerQueries,
-        leadership: Leadership,
+        leadership: RaftLeader,
         senders: SenderFactory,
         has_waiting_producers: Callable[[], bool],
         on_fatal: Callable[[FatalError], None],
@@ -144,7 +144,7 @@ class Dispatcher(Service):
         self.awaited = ResponseWaiters()
         self.attempts = AttemptHistory()
         self.memory = MemoryBudget()
-        self.awaited.is_deferred = self._defers_response
+        self.awaited.should_end_wait = self._should_end_wait_early
         self._deps = PipelineDependencies(
             clock, rng, ledger, leadership, entries, senders, self.awaited, self.attempts,
             self.memory, self._request_dispatch_run, self._is_dispatch_run_due,
@@ -206,7 +206,7 @@ class Dispatcher(Service):
         for pipeline in self._pipelines.values():
             pipeline.propose_final_progress()
 
-    def charge_time(self, seconds: float) -> None:
+    def charge_reactor_time(self, seconds: float) -> None:
         """Count time spent handling consumers' responses against delivery's share of the reactor."""
         self.budget.charge(seconds)
         self._responses_s += seconds
@@ -227,7 +227,7 @@ class Dispatcher(Service):
     def _drain_in_flight(self, until_s: float, drained: Deferred[None]) -> None:
         now_s = self._clock.seconds()
         is_busy = any(pipeline.scheduler.in_flight_count for pipeline in self._pipelines.values())
-        if now_s < until_s and (is_busy or self.awaited.has_uncommitted_response):
+        if now_s < until_s and (is_busy or self.awaited.is_withholding_response):
             self._clock.callLater(DRAIN_POLL_S, self._drain_in_flight, until_s, drained)
             return
         self.propose_pending_progress()
@@ -235,9 +235,9 @@ class Dispatcher(Service):
         self._close_pipelines(abort=True)
         drained.callback(None)
 
-    def _defers_response(self, consumer: ConsumerId, position: Position) -> bool:
+    def _should_end_wait_early(self, consumer: ConsumerId, position: Position) -> bool:
         pipeline = self._pipelines.get(consumer)
-        return pipeline is not None and pipeline.defers_response(position)
+        return pipeline is not None and pipeline.should_end_wait_early(position)
 
     def _close_pipelines(self, *, abort: bool) -> None:
         for pipeline in self._pipelines.values():
@@ -407,7 +407,7 @@ class Dispatcher(Service):
         self._ran_out_of_time = False
         for pipeline in pipelines:
             pipeline.needs_poll = False
-            pipeline.poll_ledger(now_s)
+            pipeline.load_changes_from_ledger(now_s)
             pipeline.report_progress(now_s)
             if may_start and now_s >= slice_ends_s:
                 self._ran_out_of_time = True

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
-from crowd.delivery.response_waiters import WaitResult
+from crowd.delivery.response_waiters import DeliveryReport
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.model.command import SettleFilteredMessages
 from crowd.model.errors import MalformedMessageError
@@ -25,7 +25,7 @@ from crowd.model.message import Position, wait_for_consumer_header
 from crowd.model.selector import MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
-    from crowd.delivery.interfaces import Leadership
+    from crowd.delivery.interfaces import RaftLeader
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.response_waiters import ResponseWaiters
     from crowd.ledger.queries import LedgerQueries
@@ -43,10 +43,10 @@ class BlockedByFilterError(Exception):
     """A consumer's filter cannot read a message's body, or excludes a replayed dead letter."""
 
 
-class FilterScanner:
+class BacklogFilterScanner:
     def __init__(
         self, consumer: ConsumerId, message_filter: MessageFilter, ledger: LedgerQueries,
-        leadership: Leadership, reader: MessageReader, waiters: ResponseWaiters, start_s: float,
+        leadership: RaftLeader, reader: MessageReader, waiters: ResponseWaiters, start_s: float,
     ) -> None:  # fmt: skip
         self._consumer = consumer
         self._filter = message_filter
@@ -132,7 +132,7 @@ class FilterScanner:
             if self._does_filter_exclude(position, MessageView.from_message(message)):
                 excluded.append(position)
                 if message.headers[-1:] == self._wait_mark:
-                    result = WaitResult("filtered")
+                    result = DeliveryReport("filtered")
                     self._waiters.notify_waiters_after_commit(
                         self._consumer, position, result, now_s
                     )

@@ -32,7 +32,7 @@ from crowd.delivery.scheduling.outcome import (
     parse_retry_after_s,
 )
 from crowd.delivery.scheduling.redirect import classify_redirect
-from crowd.delivery.secrets import Keyring
+from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.buffered_exchange import (
     ERROR_BODY_BYTES_MAX,
     BufferedExchange,
@@ -75,7 +75,7 @@ class HTTPSender:
         reactor: Any,
         definition: ConsumerDefinition,
         may_send: Callable[[], bool],
-        charge_time: Callable[[float], None],
+        charge_reactor_time: Callable[[float], None],
         wall_s: Callable[[], float] = time.time,
     ) -> None:
         """Raise ValueError for a bad address. Secrets are read on first use.
@@ -87,9 +87,11 @@ class HTTPSender:
             definition.path,
             preserves_host_header=options.KEEP_HOST.value_in(definition),
         )
-        self._pool = make_pool(reactor, destination, definition, may_send, charge_time)
+        self._pool = make_pool(reactor, destination, definition, may_send, charge_reactor_time)
         self._client = Client(self._pool)
-        self._keyring: Keyring[SigningKey] = Keyring(definition.secrets, reactor.seconds)
+        self._keyring: SecretKeyring[SigningKey] = SecretKeyring(
+            definition.secrets, reactor.seconds
+        )
         self._credentials = Credentials(options.LOGIN, definition, reactor.seconds)
         has_oauth2 = options.OAUTH2.token_url.value_in(definition) is not None
         self._tokens = TokenSource(reactor, definition) if has_oauth2 else None
@@ -189,10 +191,14 @@ class HTTPSender:
                 original.body = _redact_token(original.body, token)
             if original.code != 401:
                 if tokens is not None and token is not None:
-                    tokens.confirm_token(token)
+                    tokens.record_token_accepted(token)
             elif may_resend and not self._is_closed:
                 self._credentials.reload_on_next_use()
-                is_new = tokens is not None and token is not None and tokens.discard_token(token)
+                is_new = (
+                    tokens is not None
+                    and token is not None
+                    and tokens.try_replace_rejected_token(token)
+                )
                 if is_new or self._credentials.auth_headers() != headers:
                     return self._send_authenticated(send, may_resend=False)
             return response
@@ -280,7 +286,7 @@ def _redact_token(body: bytes, token: AccessToken) -> bytes:
 
 def make_pool(
     reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition,
-    may_send: Callable[[], bool], charge_time: Callable[[float], None],
+    may_send: Callable[[], bool], charge_reactor_time: Callable[[float], None],
 ) -> Pool:  # fmt: skip
     """Return a consumer's connection pool; raise ValueError if its host or networks are invalid.
 
@@ -293,6 +299,6 @@ def make_pool(
         definition.timeout_us / 1e6,
         secure=destination.scheme == "https",
         may_send=may_send,
-        record_time=charge_time,
+        record_time=charge_reactor_time,
         concurrency_max=definition.concurrency,
     )

@@ -20,7 +20,7 @@ from crowd.model.selector import MessageView, MessageWithParseCache, route_regex
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from crowd.delivery.interfaces import Leadership
+    from crowd.delivery.interfaces import RaftLeader
     from crowd.delivery.scheduling.order import OrderingRule
     from crowd.ledger.position_index import MessageRun
     from crowd.ledger.queries import LedgerQueries
@@ -158,7 +158,7 @@ class MessageReader:
     def __init__(
         self,
         ledger: LedgerQueries,
-        leadership: Leadership,
+        leadership: RaftLeader,
         cache: LogEntryMessageCache,
         order: OrderingRule,
     ) -> None:

@@ -27,7 +27,7 @@ from crowd.config.options import OAUTH2
 from crowd.delivery.credentials import parse_header_secret
 from crowd.delivery.formats.signing import Secret
 from crowd.delivery.scheduling.outcome import parse_retry_after_s
-from crowd.delivery.secrets import Keyring
+from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.buffered_exchange import BufferedExchange
 from crowd.http.client.client import Client
 from crowd.http.client.endpoint import make_endpoint
@@ -101,7 +101,7 @@ class TokenSource:
         self._seconds = reactor.seconds
         self._definition = definition
         reference = OAUTH2.client_secret.value_in(definition) or ""
-        self._keyring: Keyring[Secret] = Keyring(
+        self._keyring: SecretKeyring[Secret] = SecretKeyring(
             [reference], reactor.seconds, parse=parse_header_secret
         )
         self._token: AccessToken | None = None
@@ -130,7 +130,7 @@ class TokenSource:
         self._request_token()
         return waiter
 
-    def discard_token(self, token: AccessToken) -> bool:
+    def try_replace_rejected_token(self, token: AccessToken) -> bool:
         """Report that `token` was rejected; return whether `get_token` will try another."""
         if token is self._token:
             has_worked = self._accepted_s > self._discarded_s
@@ -139,7 +139,7 @@ class TokenSource:
             self._token, self._discarded_s = None, self._seconds()
         return True
 
-    def confirm_token(self, token: AccessToken) -> None:
+    def record_token_accepted(self, token: AccessToken) -> None:
         """Report that `token` was accepted, so that a later rejection replaces it promptly."""
         if token is self._token:
             self._accepted_s = self._seconds()

@@ -20,7 +20,7 @@ from crowd.config.options import BODY_CONVERSION, REPLAY_TEXT, message_filter_of
 from crowd.config.replays import is_replay
 from crowd.delivery.client_response import consumer_gets_unmodified_request, has_response_for_client
 from crowd.delivery.dead_letter_loader import DeadLetterLoader
-from crowd.delivery.filter_scanner import BlockedByFilterError, FilterScanner
+from crowd.delivery.filter_scanner import BacklogFilterScanner, BlockedByFilterError
 from crowd.delivery.formats.conversion import convert_body
 from crowd.delivery.health import ConsumerHealth
 from crowd.delivery.message_reader import (
@@ -31,7 +31,7 @@ from crowd.delivery.message_reader import (
 from crowd.delivery.progress_reporter import ProgressReporter, restore_retry_state
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, ReplayOrderingBarrier
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, ReplayTextFilter
-from crowd.delivery.response_passthrough import GATE_POLL_S, WaitingClientTracker
+from crowd.delivery.response_passthrough import GATE_POLL_S, ResponseRelay
 from crowd.delivery.scheduling.order import OrderingRule
 from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
@@ -58,9 +58,9 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.budgets import MemoryBudget
-    from crowd.delivery.interfaces import Leadership, MessageSender, SenderFactory
+    from crowd.delivery.interfaces import MessageSender, RaftLeader, SenderFactory
     from crowd.delivery.message_reader import LogEntryMessageCache, MessageViewCache
-    from crowd.delivery.response_waiters import ResponseWaiters, State
+    from crowd.delivery.response_waiters import FinalState, ResponseWaiters
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.retry_state import (
@@ -86,7 +86,7 @@ class PipelineDependencies(NamedTuple):
     clock: Clock
     rng: random.Random
     ledger: LedgerQueries
-    leadership: Leadership
+    leadership: RaftLeader
     entries: LogEntryMessageCache
     senders: SenderFactory
     waiters: ResponseWaiters
@@ -161,11 +161,11 @@ class DeliveryPipeline:
             self._postpone_first_attempt("waiting for earlier attempts to finish", now_s)
 
         self._reader = reader = MessageReader(ledger, leadership, deps.entries, settings.order)
-        self._filter: FilterScanner | None = None
+        self._filter: BacklogFilterScanner | None = None
         if (message_filter := message_filter_of(definition)) is not None:
             # A replaced pipeline's attempts in flight may still turn out to be deliveries.
             start_s = now_s if predecessor is None else self._load_from_s
-            self._filter = FilterScanner(
+            self._filter = BacklogFilterScanner(
                 consumer, message_filter, ledger, leadership, reader, deps.waiters, start_s
             )
         self.stats = DeliveryStats(consumer, ledger, deps.history, leadership.log_time_us, now_s)
@@ -175,9 +175,7 @@ class DeliveryPipeline:
         self._reporter = ProgressReporter(
             consumer, scheduler, ledger, leadership, reader, deps.history
         )
-        self._passthrough = WaitingClientTracker(
-            consumer, scheduler, deps.waiters, ledger, clock, reader
-        )
+        self._passthrough = ResponseRelay(consumer, scheduler, deps.waiters, ledger, clock, reader)
         text = REPLAY_TEXT.value_in(definition)  # fixed for a replay's lifetime
         self._replay_filter = (
             None if text is None else ReplayTextFilter(text, reader.read_encoded_message)
@@ -186,7 +184,7 @@ class DeliveryPipeline:
         if settings.order.is_ordered and not self.is_replay:
             key_reader = reader if settings.order.key_depends_on_content else None
             self._barrier = ReplayOrderingBarrier(definition.name, ledger, key_reader)
-            scheduler.queue.blocking_replay = self._barrier.blocking_replay
+            scheduler.queue.replay_blocking_key = self._barrier.replay_blocking_key
         self.dead_letters = DeadLetterLoader(consumer, scheduler, ledger, leadership, reader, clock)
         self._use_definition(definition)
 
@@ -249,11 +247,11 @@ class DeliveryPipeline:
         return self._sender is None
 
     @property
-    def breaker_open_s(self) -> float:
+    def breaker_open_duration_s(self) -> float:
         breaker = self.scheduler.breaker
         return self._deps.clock.seconds() - breaker.since_s if breaker.is_open else 0.0
 
-    def same_key_blocking_message(self, position: Position) -> Position | None:
+    def earlier_message_with_same_key(self, position: Position) -> Position | None:
         """Return the message with the same ordering key that blocks `position`, or None."""
         key_queues = self.scheduler.queue.key_queues
         if key_queues is None or (message := self._reader.read_message(position)) is None:
@@ -265,7 +263,7 @@ class DeliveryPipeline:
     def is_poll_due(self, now_s: float) -> bool:
         return self.needs_poll or (self.due_s is not None and self.due_s <= now_s)
 
-    def poll_ledger(self, now_s: float) -> None:
+    def load_changes_from_ledger(self, now_s: float) -> None:
         """Catch up with the ledger, and queue new messages if the scheduler has capacity."""
         ledger, scheduler, queue = self._deps.ledger, self.scheduler, self.scheduler.queue
         state = ledger.consumers[self.consumer]
@@ -280,9 +278,9 @@ class DeliveryPipeline:
             self._skipped = state.skipped_positions
             scheduler.drop_skipped_messages(self._skipped)
         self._deps.waiters.notify_committed(self.consumer, ledger, now_s)
-        self._passthrough.recheck_waiting_clients(now_s)
+        self._passthrough.end_waits_that_would_time_out(now_s)
         if self._barrier is not None:
-            self._barrier.scan_replays()
+            self._barrier.index_replayed_ordering_keys()
             queue.requeue_messages_blocked_by_replay()
         if self.dead_letters.has_unread_keys and now_s >= self._load_from_s:
             self.dead_letters.block_ordering_keys_of_dead_letters()
@@ -302,7 +300,7 @@ class DeliveryPipeline:
             self._load_messages(self._cut_at_first_rejectable_write(pending, now_s), now_s)
             self._has_more = bool(pending) and queue.cursor < ledger.last_position
             if not pending:
-                self._passthrough.record_backlog_drained()
+                self._passthrough.on_consumer_caught_up()
         if not count and queue.cursor < ledger.last_position:
             self._has_more = True  # load them as soon as the scheduler has capacity
 
@@ -405,7 +403,7 @@ class DeliveryPipeline:
             replay = letter.state == "replay"
             self._send_attempt(attempt, sender, stored, letter.position, is_replay=replay)
 
-    def _was_settled_while_queued(self, position: Position, *, is_retry: bool) -> bool:
+    def _was_finished_while_queued(self, position: Position, *, is_retry: bool) -> bool:
         """Return whether a queued message has since been skipped, rejected or otherwise finished."""
         scheduler, ledger = self.scheduler, self._deps.ledger
         has_waited = is_retry or scheduler.settings.order.is_ordered
@@ -420,7 +418,7 @@ class DeliveryPipeline:
         self, attempt: ScheduledAttempt, sender: MessageSender, now_s: float
     ) -> None:
         scheduler, position = self.scheduler, attempt.position
-        if self._was_settled_while_queued(position, is_retry=attempt.number > 1):
+        if self._was_finished_while_queued(position, is_retry=attempt.number > 1):
             scheduler.cancel_attempt(position)
             return
         stored = self._reader.read_encoded_message(position)
@@ -429,7 +427,7 @@ class DeliveryPipeline:
             return
         # With several ordering keys, one message's delay says nothing about the others.
         if attempt.number == 1 and not scheduler.settings.order.key_depends_on_content:
-            self._passthrough.measure_lag_at_first_attempt(position)
+            self._passthrough.detect_delivery_lag(position)
         self._send_attempt(attempt, sender, stored, position)
 
     def _decode_for_sending(
@@ -477,7 +475,7 @@ class DeliveryPipeline:
             # Waiters register quickly, so by the time of a retry the waiter table is reliable.
             is_first = attempt.number == 1
             sent.had_waiter = is_first or deps.waiters.is_waiting(self.consumer, position)
-            sent.relays_response = self._passthrough.sends_response_to_client(message.headers)
+            sent.relays_response = self._passthrough.is_response_relay_requested(message.headers)
             if sent.relays_response and not sent.safe_to_resend:
                 self._passthrough.record_non_idempotent_send(position)
             on_slow_body = partial(self._on_slow_response_body, position)
@@ -514,7 +512,7 @@ class DeliveryPipeline:
         """Pass an attempt's result to the scheduler, the statistics and any waiting client."""
         position, relays, awaited = sent.position, sent.relays_response, sent.had_waiter
         if self._closed:
-            self._settle_late_deliveries(
+            self._record_deliveries_after_close(
                 {position: result}, {position} if awaited or relays else ()
             )
             return
@@ -548,7 +546,7 @@ class DeliveryPipeline:
         )
         self.stats.count_result(result, outcome, now_s, is_dead_lettered=is_dead)
         if key is not None:
-            passthrough.record_ordering_key_result(key, failed=not (is_delivered or is_dead))
+            passthrough.mark_ordering_key_failing(key, failed=not (is_delivered or is_dead))
         if is_delivered or is_dead:
             self._reporter.schedule_proposal(now_s)
             if is_logged:
@@ -567,7 +565,7 @@ class DeliveryPipeline:
                 now_s
             )  # until it is logged, a new leader would repeat it
         if awaited and (is_delivered or is_dead):
-            state: State = "dead" if is_dead else "rejected" if is_logged else "delivered"
+            state: FinalState = "dead" if is_dead else "rejected" if is_logged else "delivered"
             self._notify_client(state, position, result, now_s, relays_response=relays)
         elif awaited and relays:
             deps.waiters.notify_waiters_response_delayed(self.consumer, position, now_s)
@@ -590,29 +588,29 @@ class DeliveryPipeline:
 
     # --- Waiting clients ---
 
-    def defers_response(self, position: Position) -> bool:
+    def should_end_wait_early(self, position: Position) -> bool:
         """Return whether to confirm storage to a waiting client now: the consumer will be late."""
-        is_deferred = self._passthrough.defers_response(position)
+        should_end_wait = self._passthrough.should_end_wait_early(position)
         if self.scheduler.bypass_queue:
             self._request_poll()
-        return is_deferred
+        return should_end_wait
 
     def _on_slow_response_body(self, position: Position) -> None:
         self._passthrough.record_slow_response_body(position)
         self._request_poll()
 
     def _notify_client(
-        self, state: State, position: Position, result: AttemptResult, now_s: float,
+        self, state: FinalState, position: Position, result: AttemptResult, now_s: float,
         *, relays_response: bool = False,
     ) -> None:  # fmt: skip
         """Report a message's final state to a waiting client, after its commit if necessary."""
         waiters = self._deps.waiters
         if state == "dead" or relays_response:
-            report = self._passthrough.client_response(state, result)
+            report = self._passthrough.build_client_report(state, result)
             waiters.notify_waiters_after_commit(self.consumer, position, report, now_s)
             self._reporter.propose_outcomes_soon(now_s)
         else:
-            report = self._passthrough.client_response("delivered", result)
+            report = self._passthrough.build_client_report("delivered", result)
             waiters.notify_waiters_now(self.consumer, position, report, now_s)
 
     # --- Shutdown ---
@@ -636,7 +634,7 @@ class DeliveryPipeline:
         self.close()
         return self.scheduler.export_state(self._deps.clock.seconds())
 
-    def _settle_late_deliveries(
+    def _record_deliveries_after_close(
         self, results: Mapping[Position, AttemptResult], with_waiters: Container[Position]
     ) -> None:
         """Record in the Raft log the attempts that succeeded after this pipeline was replaced.
@@ -650,7 +648,7 @@ class DeliveryPipeline:
                 delivered.append(position)
                 self.stats.record_attempt(position, result, Outcome.DELIVERED, now_s)
                 if position in with_waiters or deps.waiters.is_waiting(self.consumer, position):
-                    response = self._passthrough.client_response("delivered", result)
+                    response = self._passthrough.build_client_report("delivered", result)
                     deps.waiters.notify_waiters_after_commit(
                         self.consumer, position, response, now_s
                     )

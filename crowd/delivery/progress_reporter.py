@@ -37,7 +37,7 @@ from crowd.model.message import ConsumerId
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.delivery.interfaces import Leadership
+    from crowd.delivery.interfaces import RaftLeader
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.retry_state import PendingDeadLetter
@@ -91,7 +91,7 @@ class ProgressReporter:
         consumer: ConsumerId,
         scheduler: DeliveryScheduler,
         ledger: LedgerQueries,
-        leadership: Leadership,
+        leadership: RaftLeader,
         reader: MessageReader,
         history: AttemptHistory,
     ) -> None:

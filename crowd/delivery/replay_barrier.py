@@ -54,9 +54,9 @@ class ReplayOrderingBarrier:
         self._replays: dict[ConsumerId, _ReplayIndex] = {}
         self._seen = (0, 0)  # the number of consumers and the newest id
         self.is_reading = False
-        """Whether `scan_replays` has more messages to read right away."""
+        """Whether `index_replayed_ordering_keys` has more messages to read right away."""
 
-    def scan_replays(self) -> None:
+    def index_replayed_ordering_keys(self) -> None:
         """Detect replays that started or ended, and read more of their messages' ordering keys."""
         consumers = self._ledger.consumers
         seen = len(consumers), next(reversed(consumers.keys()))  # type: ignore[call-overload]  # a dict
@@ -90,7 +90,7 @@ class ReplayOrderingBarrier:
                 keys.count += 1
         return bool(pending) and not is_corrupt
 
-    def blocking_replay(self, ordering_key: bytes) -> ConsumerId | None:
+    def replay_blocking_key(self, ordering_key: bytes) -> ConsumerId | None:
         """Return the consumer id of a replay that may still send a message with this key."""
         ledger = self._ledger
         for replay, keys in self._replays.items():

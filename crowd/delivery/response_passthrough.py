@@ -31,7 +31,7 @@ from crowd.delivery.client_response import (
     NO_MEMORY,
     build_502_response_unavailable,
     build_504_response_timed_out,
-    build_waiting_client_result,
+    report_from_attempt,
 )
 from crowd.delivery.scheduling.breaker_bypass import BreakerBypassPolicy
 from crowd.delivery.scheduling.outcome import (
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.delivery.message_reader import MessageReader
-    from crowd.delivery.response_waiters import ResponseWaiters, State, WaitResult
+    from crowd.delivery.response_waiters import DeliveryReport, FinalState, ResponseWaiters
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
     from crowd.ledger.queries import LedgerQueries
@@ -91,7 +91,7 @@ _HEAD_BYTES_MAX: Final = 64 << 10
 """A stored message's headers end within this many bytes."""
 
 
-class WaitingClientTracker:
+class ResponseRelay:
     def __init__(
         self, consumer: ConsumerId, scheduler: DeliveryScheduler, waiters: ResponseWaiters,
         ledger: LedgerQueries, clock: Clock, reader: MessageReader,
@@ -114,14 +114,14 @@ class WaitingClientTracker:
         """Ordering keys whose first message failed at its last attempt."""
         self._needs_recheck = False
         self._to_recheck: list[Position] = []  # waits that are still to be re-examined
-        self._at_deadline: dict[Position, WaitResult] = {}
+        self._at_deadline: dict[Position, DeliveryReport] = {}
         """In-flight requests whose client gets this error, not a 200, when its wait ends."""
 
-    def sends_response_to_client(self, headers: tuple[tuple[bytes, bytes], ...]) -> bool:
+    def is_response_relay_requested(self, headers: tuple[tuple[bytes, bytes], ...]) -> bool:
         """Return whether a message's last headers ask for this consumer's response to be relayed."""
         return headers[-2:] == self._marks
 
-    def recheck_waiting_clients(self, now_s: float) -> None:
+    def end_waits_that_would_time_out(self, now_s: float) -> None:
         """Stop clients from waiting for a consumer that cannot respond in time, as in an outage."""
         if now_s >= self._sampled_s + REGISTER_WAIT_S:
             self._older_positions.append(self._registered_through)
@@ -136,7 +136,7 @@ class WaitingClientTracker:
         batch, self._to_recheck = self._to_recheck[:RECHECK_MAX], self._to_recheck[RECHECK_MAX:]
         waiters, consumer = self._waiters, self._consumer
         for position in batch:
-            if waiters.is_waiting(consumer, position) and self.defers_response(position):
+            if waiters.is_waiting(consumer, position) and self.should_end_wait_early(position):
                 waiters.notify_waiters_response_delayed(consumer, position, now_s)
         for position, error in self._at_deadline.items():
             is_waiting = waiters.is_waiting(consumer, position)
@@ -150,17 +150,17 @@ class WaitingClientTracker:
 
     # --- Progress of delivery ---
 
-    def measure_lag_at_first_attempt(self, position: Position) -> None:
+    def detect_delivery_lag(self, position: Position) -> None:
         """Note that delivery lags if a message's first attempt is `LAG_FACTOR` seconds late."""
         self._is_behind = position <= self._older_positions[0]
 
-    def record_backlog_drained(self) -> None:
+    def on_consumer_caught_up(self) -> None:
         self._is_behind = False
         scheduler = self._scheduler
         if not (scheduler.breaker.is_open or scheduler.queue.is_catching_up_after_outage):
             self.bypass.end_outage_backlog()
 
-    def record_ordering_key_result(self, key: bytes, *, failed: bool) -> None:
+    def mark_ordering_key_failing(self, key: bytes, *, failed: bool) -> None:
         """Record whether the message at the head of an ordering key's queue failed."""
         if not failed:
             self._failing_keys.discard(key)
@@ -211,7 +211,7 @@ class WaitingClientTracker:
             return False
         if self._ledger.is_settled(api, position):
             return False
-        may_register = is_recent and not self._waiters.has_final_response(api, position)
+        may_register = is_recent and not self._waiters.is_client_response_decided(api, position)
         return may_register or self._waiters.is_waiting(api, position, now_s)
 
     def _consumer_that_responds_to_client(self, position: Position) -> ConsumerId | None:
@@ -227,7 +227,7 @@ class WaitingClientTracker:
 
     # --- One client ---
 
-    def defers_response(self, position: Position) -> bool:
+    def should_end_wait_early(self, position: Position) -> bool:
         """Return whether to confirm storage to a waiting client now: the consumer will be late.
 
         If the request may instead bypass the circuit breaker, it is queued to do so. A client that
@@ -252,7 +252,7 @@ class WaitingClientTracker:
         ):
             scheduler.bypass_queue.append(position)
             return False
-        return (is_delayed or is_key_failing) and self.sends_response_to_client(message.headers)
+        return (is_delayed or is_key_failing) and self.is_response_relay_requested(message.headers)
 
     def may_have_waiting_client(self, position: Position) -> bool:
         """Return whether a client waits for a message's response, or may not have registered yet."""
@@ -269,9 +269,9 @@ class WaitingClientTracker:
         """Return whether a client has time left for a response, or may not have registered yet."""
         return position > self._registered_through or self.client_has_time_for_response(position)
 
-    def client_response(self, state: State, result: AttemptResult) -> WaitResult:
+    def build_client_report(self, state: FinalState, result: AttemptResult) -> DeliveryReport:
         """Return what a waiting client gets for an attempt that left its message in `state`."""
-        response = build_waiting_client_result(state, result)
+        response = report_from_attempt(state, result)
         has_capacity = self._waiters.has_capacity_for(response)
         return response if has_capacity else build_502_response_unavailable(state, NO_MEMORY)
 
@@ -292,7 +292,7 @@ class WaitingClientTracker:
 
         def poll() -> None:
             is_over = position <= self._registered_through or self._clock.seconds() >= until_s
-            is_over = is_over or waiters.has_final_response(self._consumer, position)
+            is_over = is_over or waiters.is_client_response_decided(self._consumer, position)
             if is_over or waiters.is_waiting(self._consumer, position):
                 deferred.callback(result)
             else:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, Position
 
 Field = tuple[bytes, bytes]
-State: TypeAlias = Literal["delivered", "rejected", "dead", "filtered", "settled", "unknown"]
+FinalState: TypeAlias = Literal["delivered", "rejected", "dead", "filtered", "settled", "unknown"]
 
 PINNED_S: Final = 5.0
 """How long a response is safe from eviction while no waiter has registered for it."""
@@ -64,14 +64,14 @@ _REJECTED_AFTER_SKIP: Final = (
 )
 
 
-class WaitResult(msgspec.Struct, frozen=True, gc=False):
+class DeliveryReport(msgspec.Struct, frozen=True, gc=False):
     """How a message's delivery ended, for a waiting client, with the response if it is available.
 
     Without a response, ``status`` is 0. The state ``settled`` means that the message needs no more
     delivery but the reason is not recorded, and ``unknown`` that the state cannot be determined.
     """
 
-    state: State
+    state: FinalState
     status: int = 0
     headers: tuple[Field, ...] = ()
     body: bytes = b""
@@ -81,21 +81,21 @@ class WaitResult(msgspec.Struct, frozen=True, gc=False):
         return len(self.body) + sum(map(len, chain.from_iterable(self.headers)))
 
 
-UNKNOWN: Final = WaitResult("unknown")
+UNKNOWN: Final = DeliveryReport("unknown")
 
 
 class _ResponseWaiter(msgspec.Struct, frozen=True):
     until_s: float
-    callback: Callable[[WaitResult], None]
+    callback: Callable[[DeliveryReport], None]
 
 
 class _CachedResponse(msgspec.Struct, gc=False):
     until_s: float
-    result: WaitResult
+    result: DeliveryReport
     size_bytes: int
     is_confirmed: bool  # if False, the ledger must confirm it first
 
-    def confirm(self, committed_state: State | None) -> bool:
+    def confirm(self, committed_state: FinalState | None) -> bool:
         """Mark the result as final if it agrees with the state in the ledger; return whether it does.
 
         The ledger may record only ``settled``, not why. It always records a rejection, unless a
@@ -104,7 +104,7 @@ class _CachedResponse(msgspec.Struct, gc=False):
         """
         if committed_state == "settled" and self.result.state == "rejected":
             reply = problem_reply(RESPONSE_UNAVAILABLE, _REJECTED_AFTER_SKIP)
-            self.result = WaitResult("settled", reply.status, reply.headers, reply.body)
+            self.result = DeliveryReport("settled", reply.status, reply.headers, reply.body)
         agrees = committed_state == self.result.state or (
             committed_state == "settled" and self.result.state in {"delivered", "filtered"}
         )
@@ -130,17 +130,17 @@ class ResponseWaiters:
         self._cache_bytes = 0
         self._pinned: OrderedDict[tuple[ConsumerId, Position], _CachedResponse] = OrderedDict()
         self._pinned_bytes = 0
-        self.is_deferred: Callable[[ConsumerId, Position], bool] = lambda *_: False
+        self.should_end_wait: Callable[[ConsumerId, Position], bool] = lambda *_: False
         """Returns whether a new waiter is notified at once that the response is delayed."""
 
     @property
-    def has_uncommitted_response(self) -> bool:
+    def is_withholding_response(self) -> bool:
         """Whether a consumer's response is being withheld from a client until Raft commits it."""
         return any(
             not table.uncommitted.isdisjoint(table.waiters) for table in self._by_consumer.values()
         )
 
-    def has_capacity_for(self, result: WaitResult) -> bool:
+    def has_capacity_for(self, result: DeliveryReport) -> bool:
         size = result.size_bytes
         return size <= SMALL_BYTES or self._pinned_bytes + size <= PINNED_BYTES_MAX
 
@@ -148,7 +148,7 @@ class ResponseWaiters:
         """Return whether a client waits for any consumer's response to this message."""
         return any(position in table.waiters for table in self._by_consumer.values())
 
-    def has_final_response(self, consumer: ConsumerId, position: Position) -> bool:
+    def is_client_response_decided(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether a client's result is decided: a response, or that it will be late."""
         cached = self._cached_result(consumer, position)
         return cached is not None and cached.is_confirmed
@@ -167,8 +167,8 @@ class ResponseWaiters:
     # --- Calls from waiters ---
 
     def add_waiter(
-        self, consumer: ConsumerId, position: Position, node: str, callback: Callable[[WaitResult], None],
-        now_s: float, until_s: float, committed_state: State | None,
+        self, consumer: ConsumerId, position: Position, node: str, callback: Callable[[DeliveryReport], None],
+        now_s: float, until_s: float, committed_state: FinalState | None,
     ) -> None:  # fmt: skip
         """Register `callback` to be called once with the message's result, possibly at once.
 
@@ -184,12 +184,12 @@ class ResponseWaiters:
             callback(cached.result)
             return
         if committed_state is not None:
-            callback(WaitResult(committed_state))
+            callback(DeliveryReport(committed_state))
             return
-        is_deferred = cached is None and self.is_deferred(consumer, position)
-        if is_deferred:
+        should_end_wait = cached is None and self.should_end_wait(consumer, position)
+        if should_end_wait:
             self.notify_waiters_response_delayed(consumer, position, now_s)
-        if is_deferred or self._is_full_after_dropping_expired(now_s):
+        if should_end_wait or self._is_full_after_dropping_expired(now_s):
             callback(UNKNOWN)
             return
         waiters = self._by_consumer[consumer].waiters.setdefault(position, {})
@@ -211,7 +211,7 @@ class ResponseWaiters:
     # --- Calls from pipelines ---
 
     def notify_waiters_now(
-        self, consumer: ConsumerId, position: Position, result: WaitResult, now_s: float
+        self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float
     ) -> None:
         """Notify the message's waiters, and cache the response for later ones."""
         self._cache_result(consumer, position, result, now_s, is_confirmed=True)
@@ -228,7 +228,7 @@ class ResponseWaiters:
         self.end_waits(consumer, position, UNKNOWN)
         self._make_response_evictable(consumer, position)
 
-    def end_waits(self, consumer: ConsumerId, position: Position, result: WaitResult) -> None:
+    def end_waits(self, consumer: ConsumerId, position: Position, result: DeliveryReport) -> None:
         """Notify the clients that are waiting for a message now, without caching `result`."""
         table = self._by_consumer.get(consumer)
         if table is not None:
@@ -238,7 +238,7 @@ class ResponseWaiters:
                 self._notify_all(table.waiters.pop(position), result)
 
     def notify_waiters_after_commit(
-        self, consumer: ConsumerId, position: Position, result: WaitResult, now_s: float
+        self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float
     ) -> None:  # fmt: skip
         """Cache a response, to be reported once the message's outcome is committed."""
         self._cache_result(consumer, position, result, now_s, is_confirmed=False)
@@ -261,7 +261,9 @@ class ResponseWaiters:
         for position in ledger.select_settled_positions(consumer, positions) if positions else ():
             if (state := ledger.final_outcome(consumer, position)) is not None:
                 cached = self._cached_result(consumer, position)
-                result = cached.result if cached and cached.confirm(state) else WaitResult(state)
+                result = (
+                    cached.result if cached and cached.confirm(state) else DeliveryReport(state)
+                )
                 self.end_waits(consumer, position, result)
 
     def next_poll_s(self, consumer: ConsumerId) -> float | None:
@@ -296,13 +298,13 @@ class ResponseWaiters:
     def _cached_result(self, consumer: ConsumerId, position: Position) -> _CachedResponse | None:
         return self._pinned.get((consumer, position)) or self._cache.get((consumer, position))
 
-    def _notify_all(self, waiters: dict[str, _ResponseWaiter], result: WaitResult) -> None:
+    def _notify_all(self, waiters: dict[str, _ResponseWaiter], result: DeliveryReport) -> None:
         self.waiter_count -= len(waiters)
         for waiter in waiters.values():
             waiter.callback(result)
 
     def _cache_result(
-        self, consumer: ConsumerId, position: Position, result: WaitResult, now_s: float,
+        self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float,
         *, is_confirmed: bool,
     ) -> None:  # fmt: skip
         """Cache a response. Unless `is_confirmed`, it is used only once the ledger agrees."""

@@ -32,7 +32,7 @@ FILE_BYTES_MAX: Final = 4096
 """Maximum size of a secret file. Secrets are far shorter, so a larger file is the wrong file."""
 
 
-class Keyring(Generic[K]):
+class SecretKeyring(Generic[K]):
     """Cache of the secret keys of one consumer or route, reloaded every `READ_EVERY_S`.
 
     Reads block the reactor thread. They cover a few small files once a minute, which the

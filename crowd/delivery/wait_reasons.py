@@ -33,17 +33,17 @@ class WaitReason(msgspec.Struct, frozen=True):
     next_s: float | None = None
 
 
-class QueriedMessage(NamedTuple):
+class PendingMessageHistory(NamedTuple):
     queue_position: Position
     """Equals `position`, or is the negative position of the message's dead letter."""
     position: Position
     attempts: Sequence[AttemptRecord]
 
 
-def explain_pending(
+def explain_why_pending(
     pipeline: DeliveryPipeline,
     consumer: Consumer,
-    message: QueriedMessage,
+    message: PendingMessageHistory,
     message_ids: MessageIds,
     now_s: float,
 ) -> WaitReason:
@@ -71,7 +71,7 @@ def _open_breaker_wait_reason(pipeline: DeliveryPipeline, now_s: float) -> WaitR
 
 
 def _message_specific_wait_reason(
-    pipeline: DeliveryPipeline, message: QueriedMessage, ids: MessageIds, now_s: float
+    pipeline: DeliveryPipeline, message: PendingMessageHistory, ids: MessageIds, now_s: float
 ) -> WaitReason | None:
     """Return why this message is pending, if the cause is the message or its ordering key."""
     scheduler, name = pipeline.scheduler, pipeline.definition.name
@@ -88,7 +88,7 @@ def _message_specific_wait_reason(
         return WaitReason(
             "letter", f"this dead letter is queued for redelivery to {name}", NO_ACTION
         )
-    head = pipeline.same_key_blocking_message(message.position)
+    head = pipeline.earlier_message_with_same_key(message.position)
     if head is None:
         return None
     head_id, order = ids.id_for_position(head), pipeline.definition.order
@@ -98,7 +98,7 @@ def _message_specific_wait_reason(
     return WaitReason("key", why, f"Resolve the blocking message first: see `crowd why {head_id}`")
 
 
-def _retry_wait_reason(name: str, message: QueriedMessage, retry_in_s: float) -> WaitReason:
+def _retry_wait_reason(name: str, message: PendingMessageHistory, retry_in_s: float) -> WaitReason:
     if not message.attempts:
         why = f"delivery to {name} failed under a previous leader"
         return WaitReason("fails", why, FAILING[1].format(name=name), retry_in_s)

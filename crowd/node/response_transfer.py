@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.response_waiters import WaitResult
+from crowd.delivery.response_waiters import DeliveryReport
 from crowd.peers.wire import ResponseBodyChunk
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ ACK_TIMEOUT_S: Final = 3.0
 class _QueuedResponse(msgspec.Struct):
     position: int
     consumer: int
-    result: WaitResult
+    result: DeliveryReport
     offset: int = 0
 
 
@@ -51,7 +51,7 @@ class ConsumerResponseChunker:
         self._timeouts: dict[str, Timer] = {}
         self.queued_bytes = 0
 
-    def try_enqueue(self, peer: str, position: int, consumer: int, result: WaitResult) -> bool:
+    def try_enqueue(self, peer: str, position: int, consumer: int, result: DeliveryReport) -> bool:
         """Queue a response for a peer; return False if the memory limit does not allow it."""
         if self.queued_bytes + len(result.body) > QUEUED_BYTES_MAX:
             return False
@@ -97,7 +97,7 @@ class ConsumerResponseReassembler:
         self._source: tuple[str, int, int, int] | None = None
         self._body = bytearray()
 
-    def reassemble(self, peer: str, chunk: ResponseBodyChunk) -> WaitResult | None:
+    def reassemble(self, peer: str, chunk: ResponseBodyChunk) -> DeliveryReport | None:
         """Add a chunk; return the response if that completes it. One out of sequence is ignored."""
         source = peer, chunk.position, chunk.consumer, chunk.total
         if chunk.offset == 0:
@@ -108,4 +108,4 @@ class ConsumerResponseReassembler:
         if len(self._body) < chunk.total:
             return None
         body, self._source, self._body = self._body, None, bytearray()
-        return WaitResult(chunk.state, chunk.status, chunk.headers, bytes(body))
+        return DeliveryReport(chunk.state, chunk.status, chunk.headers, bytes(body))

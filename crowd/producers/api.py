@@ -73,7 +73,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.delivery.response_waiters import WaitResult
+    from crowd.delivery.response_waiters import DeliveryReport
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
     from crowd.model.definition import RouteDefinition
@@ -508,7 +508,7 @@ class _ProducerResponder(msgspec.Struct, eq=False):
         request = self.request
         position = stored.position if isinstance(stored, DuplicateResult) else stored
 
-        def respond(result: WaitResult | None) -> None:
+        def respond(result: DeliveryReport | None) -> None:
             message_id = self.message_log.ids.id_for_position(position).encode("ascii")
             headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
             if isinstance(stored, DuplicateResult):

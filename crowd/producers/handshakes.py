@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.secrets import Keyring
+from crowd.delivery.secrets import SecretKeyring
 from crowd.http.server.response import make_reply
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.selector import MessageView, Selector, UnreadableBodyError
@@ -77,7 +77,7 @@ class WebhookVerification:
     parameter = ""
     uses_get = True
 
-    def __init__(self, policy: WebhookHandshakePolicy, keyring: Keyring[Secret]) -> None:
+    def __init__(self, policy: WebhookHandshakePolicy, keyring: SecretKeyring[Secret]) -> None:
         self.keyring = keyring
         self._url = policy.url.encode("ascii")
 
@@ -229,7 +229,7 @@ def handshakes_by_route(
     for policy in policies:
         if (handshake := policy.handshake) is not None:
             secrets = [handshake.secret] if handshake.secret else []
-            keyring = Keyring(
+            keyring = SecretKeyring(
                 secrets, monotonic_s, parse=parse_text_secret, on_error=on_secret_error
             )
             found[policy.path] = _HANDSHAKES[handshake.form](handshake, keyring)

@@ -14,7 +14,7 @@ from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.config.value_types import parse_listener
-from crowd.delivery.secrets import Keyring
+from crowd.delivery.secrets import SecretKeyring
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import FactoryWrappingEndpoint, HTTPChannelFactory, ProducerListener
 from crowd.http.server.proxy_protocol import ProxyProtocolFactory
@@ -125,9 +125,9 @@ def build_signature_keyrings(
     configuration: Configuration,
     monotonic_s: Callable[[], float],
     on_secret_error: Callable[[SecretUnreadableError], None] = lambda _: None,
-) -> dict[str, Keyring[SignatureVerifier]]:
+) -> dict[str, SecretKeyring[SignatureVerifier]]:
     return {
-        policy.path: Keyring(
+        policy.path: SecretKeyring(
             policy.signature.secrets,
             monotonic_s,
             parse=secret_parser_for_scheme(policy.signature.form),
@@ -186,7 +186,7 @@ class RouterBuilder:
         monotonic_s = self._reactor.seconds
         keyrings = build_signature_keyrings(configuration, monotonic_s, self._on_secret_unreadable)
         handshakes = handshakes_by_route(policies, monotonic_s, self._on_secret_unreadable)
-        secrets: list[Keyring[Any]] = [each.keyring for each in handshakes.values()]
+        secrets: list[SecretKeyring[Any]] = [each.keyring for each in handshakes.values()]
         for keyring in [*secrets, *keyrings.values()]:
             # load the secrets in each process now, just after their validation
             with suppress(SecretUnreadableError):

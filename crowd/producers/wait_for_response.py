@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.response_waiters import WaitResult
+    from crowd.delivery.response_waiters import DeliveryReport
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
@@ -73,11 +73,11 @@ class DeliveryResultSource(Protocol):
 
     def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float
-    ) -> Deferred[WaitResult | None]:
+    ) -> Deferred[DeliveryReport | None]:
         """Wait for a message's delivery to `consumer`. Fires with None on timeout; never fails."""
 
     def cancel_delivery_wait(
-        self, position: Position, consumer: ConsumerId, pending: Deferred[WaitResult | None], /
+        self, position: Position, consumer: ConsumerId, pending: Deferred[DeliveryReport | None], /
     ) -> None:
         """Stop waiting for a delivery result: the producer left. `pending` will not fire."""
 
@@ -155,10 +155,13 @@ class ResponseWait(msgspec.Struct, eq=False):
     is_upstream_route: bool
     has_cors: bool
     _is_disconnected: bool = False
-    _started: tuple[Position, ConsumerId, Deferred[WaitResult | None]] | None = None
+    _started: tuple[Position, ConsumerId, Deferred[DeliveryReport | None]] | None = None
 
     def start(
-        self, request: Request, position: Position, on_result: Callable[[WaitResult | None], None]
+        self,
+        request: Request,
+        position: Position,
+        on_result: Callable[[DeliveryReport | None], None],
     ) -> None:
         """Wait for the stored message's delivery result, and free the request's body meanwhile.
 
@@ -175,7 +178,7 @@ class ResponseWait(msgspec.Struct, eq=False):
         self._started = (position, self.consumer, pending)
         pending.addCallback(on_result)
 
-    def cancel_for_disconnect(self) -> Deferred[WaitResult | None] | None:
+    def cancel_for_disconnect(self) -> Deferred[DeliveryReport | None] | None:
         """Record that the client left. If the wait is in progress, cancel it and return it."""
         self._is_disconnected = True
         if self._started is None:
@@ -194,7 +197,7 @@ class ResponseWait(msgspec.Struct, eq=False):
         self.relay.clock.callLater(HALF_CLOSED_S, end_wait)
 
     def delivery_status_headers(
-        self, result: WaitResult | None, message_id: bytes
+        self, result: DeliveryReport | None, message_id: bytes
     ) -> tuple[Header, ...]:
         """Return the headers that crowd's own response gets when it has no response to relay.
 
@@ -208,7 +211,7 @@ class ResponseWait(msgspec.Struct, eq=False):
         return (state, *self.preference_applied, location)
 
     def try_relay_response(
-        self, request: Request, result: WaitResult, extra_headers: tuple[Header, ...]
+        self, request: Request, result: DeliveryReport, extra_headers: tuple[Header, ...]
     ) -> bool:
         """Send the producer the consumer's response or an error; False if there is neither."""
         if not result.status and result.state == "dead" and self.is_upstream_route:
@@ -227,7 +230,7 @@ class ResponseWait(msgspec.Struct, eq=False):
         request.reply(reply, extra_headers)
         return True
 
-    def _build_relayed_reply(self, result: WaitResult) -> Reply:
+    def _build_relayed_reply(self, result: DeliveryReport) -> Reply:
         headers = [*result.headers]
         if self.has_cors:
             headers = [header for header in headers if not header[0].lower().startswith(_CORS)]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, fail, succeed
 
-from crowd.delivery.response_waiters import UNKNOWN, WaitResult
+from crowd.delivery.response_waiters import UNKNOWN, DeliveryReport
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import ConsumerId, MessageIds
@@ -44,8 +44,10 @@ class DeliveryQueryClient:
         self._last_query_id = 0
         self._consumers: dict[RouteId, ConsumerId] = {}
         self._lookups: dict[int, tuple[Position, Deferred[MessageStatus | NotFoundReason]]] = {}
-        self._waits: dict[int, Deferred[WaitResult | None]] = {}
-        self._query_id_by_waiter: dict[Deferred[WaitResult | None], int] = {}  # inverse of `_waits`
+        self._waits: dict[int, Deferred[DeliveryReport | None]] = {}
+        self._query_id_by_waiter: dict[
+            Deferred[DeliveryReport | None], int
+        ] = {}  # inverse of `_waits`
         self._exit_error: DrainingError | None = None
 
     # --- Calls from request handlers ---
@@ -75,14 +77,14 @@ class DeliveryQueryClient:
 
     def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float
-    ) -> Deferred[WaitResult | None]:
+    ) -> Deferred[DeliveryReport | None]:
         """Fire with the message's result for `consumer`, or None if it is not known in time.
 
         The main process enforces the timeout.
         """
         if self._exit_error is not None or self._is_at_query_limit:
             return succeed(None)
-        waiter: Deferred[WaitResult | None] = Deferred()
+        waiter: Deferred[DeliveryReport | None] = Deferred()
         self._last_query_id += 1
         query_id = self._query_id_by_waiter[waiter] = self._last_query_id
         self._waits[query_id] = waiter
@@ -90,7 +92,7 @@ class DeliveryQueryClient:
         return waiter
 
     def cancel_delivery_wait(
-        self, position: Position, consumer: ConsumerId, waiter: Deferred[WaitResult | None]
+        self, position: Position, consumer: ConsumerId, waiter: Deferred[DeliveryReport | None]
     ) -> None:
         """Cancel the wait of a disconnected producer; its Deferred `waiter` will not fire."""
         del position, consumer  # the query id identifies the wait
@@ -132,7 +134,7 @@ class DeliveryQueryClient:
         waiter = self._waits.pop(frame.query_id, None)
         if waiter is not None:
             del self._query_id_by_waiter[waiter]
-            result = WaitResult(frame.state, frame.status, frame.headers, frame.body)
+            result = DeliveryReport(frame.state, frame.status, frame.headers, frame.body)
             waiter.callback(None if result == UNKNOWN else result)
 
     def on_main_process_exit(self, reason: str) -> None:

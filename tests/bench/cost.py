@@ -153,7 +153,9 @@ class Workload:
         clock = self._clock
 
         def sender(definition):
-            return HTTPSender(clock, definition, engine.lease.is_valid, dispatcher.charge_time)
+            return HTTPSender(
+                clock, definition, engine.lease.is_valid, dispatcher.charge_reactor_time
+            )
 
         dispatcher = Dispatcher(
             clock, self.stage.cluster.chance, engine.ledger, engine, sender,

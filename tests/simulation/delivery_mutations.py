@@ -440,7 +440,7 @@ DELIVERY = (
         also=(
             (
                 "crowd/delivery/pipeline.py",
-                "        if self._was_settled_while_queued(position, is_retry=attempt.number > 1):\n",
+                "        if self._was_finished_while_queued(position, is_retry=attempt.number > 1):\n",
                 "        if False:\n",
             ),
         ),
@@ -721,7 +721,7 @@ DELIVERY = (
     Mutation(
         "batch a settled message", "a message is checked for being settled before it is read",
         "crowd/delivery/batch_pipeline.py",
-        "if self._was_settled_while_queued(position, is_retry=retry.attempts > 0):",
+        "if self._was_finished_while_queued(position, is_retry=retry.attempts > 0):",
         "if retry.attempts and self._deps.ledger.is_settled(self.consumer, position):",
         test=OF_BATCHES + "test_message_settled_before_batching_is_not_read",
     ),
@@ -765,7 +765,7 @@ DELIVERY = (
         "report a rejection that a skip overtook",
         "a client gets the API's rejection only if the log records it",
         "crowd/delivery/response_waiters.py",
-        'self.result = WaitResult("settled", reply.status, reply.headers, reply.body)', "return True",
+        'self.result = DeliveryReport("settled", reply.status, reply.headers, reply.body)', "return True",
         test="tests/unit/delivery/test_response_waiters.py::"
         "test_rejection_that_a_skip_overtakes_is_not_reported_as_final",
     ),

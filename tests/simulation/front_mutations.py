@@ -96,7 +96,7 @@ FRONT = (
     ),
     Mutation(
         "new messages overtake a replay", "a key's new messages wait for its replayed ones", PIPELINE,
-        "            scheduler.queue.blocking_replay = self._barrier.blocking_replay\n", "", profile="replays",
+        "            scheduler.queue.replay_blocking_key = self._barrier.replay_blocking_key\n", "", profile="replays",
     ),
     Mutation(
         "no memory budget", "messages in flight share a limit", "crowd/delivery/budgets.py",

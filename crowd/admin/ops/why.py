@@ -23,7 +23,7 @@ from crowd.delivery.scheduling.outcome import (
     to_printable_line,
 )
 from crowd.delivery.scheduling.retry_state import dead_letter_position
-from crowd.delivery.wait_reasons import QueriedMessage, WaitReason, explain_pending
+from crowd.delivery.wait_reasons import PendingMessageHistory, WaitReason, explain_why_pending
 from crowd.ledger.message_status import WORST_FIRST, PerConsumerStatus, consumer_status_of
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
 from crowd.model.message import decode_message
@@ -207,7 +207,7 @@ class DeliveryStateExplainer:
         if reason is not None and letter is not None and self._failed_without_retry(letter):
             reason = _explain_non_idempotent_failure(status.name, letter)
         if reason is None:
-            queried = QueriedMessage(position, position, attempts)
+            queried = PendingMessageHistory(position, position, attempts)
             if letter is not None:
                 queried = queried._replace(queue_position=dead_letter_position(letter.number))
             reason = self._explain_why_pending(
@@ -235,7 +235,9 @@ class DeliveryStateExplainer:
             return False
         return letter.status >= 500 or (letter.reason == "attempts" and not letter.status)
 
-    def _explain_why_pending(self, consumer: ConsumerId, queried: QueriedMessage) -> WaitReason:
+    def _explain_why_pending(
+        self, consumer: ConsumerId, queried: PendingMessageHistory
+    ) -> WaitReason:
         engine, ledger = self.engine, self.engine.ledger
         known = ledger.consumers[consumer]
         if known.paused:
@@ -250,7 +252,7 @@ class DeliveryStateExplainer:
             detail = f"{engine.member.node} is the leader, but cannot confirm that it has a quorum, so delivery is suspended"
             do = "Retry in a few seconds. If this persists, run `crowd status` to find the unreachable nodes"
             return WaitReason("no_majority", detail, do)
-        return explain_pending(pipeline, known, queried, ledger.ids, self.clock.seconds())
+        return explain_why_pending(pipeline, known, queried, ledger.ids, self.clock.seconds())
 
     def _describe_message_arrival(
         self, position: Position, per_consumer: Sequence[dict[str, Any]]

@@ -18,7 +18,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from crowd.delivery.credentials import parse_header_secret
 from crowd.delivery.destinations.sender import STOPPED, DestinationLogin
 from crowd.delivery.destinations.sigv4 import AWSKey
-from crowd.delivery.secrets import Keyring
+from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError
 
@@ -56,7 +56,9 @@ class ConfiguredAWSKey:
         """Prepare to read the secrets on first use. `seconds` is a monotonic clock."""
         self._login = DestinationLogin(definition, seconds)
         references = [session_token_reference] if session_token_reference else []
-        self._token: Keyring[Secret] = Keyring(references, seconds, parse=parse_header_secret)
+        self._token: SecretKeyring[Secret] = SecretKeyring(
+            references, seconds, parse=parse_header_secret
+        )
 
     def current_key(self) -> Deferred[AWSKey]:
         """Fire at once with the AWS key. Raises SecretUnreadableError if a secret is unreadable."""

@@ -190,9 +190,11 @@ class KafkaSender(RecordSender):
         results = await self._produce(token, records, isolate_records=isolate_records)
         first = results[0]
         if first is CONFIRMED:
-            tokens.confirm_token(token)
+            tokens.record_token_accepted(token)
         elif isinstance(first, AttemptFailure) and first.kind is FailureKind.MISPLACED:
-            tokens.discard_token(token)  # it may have been revoked, or lack a new permission
+            tokens.try_replace_rejected_token(
+                token
+            )  # it may have been revoked, or lack a new permission
         return results
 
     def _produce(

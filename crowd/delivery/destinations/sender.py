@@ -12,7 +12,7 @@ from crowd.config import options
 from crowd.delivery.credentials import parse_header_secret
 from crowd.delivery.destinations.record import RecordEncoder
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
-from crowd.delivery.secrets import Keyring
+from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
@@ -83,7 +83,9 @@ class DestinationLogin:
         password = options.LOGIN.password.value_in(definition)
         # A secret reference contains a colon, and a literal user name does not.
         references = [one for one in (password, self._user) if one is not None and ":" in one]
-        self._keyring: Keyring[Secret] = Keyring(references, seconds, parse=parse_header_secret)
+        self._keyring: SecretKeyring[Secret] = SecretKeyring(
+            references, seconds, parse=parse_header_secret
+        )
 
     def user_and_password(self) -> tuple[str, str] | None:
         """Return the user and password, or None if they are not configured.

@@ -140,7 +140,7 @@ class PendingMessageQueue:
         self.dead_letter_order = RedeliveryOrderingQueues() if order.is_ordered else None
         self.blocking: set[Position] = set()
         """Dead-lettered messages that block their keys, anywhere in a key queue."""
-        self.blocking_replay: Callable[[bytes], object] | None = None
+        self.replay_blocking_key: Callable[[bytes], object] | None = None
         """Returns a true value for an ordering key whose messages must wait for a replay."""
         self.replay_blocked: dict[Position, RetryState] = {}  # least recently examined first
         # Load in full portions: a single free slot is not worth a query.
@@ -279,7 +279,7 @@ class PendingMessageQueue:
         self.release_ordering_keys((position,))
 
     def is_blocked_by_replay(self, position: Position) -> bool:
-        key, blocking_replay = self.key_of(position), self.blocking_replay
+        key, blocking_replay = self.key_of(position), self.replay_blocking_key
         return key is not None and blocking_replay is not None and bool(blocking_replay(key))
 
     def requeue_messages_blocked_by_replay(self) -> None:

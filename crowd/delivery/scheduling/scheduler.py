@@ -335,7 +335,7 @@ class DeliveryScheduler:
     def _defer_if_ordering_key_busy(self, retry: RetryState) -> bool:
         """Set a message aside if its ordering key is in flight or in a replay; return True if so."""
         queue = self.queue
-        if queue.blocking_replay is not None and queue.is_blocked_by_replay(retry.position):
+        if queue.replay_blocking_key is not None and queue.is_blocked_by_replay(retry.position):
             queue.replay_blocked[retry.position] = retry
             return True
         key = queue.key_of(retry.position) if queue.loaded_dead_letters else None

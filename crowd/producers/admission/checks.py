@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.config.policy import AdmissionPolicy
-    from crowd.delivery.secrets import Keyring
+    from crowd.delivery.secrets import SecretKeyring
     from crowd.producers.admission.body_check import CheckedBody
     from crowd.producers.admission.signatures import SignatureVerifier
     from crowd.producers.admission.verdict import AdmissionRequest, AdmissionResult, Header
@@ -54,7 +54,7 @@ class RouteAdmission:
     """
 
     def __init__(
-        self, policy: AdmissionPolicy, secrets: Keyring[SignatureVerifier] | None = None
+        self, policy: AdmissionPolicy, secrets: SecretKeyring[SignatureVerifier] | None = None
     ) -> None:
         self._requires_any = policy.require == "any"
         self._keys = ApiKeyAuthenticator(policy.keys, policy.key_from) if policy.keys else None

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.config.policy import SignaturePolicy, SignatureScheme
-    from crowd.delivery.secrets import Keyring
+    from crowd.delivery.secrets import SecretKeyring
     from crowd.producers.admission.verdict import AdmissionRequest
 
 PUBLIC: Final = b"whpk_"
@@ -113,7 +113,7 @@ def secret_parser_for_scheme(scheme_name: str) -> Callable[[Secret], SignatureVe
 
 
 class SignatureAuthenticator:
-    def __init__(self, policy: SignaturePolicy, secrets: Keyring[SignatureVerifier]) -> None:
+    def __init__(self, policy: SignaturePolicy, secrets: SecretKeyring[SignatureVerifier]) -> None:
         self._name = policy.name
         scheme = policy.custom or SIGNATURE_SCHEMES[policy.form]
         self._scheme = scheme

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.client_response import wait_result_from_response
+from crowd.delivery.client_response import report_with_response
 from crowd.delivery.response_waiters import (
     CACHE_TTL_S,
     CACHED_BYTES_MAX,
@@ -14,8 +14,8 @@ from crowd.delivery.response_waiters import (
     POLL_EVERY_S,
     UNKNOWN,
     WAITERS_MAX,
+    DeliveryReport,
     ResponseWaiters,
-    WaitResult,
 )
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.ledger.dead_letter_records import DeadLetterRecords
@@ -24,7 +24,7 @@ from crowd.model.definition import BatchLimits, ResponseStatusRules
 from crowd.model.message import ConsumerId, Position, wait_for_consumer_header
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
-DONE = WaitResult("delivered", 201, ((b"X-A", b"b"),), b"made")
+DONE = DeliveryReport("delivered", 201, ((b"X-A", b"b"),), b"made")
 CREATED = ConsumerResponse(
     201, headers_and_body=(((b"X-A", b"b"), (b"Content-Length", b"4")), b"made")
 )
@@ -60,13 +60,13 @@ def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
 def test_cached_response_expires():
     awaited = ResponseWaiters()
     deliver(awaited, now_s=1.0)
-    assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [WaitResult("delivered")]
+    assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [DeliveryReport("delivered")]
     assert cached_count(awaited) == 0
 
 
 @pytest.mark.parametrize("end", ["delivered", "dead", "settled", "unknown"])
 def test_uncached_result_comes_from_the_ledger_immediately(end):
-    assert ask(ResponseWaiters(), end=end) == [WaitResult(end)]
+    assert ask(ResponseWaiters(), end=end) == [DeliveryReport(end)]
 
 
 def test_each_node_is_notified_once_for_all_its_producers():
@@ -110,8 +110,8 @@ def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
         ask(awaited, position)
         deliver(awaited, position)
     assert cached_count(awaited) == CACHED_MAX
-    assert ask(awaited, 2, end="delivered") == [WaitResult("delivered")]
-    large = WaitResult("delivered", 200, (), bytes(1 << 20))
+    assert ask(awaited, 2, end="delivered") == [DeliveryReport("delivered")]
+    large = DeliveryReport("delivered", 200, (), bytes(1 << 20))
     for position in range(1000, 1000 + CACHED_MAX):
         ask(awaited, position)
         deliver(awaited, position, ending=large)
@@ -119,7 +119,7 @@ def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
 
 
 def test_response_is_not_evicted_before_its_client_asks():
-    awaited, large = ResponseWaiters(), WaitResult("delivered", 200, (), bytes(16 << 20))
+    awaited, large = ResponseWaiters(), DeliveryReport("delivered", 200, (), bytes(16 << 20))
     count = 0
     while awaited.has_capacity_for(large):
         count += 1
@@ -149,7 +149,7 @@ def test_only_end_to_end_headers_are_returned():
         (b"Transfer-Encoding", b"chunked"), (b"Crowd-State", b"forged"), (b"Set-Cookie", b"a=b"),
         (b"Set-Cookie", b"c=d"), (b"Location", b"/made/1"), (b"Crowdfunding", b"yes"), (b"Idempotent-Replayed", b"true"),
     ]  # fmt: skip
-    ending = wait_result_from_response("delivered", 201, headers, b"made")
+    ending = report_with_response("delivered", 201, headers, b"made")
     assert ending.headers == (
         (b"X-B", b"1"), (b"x-a", b"2"), (b"Set-Cookie", b"a=b"), (b"Set-Cookie", b"c=d"),
         (b"Location", b"/made/1"), (b"Crowdfunding", b"yes"), (b"Via", b"1.1 crowd"),
@@ -161,9 +161,9 @@ def test_only_end_to_end_headers_are_returned():
 def test_response_in_another_coding_than_chunked_becomes_502(coding):
     """Transfer-Encoding is not forwarded, so the client could not decode the body."""
     headers = [(b"transfer-encoding", coding), (b"A", b"b")]
-    assert wait_result_from_response("delivered", 200, headers, b"\x1f\x8b").status == 502
+    assert report_with_response("delivered", 200, headers, b"\x1f\x8b").status == 502
     twice = [(b"Transfer-Encoding", b"gzip"), (b"Transfer-Encoding", b"chunked")]
-    assert wait_result_from_response("delivered", 200, twice, b"\x1f\x8b").status == 502
+    assert report_with_response("delivered", 200, twice, b"\x1f\x8b").status == 502
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_response_in_another_coding_than_chunked_becomes_502(coding):
     ],
 )
 def test_response_with_too_many_headers_becomes_502(headers, body):
-    ending = wait_result_from_response("dead", 422, headers, body)
+    ending = report_with_response("dead", 422, headers, body)
     assert (ending.state, ending.status) == ("dead", 502)
 
 
@@ -195,7 +195,7 @@ def delivered(answer, *, mark=1, more=b"", **definition):
 
 def test_waiter_gets_the_response_of_a_delivery():
     notified, node = delivered(lambda *_: CREATED)
-    assert notified == [wait_result_from_response("delivered", 201, *CREATED.headers_and_body)]
+    assert notified == [report_with_response("delivered", 201, *CREATED.headers_and_body)]
     assert {(name, metadata.awaited) for name, _, metadata in node.attempts} == {
         ("c", True), ("other", False),
     }  # fmt: skip
@@ -236,7 +236,7 @@ def test_batch_delivery_is_reported_without_a_response():
     batch = BatchLimits("ndjson", 10, 1 << 20, 0)
     notified, node = delivered(lambda *_: OK, more=b"another", batch=batch)
     assert len(node.batches[0][1]) == 2
-    assert notified == [WaitResult("delivered")]
+    assert notified == [DeliveryReport("delivered")]
 
 
 def test_rejected_batch_reports_dead_once_the_message_is_isolated():
@@ -248,7 +248,7 @@ def test_rejected_batch_reports_dead_once_the_message_is_isolated():
         batch=batch,
         answers=ResponseStatusRules(dead=("422",)),
     )
-    assert notified == [WaitResult("dead")]
+    assert notified == [DeliveryReport("dead")]
 
 
 def test_stepping_down_reports_unknown():
@@ -277,7 +277,7 @@ def test_i3_dead_letter_is_reported_only_after_commit():
     assert ask(node.dispatcher.awaited, now_s=cluster.clock.seconds(), who="b") == []
     cluster.commit()
     node.pass_s(0.1)
-    assert notified == [wait_result_from_response("dead", 422, *refused.headers_and_body)]
+    assert notified == [report_with_response("dead", 422, *refused.headers_and_body)]
 
 
 def test_awaited_dead_letter_is_proposed_promptly():
@@ -287,7 +287,7 @@ def test_awaited_dead_letter_is_proposed_promptly():
     cluster.accept(stored(b"x", headers=(wait_for_consumer_header(FIRST),)))
     notified = ask(node.dispatcher.awaited)
     node.pass_s(0.03)
-    assert notified == [WaitResult("dead")]
+    assert notified == [DeliveryReport("dead")]
 
 
 def test_dead_letter_without_capacity_is_not_reported():
@@ -307,14 +307,14 @@ def test_dead_letter_without_capacity_is_not_reported():
 def test_unmarked_message_is_reported_delivered_without_a_response():
     """The original producer did not wait, but a retry with its idempotency key does."""
     notified, node = delivered(lambda *_: CREATED, mark=2)
-    assert notified == [WaitResult("delivered")]
+    assert notified == [DeliveryReport("delivered")]
     assert node.dispatcher.awaited.waiter_count == 0
 
 
 def test_unmarked_message_in_a_batch_is_reported_once_settled():
     batch = BatchLimits("ndjson", 10, 1 << 20, 0)
     notified, _ = delivered(lambda *_: OK, mark=2, batch=batch)
-    assert notified == [WaitResult("delivered")]
+    assert notified == [DeliveryReport("delivered")]
 
 
 def test_skipped_message_is_reported_as_settled():
@@ -322,7 +322,7 @@ def test_skipped_message_is_reported_as_settled():
     assert notified == []
     node.cluster.append(SkipMessages(FIRST, 1))
     node.pass_s(0.2)
-    assert notified == [WaitResult("settled")]
+    assert notified == [DeliveryReport("settled")]
 
 
 @pytest.mark.parametrize("registers", ["before the skip", "after the skip"])
@@ -334,7 +334,7 @@ def test_rejection_that_a_skip_overtakes_is_not_reported_as_final(registers):
     waiters, now_s = node.dispatcher.awaited, cluster.clock.seconds()
     if registers == "before the skip":
         notified = ask(waiters, now_s=now_s, until_s=now_s + 10)
-    waiters.notify_waiters_after_commit(FIRST, Position(1), WaitResult("rejected", 422), now_s)
+    waiters.notify_waiters_after_commit(FIRST, Position(1), DeliveryReport("rejected", 422), now_s)
     cluster.append(SkipMessages(FIRST, 1))
     waiters.notify_committed(FIRST, cluster.ledger, now_s)
     if registers == "after the skip":
@@ -355,7 +355,7 @@ def test_message_settled_by_previous_leader_is_reported():
         cluster.accept(b"x")
         cluster.append(SettleMessages(FIRST, ((Position(1), Position(1)),)))
     node.pass_s(0.2)
-    assert notified == [WaitResult("delivered")]
+    assert notified == [DeliveryReport("delivered")]
     assert node.attempts == []
 
 
@@ -367,9 +367,9 @@ def test_ledger_checks_for_waiters_are_throttled():
     notified = [ask(node.dispatcher.awaited, position) for position in (1, 2)]
     for position in (1, 2):
         cluster.append(SettleMessages(FIRST, ((Position(position), Position(position)),)))
-    assert notified == [[WaitResult("delivered")], []]
+    assert notified == [[DeliveryReport("delivered")], []]
     node.pass_s(POLL_EVERY_S + 0.02)
-    assert notified[1] == [WaitResult("delivered")]
+    assert notified[1] == [DeliveryReport("delivered")]
 
 
 def test_removing_the_consumer_reports_unknown():

@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.delivery.formats.signing import SymmetricKey
-from crowd.delivery.secrets import FILE_BYTES_MAX, READ_AGAIN_S, READ_EVERY_S, Keyring
+from crowd.delivery.secrets import FILE_BYTES_MAX, READ_AGAIN_S, READ_EVERY_S, SecretKeyring
 from crowd.model.errors import SecretUnreadableError
 
 ONE = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
@@ -22,7 +22,7 @@ def signed(keyring):
 
 def test_keys_load_from_files_and_variables_in_order(tmp_path):
     (tmp_path / "one").write_text(ONE + "\n")
-    keyring = Keyring([f"file:{tmp_path}/one", "env:TWO"], Clock().seconds, {"TWO": TWO}.get)
+    keyring = SecretKeyring([f"file:{tmp_path}/one", "env:TWO"], Clock().seconds, {"TWO": TWO}.get)
     keys = keyring.current_keys()
     assert [type(key) for key in keys] == [SymmetricKey] * 2
     assert keys[0].sign(b"x") != keys[1].sign(b"x")
@@ -30,13 +30,13 @@ def test_keys_load_from_files_and_variables_in_order(tmp_path):
 
 
 def test_no_references_give_no_keys():
-    assert Keyring([], Clock().seconds).current_keys() == ()
+    assert SecretKeyring([], Clock().seconds).current_keys() == ()
 
 
 def test_changed_file_is_reloaded_after_a_minute(tmp_path):
     clock, path = Clock(), tmp_path / "secret"
     path.write_text(ONE)
-    keyring = Keyring([f"file:{path}"], clock.seconds)
+    keyring = SecretKeyring([f"file:{path}"], clock.seconds)
     old = signed(keyring)
     path.write_text(TWO)
     clock.advance(READ_EVERY_S - 1)
@@ -47,7 +47,7 @@ def test_changed_file_is_reloaded_after_a_minute(tmp_path):
 
 def test_missing_file_fails_until_it_appears_and_again_when_removed(tmp_path):
     clock, path = Clock(), tmp_path / "secret"
-    keyring = Keyring([f"file:{path}"], clock.seconds)
+    keyring = SecretKeyring([f"file:{path}"], clock.seconds)
     for _ in range(3):
         with pytest.raises(SecretUnreadableError) as caught:
             keyring.current_keys()
@@ -88,7 +88,7 @@ def test_unusable_secret_is_reported_without_leaking_it(tmp_path, make, why):
     """The error names the reference and the expected format. A FIFO must not block the read."""
     path = tmp_path / "secret"
     make(path)
-    keyring = Keyring(["env:ONE", f"file:{path}"], Clock().seconds, {"ONE": ONE}.get)
+    keyring = SecretKeyring(["env:ONE", f"file:{path}"], Clock().seconds, {"ONE": ONE}.get)
     with pytest.raises(SecretUnreadableError, match=why) as caught:
         keyring.current_keys()
     assert caught.value.reference == f"file:{path}"
@@ -105,19 +105,19 @@ def test_missing_variable_is_named_in_the_error():
     with pytest.raises(
         SecretUnreadableError, match="env:NONE cannot be used: the environment variable is not set"
     ):
-        Keyring(["env:NONE"], Clock().seconds, {}.get).current_keys()
+        SecretKeyring(["env:NONE"], Clock().seconds, {}.get).current_keys()
     with pytest.raises(SecretUnreadableError, match="file:/path or env:NAME"):
-        Keyring(["NONE"], Clock().seconds, {}.get).current_keys()
+        SecretKeyring(["NONE"], Clock().seconds, {}.get).current_keys()
 
 
 def test_variables_default_to_the_process_environment(monkeypatch):
     monkeypatch.setenv("CROWD_TEST_SECRET", ONE)
-    assert len(Keyring(["env:CROWD_TEST_SECRET"], Clock().seconds).current_keys()) == 1
+    assert len(SecretKeyring(["env:CROWD_TEST_SECRET"], Clock().seconds).current_keys()) == 1
 
 
 def test_unreadable_secret_is_reported_once_per_reload(tmp_path):
     errors, clock = [], Clock()
-    keyring = Keyring([f"file:{tmp_path}/none"], clock.seconds, on_error=errors.append)
+    keyring = SecretKeyring([f"file:{tmp_path}/none"], clock.seconds, on_error=errors.append)
     for _ in range(3):
         with pytest.raises(SecretUnreadableError):
             keyring.current_keys()

@@ -17,7 +17,7 @@ from twisted.internet import defer, endpoints, protocol, reactor, task
 from twisted.trial.unittest import TestCase
 
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy, CertificatePolicy, CorsPolicy
-from crowd.delivery.response_waiters import WaitResult
+from crowd.delivery.response_waiters import DeliveryReport
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory, ProducerListener
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
@@ -103,11 +103,11 @@ class Waits:
 
     def wait_for_delivery_result(
         self, _: Position, __: ConsumerId, ___: float
-    ) -> defer.Deferred[WaitResult | None]:
-        ended: defer.Deferred[WaitResult | None] = defer.Deferred()
+    ) -> defer.Deferred[DeliveryReport | None]:
+        ended: defer.Deferred[DeliveryReport | None] = defer.Deferred()
         self.late = not self.late
         headers = ((b"Content-Type", b"a/b"), (b"Location", b"/made"), (b"ETag", b"x"))
-        made = WaitResult("delivered", 201, headers, b"made")
+        made = DeliveryReport("delivered", 201, headers, b"made")
         reactor.callLater(0, ended.callback, made if self.late else None)
         return ended
 

@@ -49,7 +49,7 @@ _VIA: Final = (b"Via", b"1.1 crowd")
 
 
 def consumer_gets_unmodified_request(definition: ConsumerDefinition) -> bool:
-    """Return whether a consumer gets the client's request as is, so its response can be returned."""
+    """Return whether a consumer gets the client's request as is, so it can respond to it."""
     is_http = definition.url.startswith(("http://", "https://"))
     return is_http and definition.form == "request" and definition.batch is None
 

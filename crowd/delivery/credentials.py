@@ -1,6 +1,6 @@
 """Authentication headers for consumers and upstreams: HTTP Basic, Bearer and custom headers.
 
-``crowd.delivery.secrets`` loads and refreshes the secrets, which never appear in an error or a repr.
+``crowd.delivery.secrets`` loads and refreshes the secrets, which never appear in an error or repr.
 ``crowd.delivery.formats`` handles producer headers that have the same names.
 See RFC 7617 (Basic), RFC 6750, 2.1 (Bearer) and RFC 9110, 5.5 (valid header values).
 """
@@ -49,7 +49,7 @@ class Credentials:
         self._keyring.reload_on_next_use()
 
     def auth_headers(self) -> Fields:
-        """Return the configured headers, if any; raise SecretUnreadableError if one is unreadable."""
+        """Return the configured headers, if any. Raises SecretUnreadableError."""
         secrets = self._keyring.current_keys()
         if not secrets:
             return ()

@@ -101,7 +101,7 @@ class DeadLetterLoader:
             self._retry_missing_payloads(now_s)
 
     def _sync_dead_letters_from_ledger(self, now_s: float) -> None:
-        """Queue parked and replaying dead letters, and unblock the ordering keys of removed ones."""
+        """Queue the dead letters to redeliver, and unblock the ordering keys of removed ones."""
         ledger, scheduler, queue = self._ledger, self._scheduler, self._scheduler.queue
         numbers = ledger.dead_letters.numbers_to_deliver(self._consumer, 0, DEAD_LETTERS_MAX)
         is_complete = True

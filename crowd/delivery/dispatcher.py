@@ -167,7 +167,7 @@ class Dispatcher(Service):
     # --- Events ---
 
     def start_delivering(self) -> None:
-        """Start delivery, once this node is the leader *and* has applied all earlier terms' entries.
+        """Start delivery, once this node is the leader *and* has applied earlier terms' entries.
 
         Only attempts whose outcomes never reached the Raft log are then repeated (invariant I4).
         """
@@ -179,7 +179,7 @@ class Dispatcher(Service):
         self.on_entries_applied()
 
     def stop_delivering(self) -> None:
-        """Stop delivering. Results of attempts in flight are ignored; the next leader repeats them."""
+        """Stop, ignoring the results of attempts in flight. The next leader repeats them."""
         if not self._is_leader:
             return
         self._is_leader = False
@@ -202,19 +202,19 @@ class Dispatcher(Service):
                 self._request_dispatch_run()
 
     def propose_pending_progress(self) -> None:
-        """Propose unlogged delivery outcomes and retry state to Raft, before a leadership transfer."""
+        """Propose all delivery outcomes and retry state to Raft, before a leadership transfer."""
         for pipeline in self._pipelines.values():
             pipeline.propose_final_progress()
 
     def charge_reactor_time(self, seconds: float) -> None:
-        """Count time spent handling consumers' responses against delivery's share of the reactor."""
+        """Count time spent on consumers' responses against delivery's share of the reactor."""
         self.budget.charge(seconds)
         self._responses_s += seconds
 
     # --- Lifecycle ---
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
-        """Stop starting attempts, wait up to `DRAIN_S` for those in flight, and propose the outcomes.
+        """Stop starting attempts, wait up to `DRAIN_S` for the others, and propose outcomes.
 
         Stop the dispatcher before the engine, so that the engine hands over a complete log.
         """
@@ -360,7 +360,7 @@ class Dispatcher(Service):
         self._on_fatal(error)
 
     def _run_due_pipelines(self, started_s: float, slice_s: float) -> float | None:
-        """Run the pipelines that have work; return the seconds until the next run, or None if idle."""
+        """Run the pipelines that have work; return the seconds to the next run; None if idle."""
         consumers = self._ledger.consumers
         existing = [
             pipeline for consumer, pipeline in self._pipelines.items() if consumer in consumers
@@ -387,7 +387,7 @@ class Dispatcher(Service):
     def _sort_pipelines_for_scheduling(
         self, pipelines: list[DeliveryPipeline]
     ) -> list[DeliveryPipeline]:
-        """Order pipelines by smallest backlog; round robin if time ran out, so that none starves."""
+        """Order pipelines by smallest backlog; round robin if time ran out, so none starves."""
         if not self._ran_out_of_time:
             consumers = self._ledger.consumers
             return sorted(pipelines, key=lambda pipeline: consumers[pipeline.consumer].backlog)
@@ -445,7 +445,7 @@ class Dispatcher(Service):
         return tuple(self._pipelines.values())
 
     def progress_of_consumers(self) -> tuple[DeliveryProgress, ...]:
-        """Return each consumer's delivery status, ordered by id. A follower reports them as idle."""
+        """Return each consumer's delivery status, by id. A follower reports them as idle."""
         return tuple(
             self._consumer_progress(consumer) for consumer in sorted(self._ledger.consumers)
         )

@@ -59,7 +59,7 @@ class RaftLeader(Protocol):
 
 class MessageSender(Protocol):
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
-        """Try once to deliver a message. The Deferred fires once, in bounded time, and never fails."""
+        """Try once to deliver a message. The Deferred fires in bounded time, and never fails."""
 
     def attempt_batch(
         self, items: Sequence[tuple[Message, DeliveryMetadata]]

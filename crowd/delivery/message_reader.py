@@ -168,7 +168,7 @@ class MessageReader:
         self._order = order
         self._run: MessageRun | None = None  # log location of the last message read
         self.views: MessageViewCache | None = None
-        """The shared cache of decoded messages; None unless the consumer `inspects_message_content`."""
+        """The shared cache of parsed bodies, if the consumer `inspects_message_content`."""
 
     def decode(self, position: Position, stored: bytes) -> Message:
         """Decode the message or dead letter from `position`. Raises MalformedMessageError."""
@@ -180,7 +180,7 @@ class MessageReader:
         return len(stored) + body_bytes // 4
 
     def read_encoded_message(self, position: Position) -> bytes | None:
-        """Return an encoded message. If its log entry is corrupt, request a repair and return None."""
+        """Return an encoded message. If its entry is corrupt, request a repair and return None."""
         run = self._run
         is_stale = run is None or run.index <= self._ledger.released_index  # it may be relocated
         if run is None or is_stale or not run.first <= position <= run.last:

@@ -91,7 +91,7 @@ class TokenSource:
     _log = Logger()
 
     def __init__(self, reactor: Any, definition: ConsumerDefinition) -> None:
-        """Use the consumer's TLS settings and egress filter. Raises ValueError for a bad token URL."""
+        """Use the consumer's TLS settings and egress filter. Raises ValueError for a bad URL."""
         url = OAUTH2.token_url.value_in(definition) or ""
         self._origin = url_origin(url)
         self._address = parse_destination(self._origin, url[len(self._origin) :])

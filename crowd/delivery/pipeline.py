@@ -23,11 +23,7 @@ from crowd.delivery.dead_letter_loader import DeadLetterLoader
 from crowd.delivery.filter_scanner import BacklogFilterScanner, BlockedByFilterError
 from crowd.delivery.formats.conversion import convert_body
 from crowd.delivery.health import ConsumerHealth
-from crowd.delivery.message_reader import (
-    REPAIR_WAIT_S,
-    MessageReader,
-    inspects_message_content,
-)
+from crowd.delivery.message_reader import REPAIR_WAIT_S, MessageReader, inspects_message_content
 from crowd.delivery.progress_reporter import ProgressReporter, restore_retry_state
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, ReplayOrderingBarrier
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, ReplayTextFilter
@@ -75,7 +71,7 @@ if TYPE_CHECKING:
 
 TAKEOVER_DELAY_S: Final = 1.5
 """How long a new leader, or a replacement pipeline, waits before it starts ordered delivery. The
-previous leader's lease ends half a second after its last contact with a quorum; the remainder covers
+previous leader's lease ends half a second after its last contact with a quorum; the rest covers
 requests that it had just started.
 """
 
@@ -404,7 +400,7 @@ class DeliveryPipeline:
             self._send_attempt(attempt, sender, stored, letter.position, is_replay=replay)
 
     def _was_finished_while_queued(self, position: Position, *, is_retry: bool) -> bool:
-        """Return whether a queued message has since been skipped, rejected or otherwise finished."""
+        """Return whether a queued message was since skipped, rejected or otherwise finished."""
         scheduler, ledger = self.scheduler, self._deps.ledger
         has_waited = is_retry or scheduler.settings.order.is_ordered
         may_be = (
@@ -433,7 +429,7 @@ class DeliveryPipeline:
     def _decode_for_sending(
         self, position: Position, stored: bytes, *, is_dead_letter: bool = False
     ) -> Message:
-        """Decode, check and convert a message. Raises MalformedMessageError, BlockedByFilterError."""
+        """Return the message to send, or raise MalformedMessageError or BlockedByFilterError."""
         message = self._reader.decode(position, stored)
         if self._filter is not None:
             self._filter.require_message_passes_filter(
@@ -546,7 +542,7 @@ class DeliveryPipeline:
         )
         self.stats.count_result(result, outcome, now_s, is_dead_lettered=is_dead)
         if key is not None:
-            passthrough.mark_ordering_key_failing(key, failed=not (is_delivered or is_dead))
+            passthrough.set_ordering_key_failing(key, is_failing=not (is_delivered or is_dead))
         if is_delivered or is_dead:
             self._reporter.schedule_proposal(now_s)
             if is_logged:
@@ -561,9 +557,7 @@ class DeliveryPipeline:
         if sent.asks_to_wait:
             passthrough.record_attempt_end(position)
         if not sent.safe_to_resend:
-            self._reporter.propose_outcomes_soon(
-                now_s
-            )  # until it is logged, a new leader would repeat it
+            self._reporter.propose_outcomes_soon(now_s)  # until then a new leader would repeat it
         if awaited and (is_delivered or is_dead):
             state: FinalState = "dead" if is_dead else "rejected" if is_logged else "delivered"
             self._notify_client(state, position, result, now_s, relays_response=relays)
@@ -576,13 +570,11 @@ class DeliveryPipeline:
         if self._deps.is_run_due(now_s):  # usually requested by an earlier result
             return
         is_idle = is_delivered and not self._has_more and self.scheduler.next_due_s() is None
-        propose_s = (
-            self._reporter.next_proposal_s() if is_idle else None
-        )  # only the proposal remains
-        self._deps.request_run(0.0 if propose_s is None else max(0.0, propose_s - now_s))
+        due_s = self._reporter.next_proposal_s() if is_idle else None  # only the proposal remains
+        self._deps.request_run(0.0 if due_s is None else max(0.0, due_s - now_s))
 
     def _on_handler_error(self, failure: Failure) -> None:
-        """Stop the node: after an error in a result handler, the scheduler's state is inconsistent."""
+        """Stop the node: an error in a result handler leaves the scheduler inconsistent."""
         self._log.failure("failed to process the result of a delivery attempt", failure)
         self._deps.on_fatal(FatalError(f"delivery failed: {failure.getErrorMessage()}"))
 
@@ -648,10 +640,8 @@ class DeliveryPipeline:
                 delivered.append(position)
                 self.stats.record_attempt(position, result, Outcome.DELIVERED, now_s)
                 if position in with_waiters or deps.waiters.is_waiting(self.consumer, position):
-                    response = self._passthrough.build_client_report("delivered", result)
-                    deps.waiters.notify_waiters_after_commit(
-                        self.consumer, position, response, now_s
-                    )
+                    report = self._passthrough.build_client_report("delivered", result)
+                    deps.waiters.notify_waiters_after_commit(self.consumer, position, report, now_s)
         if messages := sorted(position for position in delivered if position > 0):
             deps.leadership.propose(SettleMessages(self.consumer, positions_to_ranges(messages)))
         if numbers := sorted(dead_letter_number(each) for each in delivered if each < 0):

@@ -157,9 +157,8 @@ class ProgressReporter:
         if self._due_s < math.inf:
             due = force or self._due_s <= now_s or self._should_skip_batching_delay
             if due or len(self._uncommitted.delivered) + len(self._uncommitted.dead) >= SETTLE_AT:
-                self._due_s = (
-                    math.inf if self._try_propose_all_outcomes(now_s) else now_s + SETTLE_EVERY_S
-                )
+                is_complete = self._try_propose_all_outcomes(now_s)
+                self._due_s = math.inf if is_complete else now_s + SETTLE_EVERY_S
         if scheduler.revision != self._saved_revision and (force or self._save_s <= now_s):
             self._propose_retry_state(now_s)
 
@@ -323,7 +322,7 @@ class ProgressReporter:
         return payloads
 
     def _attach_last_failure(self, dead: PendingDeadLetter) -> PendingDeadLetter:
-        """Fill in the last error of a message being parked (moved out of the log), from the history."""
+        """Fill in the last error of a message being parked (copied out of the Raft log)."""
         is_parked = dead.reason == "window"
         result = self._history.last_failure(self._consumer, dead.position) if is_parked else None
         if result is None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId
 
 POSITIONS_MAX: Final = 250_000
-"""Positions kept for one replay: 50 MB at worst. With more, all keys are blocked until the rest fits."""
+"""Positions kept for one replay: 50 MB at worst. Beyond it, all keys block until the rest fits."""
 
 BARRIER_POLL_S: Final = 0.02
 """How often blocked messages are examined again."""
@@ -75,7 +75,7 @@ class ReplayOrderingBarrier:
     def _index_next_messages(
         self, replay: ConsumerId, keys: _ReplayIndex, reader: MessageReader
     ) -> bool:
-        """Read the keys of more messages that `replay` must send; return whether to continue now."""
+        """Read the keys of more messages that `replay` must send; return whether to go on now."""
         if keys.count >= POSITIONS_MAX:
             if self._ledger.watermark(replay) < keys.cursor:
                 return False

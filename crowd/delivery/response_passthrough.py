@@ -63,8 +63,7 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 REGISTER_WAIT_S: Final = 1.0
-"""How long a rejection is kept for its waiter to register: one commit, plus a stall of that node.
-"""
+"""How long a rejection awaits its waiter: one commit, plus a stall of the waiter's node."""
 
 REGISTER_POLL_S: Final = 0.002
 """Polling interval for a waiter's registration, which usually takes a few milliseconds."""
@@ -103,8 +102,8 @@ class ResponseRelay:
         self._clock = clock
         self._reader = reader
         self._marks = (RESPONSE_MARK, wait_for_consumer_header(consumer))
-        self._registered_through = self._last_position = ledger.last_position
-        """Messages up to here are `REGISTER_WAIT_S` old, or predate this leader."""
+        self._old_through = self._last_position = ledger.last_position
+        """Clients of messages up to here have had `REGISTER_WAIT_S` to register as waiters."""
         self._sampled_s = clock.seconds()
         self._older_positions = deque([Position(0)] * LAG_FACTOR, LAG_FACTOR)
         self._is_behind = False
@@ -118,14 +117,14 @@ class ResponseRelay:
         """In-flight requests whose client gets this error, not a 200, when its wait ends."""
 
     def is_response_relay_requested(self, headers: tuple[tuple[bytes, bytes], ...]) -> bool:
-        """Return whether a message's last headers ask for this consumer's response to be relayed."""
+        """Return whether a message's last headers ask to relay this consumer's response."""
         return headers[-2:] == self._marks
 
     def end_waits_that_would_time_out(self, now_s: float) -> None:
         """Stop clients from waiting for a consumer that cannot respond in time, as in an outage."""
         if now_s >= self._sampled_s + REGISTER_WAIT_S:
-            self._older_positions.append(self._registered_through)
-            self._registered_through = self._last_position
+            self._older_positions.append(self._old_through)
+            self._old_through = self._last_position
             self._last_position, self._sampled_s = self._ledger.last_position, now_s
         is_stopped = self._scheduler.paused or self._scheduler.breaker.is_open
         has_stopped, self._is_stopped = is_stopped and not self._is_stopped, is_stopped
@@ -160,9 +159,8 @@ class ResponseRelay:
         if not (scheduler.breaker.is_open or scheduler.queue.is_catching_up_after_outage):
             self.bypass.end_outage_backlog()
 
-    def mark_ordering_key_failing(self, key: bytes, *, failed: bool) -> None:
-        """Record whether the message at the head of an ordering key's queue failed."""
-        if not failed:
+    def set_ordering_key_failing(self, key: bytes, *, is_failing: bool) -> None:
+        if not is_failing:
             self._failing_keys.discard(key)
         elif key not in self._failing_keys:
             self._failing_keys.add(key)
@@ -181,7 +179,7 @@ class ResponseRelay:
         self._at_deadline[position] = build_504_response_timed_out("unknown")
 
     def record_slow_response_body(self, position: Position) -> None:
-        """Record a 2xx whose body is still arriving: its client gets 502 if it times out waiting."""
+        """Record a 2xx with an unfinished body: its client gets 502 if it times out waiting."""
         self._at_deadline[position] = build_502_response_unavailable("unknown", INCOMPLETE)
 
     def record_attempt_end(self, position: Position) -> None:
@@ -193,19 +191,15 @@ class ResponseRelay:
         """Return how many of `pending` precede the first that another consumer may still reject."""
         if len(self._ledger.consumers) > 1:
             for count, position in enumerate(pending):
-                is_recent = position > self._registered_through
+                is_recent = position > self._old_through
                 may_wait = is_recent or (
                     self._waiters.waiter_count and self._waiters.has_waiter_for(position)
                 )
-                if may_wait and self._may_other_consumer_reject(
-                    position, now_s, is_recent=is_recent
-                ):
+                if may_wait and self._may_be_rejected(position, now_s, is_recent=is_recent):
                     return count
         return len(pending)
 
-    def _may_other_consumer_reject(
-        self, position: Position, now_s: float, *, is_recent: bool
-    ) -> bool:
+    def _may_be_rejected(self, position: Position, now_s: float, *, is_recent: bool) -> bool:
         api = self._consumer_that_responds_to_client(position)
         if api is None or api == self._consumer or api not in self._ledger.consumers:
             return False
@@ -255,10 +249,8 @@ class ResponseRelay:
         return (is_delayed or is_key_failing) and self.is_response_relay_requested(message.headers)
 
     def may_have_waiting_client(self, position: Position) -> bool:
-        """Return whether a client waits for a message's response, or may not have registered yet."""
-        return position > self._registered_through or self._waiters.is_waiting(
-            self._consumer, position
-        )
+        """Return whether a client waits for this response, or may not have registered yet."""
+        return position > self._old_through or self._waiters.is_waiting(self._consumer, position)
 
     def client_has_time_for_response(self, position: Position) -> bool:
         """Return whether a message's client will wait at least `REMAINING_WAIT_MIN_S` longer."""
@@ -267,7 +259,7 @@ class ResponseRelay:
 
     def client_may_receive_response(self, position: Position) -> bool:
         """Return whether a client has time left for a response, or may not have registered yet."""
-        return position > self._registered_through or self.client_has_time_for_response(position)
+        return position > self._old_through or self.client_has_time_for_response(position)
 
     def build_client_report(self, state: FinalState, result: AttemptResult) -> DeliveryReport:
         """Return what a waiting client gets for an attempt that left its message in `state`."""
@@ -282,24 +274,30 @@ class ResponseRelay:
 
         That takes up to `REGISTER_WAIT_S`. Returns None for any other result.
         """
-        overrides, waiters = self._scheduler.settings.overrides, self._waiters
+        overrides = self._scheduler.settings.overrides
         is_rejected = is_write_rejected_by_consumer(result, overrides)
         is_final = is_rejected or is_failure_returned_to_client(result, overrides)
         if not is_final or outcome_of(result, overrides) is Outcome.DELIVERED:
             return None
         deferred: Deferred[AttemptResult] = Deferred()
-        until_s = self._clock.seconds() + REGISTER_WAIT_S
-
-        def poll() -> None:
-            is_over = position <= self._registered_through or self._clock.seconds() >= until_s
-            is_over = is_over or waiters.is_client_response_decided(self._consumer, position)
-            if is_over or waiters.is_waiting(self._consumer, position):
-                deferred.callback(result)
-            else:
-                self._clock.callLater(REGISTER_POLL_S, poll)
-
-        poll()
+        self._fire_when_client_registers(deferred, result, position, self._clock.seconds())
         return deferred
+
+    def _fire_when_client_registers(
+        self,
+        deferred: Deferred[AttemptResult],
+        result: AttemptResult,
+        position: Position,
+        since_s: float,
+    ) -> None:
+        waiters, consumer, clock = self._waiters, self._consumer, self._clock
+        is_over = position <= self._old_through or clock.seconds() >= since_s + REGISTER_WAIT_S
+        is_over = is_over or waiters.is_client_response_decided(consumer, position)
+        if is_over or waiters.is_waiting(consumer, position):
+            deferred.callback(result)
+        else:
+            retry = self._fire_when_client_registers
+            clock.callLater(REGISTER_POLL_S, retry, deferred, result, position, since_s)
 
 
 def _client_id(message: Message) -> bytes:

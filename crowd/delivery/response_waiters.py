@@ -96,7 +96,7 @@ class _CachedResponse(msgspec.Struct, gc=False):
     is_confirmed: bool  # if False, the ledger must confirm it first
 
     def confirm(self, committed_state: FinalState | None) -> bool:
-        """Mark the result as final if it agrees with the state in the ledger; return whether it does.
+        """Mark the result as final if it agrees with the ledger's state; return whether it does.
 
         The ledger may record only ``settled``, not why. It always records a rejection, unless a
         skip or an erasure was committed first. The client must then not be told that the write is
@@ -167,8 +167,9 @@ class ResponseWaiters:
     # --- Calls from waiters ---
 
     def add_waiter(
-        self, consumer: ConsumerId, position: Position, node: str, callback: Callable[[DeliveryReport], None],
-        now_s: float, until_s: float, committed_state: FinalState | None,
+        self, consumer: ConsumerId, position: Position, node: str,
+        callback: Callable[[DeliveryReport], None], now_s: float, until_s: float,
+        committed_state: FinalState | None,
     ) -> None:  # fmt: skip
         """Register `callback` to be called once with the message's result, possibly at once.
 

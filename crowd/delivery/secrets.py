@@ -44,7 +44,7 @@ class SecretKeyring(Generic[K]):
         references: Sequence[str],
         seconds: Callable[[], float],
         getenv: Callable[[str], str | None] = os.getenv,
-        parse: Callable[[Secret], K] = parse_signing_key,  # type: ignore[assignment]  # K is a Key then
+        parse: Callable[[Secret], K] = parse_signing_key,  # type: ignore[assignment]  # K is then a signing key
         on_error: Callable[[SecretUnreadableError], None] = lambda _: None,
     ) -> None:
         """Create a keyring that reads on first use. `seconds` is a monotonic clock.
@@ -100,7 +100,7 @@ class SecretKeyring(Generic[K]):
 def load_secret_key(
     reference: str, getenv: Callable[[str], str | None], parse: Callable[[Secret], K]
 ) -> K:
-    """Read and parse the secret at ``file:/path`` or ``env:NAME``, or raise SecretUnreadableError."""
+    """Parse the secret at ``file:/path`` or ``env:NAME``. Raises SecretUnreadableError."""
     try:
         return parse(_read_secret(reference, getenv))
     except OSError as error:

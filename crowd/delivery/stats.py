@@ -1,4 +1,4 @@
-"""Delivery statistics of one consumer. They are in the leader's memory, and reset with each leader."""
+"""Delivery statistics of one consumer. They are in memory, and reset with each leader."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ class DeliveryStats:
         dead_count: int,
         now_s: float,
     ) -> None:
-        """Count a batch's outcomes. `dead_count` of its failed messages become dead_count letters."""
+        """Count a batch's outcomes. `dead_count` of its failed messages become dead letters."""
         delivered = outcomes.count(Outcome.DELIVERED)
         failed = len(outcomes) - delivered - dead_count
         unknown = min(failed, outcomes.count(Outcome.UNKNOWN))

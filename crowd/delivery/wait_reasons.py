@@ -25,7 +25,7 @@ NO_ACTION: Final = "Nothing"
 
 
 class WaitReason(msgspec.Struct, frozen=True):
-    """Why a message is pending: a keyword, an explanation, advice, and the time to its next attempt."""
+    """Why a message is pending: a keyword, an explanation, advice, and the time to wait."""
 
     kind: str
     why: str
@@ -47,7 +47,7 @@ def explain_why_pending(
     message_ids: MessageIds,
     now_s: float,
 ) -> WaitReason:
-    """Explain why a message is still pending for a consumer that is not paused. Takes up to 10 ms."""
+    """Explain why a message is pending for a consumer that is not paused. Takes up to 10 ms."""
     scheduler, name = pipeline.scheduler, pipeline.definition.name
     if pipeline.has_invalid_definition:
         why = f"{name} {pipeline.stats.last_problem}"

@@ -155,7 +155,7 @@ DELIVERY = (
     Mutation(
         "send a key's letters concurrently",
         "letters with the same ordering key are sent one at a time",
-        "crowd/delivery/scheduling/letter_ordering.py",
+        "crowd/delivery/scheduling/order.py",
         "if self._key_queues.enqueue(retry.position, key):",
         "if self._key_queues.enqueue(retry.position, None):",
         profile="letters",
@@ -334,7 +334,7 @@ DELIVERY = (
         "dead-letter on uniform failures",
         "a failure is attributed to a message only if another one was delivered",
         "crowd/delivery/scheduling/dead_letter_policy.py",
-        "is_specific = retry.position < 0 or delivered_total > max(0, before)", "is_specific = True",
+        "is_specific = retry.position < 0 or deliveries_now > max(0, deliveries_before)", "is_specific = True",
         profile="trials",
     ),
     Mutation(

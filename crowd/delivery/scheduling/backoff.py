@@ -84,7 +84,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
         return None if wait_s is None else min(wait_s, self.retry_after_max_s)
 
     def reached_retry_limit(self, attempts: int, age_s: float) -> RetryLimit | None:
-        """Return which retry limit, "attempts" or "age", a message has reached; None for neither."""
+        """Return which retry limit a message has reached, if any."""
         if self.attempts_max and attempts >= self.attempts_max:
             return "attempts"
         return "age" if age_s >= self.max_age_s else None

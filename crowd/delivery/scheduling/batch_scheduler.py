@@ -252,12 +252,9 @@ class BatchScheduler(DeliveryScheduler):
 
     def complete_attempt(
         self, position: Position, result: AttemptResult, now_s: float, random_fraction: float,
-        *, client_learns_outcome: bool = False, is_response_relayed: bool = False, safe_to_resend: bool = True,
+        **options: bool,
     ) -> Outcome:  # fmt: skip
-        outcome = super().complete_attempt(
-            position, result, now_s, random_fraction, client_learns_outcome=client_learns_outcome,
-            is_response_relayed=is_response_relayed, safe_to_resend=safe_to_resend,
-        )  # fmt: skip
+        outcome = super().complete_attempt(position, result, now_s, random_fraction, **options)
         if self.breaker.is_open:
             self._requeue_batch()
         return outcome
@@ -276,15 +273,10 @@ class BatchScheduler(DeliveryScheduler):
         """
         if len(results) == 1:
             safe_to_resend = self.settings.idempotent
-            return [
-                self.complete_attempt(
-                    first_position,
-                    results[0],
-                    now_s,
-                    random_fraction,
-                    safe_to_resend=safe_to_resend,
-                )
-            ]
+            outcome = self.complete_attempt(
+                first_position, results[0], now_s, random_fraction, safe_to_resend=safe_to_resend
+            )
+            return [outcome]
         flight = self._end_attempt(first_position)
         retries = flight.all_messages
         is_one_response, count = has_one_response_for_whole_batch(results), len(retries)

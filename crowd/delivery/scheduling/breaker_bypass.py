@@ -72,9 +72,7 @@ class BreakerBypassPolicy:
 
     def __init__(self) -> None:
         self._streak: _FailuresSinceLastDelivery | None = None
-        self._draining: _FailuresSinceLastDelivery | None = (
-            None  # the streak that ended as the breaker closed
-        )
+        self._draining: _FailuresSinceLastDelivery | None = None  # as of the breaker's closing
 
     @property
     def has_outage_backlog(self) -> bool:

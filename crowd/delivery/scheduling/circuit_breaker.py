@@ -41,7 +41,7 @@ PROBE_SKIP_MAX: Final = 256
 """Maximum number of messages by which a second probe advances."""
 
 PAUSE_SHARE: Final = 1 / 4
-"""The probe interval as a share of the outage so far: recovery is noticed a quarter late at most."""
+"""The probe interval as a share of the outage so far: recovery is seen at most a quarter late."""
 
 EARLY_OUTAGE_S: Final = 60.0
 """For this long, timeouts and Retry-After indicate an outage, and 500 a bad message."""
@@ -96,7 +96,7 @@ class CircuitBreaker:
         self.stride = 1
         """How many new messages ahead to pick a round's second probe, to get past bad ones."""
         self.is_second_probe = False
-        """Whether the next probe is the second of its round, with another message than the oldest."""
+        """Whether the next probe is the second of its round, and so not the oldest message."""
         self.reopened_at_once = False
         """Whether the breaker reopened soon after closing, with no further delivery."""
         self._closed_s = -math.inf
@@ -206,7 +206,8 @@ class CircuitBreaker:
 
     def record_probe_failure(
         self, now_s: float, reason: str, retry_after_s: float | None = None,
-        *, cause: ProbeFailureCause = ProbeFailureCause.UNREACHABLE, has_other_message: bool = False,
+        *, cause: ProbeFailureCause = ProbeFailureCause.UNREACHABLE,
+        has_other_message: bool = False,
     ) -> None:  # fmt: skip
         """Schedule the next probe after a failed one, possibly at once with another message."""
         if not self.is_open:
@@ -267,8 +268,7 @@ class CircuitBreaker:
         )
         if is_over and not self._has_evicted:
             self._has_evicted = True
-            self.next_new_message_probe_s = min(
-                self.next_new_message_probe_s, now_s + self._first_s
-            )
+            soon_s = now_s + self._first_s
+            self.next_new_message_probe_s = min(self.next_new_message_probe_s, soon_s)
             return True
         return False

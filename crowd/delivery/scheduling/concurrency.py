@@ -61,9 +61,8 @@ class _LimitBeforeHalving(NamedTuple):
         With a fixed capacity, a rate x falls to max(0, 2x - 1); with random failures it stays x.
         The threshold is halfway between the two.
         """
-        return (
-            overload_rate < self.overload_rate - min(self.overload_rate, 1 - self.overload_rate) / 2
-        )
+        before = self.overload_rate
+        return overload_rate < before - min(before, 1 - before) / 2
 
 
 class ConcurrencyLimiter:
@@ -91,7 +90,7 @@ class ConcurrencyLimiter:
         self._samples = self._overloads = 0
 
     def enter_slow_start(self, now_s: float) -> None:
-        """Restart at concurrency 1 and keep doubling; if adaptive, only up to half the old limit."""
+        """Restart at concurrency 1 and keep doubling; if adaptive, up to half the old limit."""
         previous = self.limit if self._experiment is None else self._experiment.limit
         self._double_to = max(1, previous // 2) if self._adaptive else self._limit_max
         self._set_limit(1, now_s)

@@ -21,7 +21,7 @@ from crowd.delivery.scheduling.retry_state import FROM_EARLIER_LEADER
 
 if TYPE_CHECKING:
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.delivery.scheduling.retry_state import DeadLetterReason, InFlightAttempt, RetryState
+    from crowd.delivery.scheduling.retry_state import DeadLetterReason, RetryState
     from crowd.delivery.scheduling.settings import SchedulerSettings
 
 
@@ -33,14 +33,15 @@ class FailureAttribution(NamedTuple):
 
 
 def classify_failure(
-    settings: SchedulerSettings, flight: InFlightAttempt, retry: RetryState, result: AttemptResult,
-    outcome: Outcome, *, delivered_total: int, was_breaker_open: bool,
+    settings: SchedulerSettings, retry: RetryState, result: AttemptResult, outcome: Outcome,
+    *, deliveries_before: int, deliveries_now: int, was_breaker_open: bool,
 ) -> FailureAttribution:  # fmt: skip
     """Decide whether a failed attempt is the message's own fault, and counts against its retries.
 
-    It is the message's fault if other messages were delivered (`delivered_total` has grown) since
-    its previous failure, or since its first attempt started. For a redelivered dead letter it
-    always is. Such failures count, except authentication and routing errors.
+    It is the message's fault if other messages were delivered since its previous failure, or since
+    its first attempt started: `deliveries_before` is the consumer's total at that time. For a
+    redelivered dead letter it always is. Such failures count, except authentication and routing
+    errors.
 
     With a configured retry limit, all error responses from the consumer itself count while the
     circuit breaker is closed. The exception is the first failure after a change of leader, because
@@ -52,13 +53,12 @@ def classify_failure(
         or is_failure_within_crowd(result)
     ):
         return FailureAttribution(is_caused_by_message=False, counts=False)
-    before = retry.deliveries_at_failure if retry.attempts else flight.deliveries_at_start
-    is_specific = retry.position < 0 or delivered_total > max(0, before)
+    is_specific = retry.position < 0 or deliveries_now > max(0, deliveries_before)
     if is_auth_or_routing_error(result):
         return FailureAttribution(is_specific, counts=False)
     if is_specific or was_breaker_open or not settings.backoff.is_bounded:
         return FailureAttribution(is_specific, counts=is_specific)
-    is_inherited = retry.attempts > 0 and before == FROM_EARLIER_LEADER
+    is_inherited = retry.attempts > 0 and deliveries_before == FROM_EARLIER_LEADER
     return FailureAttribution(
         is_specific, counts=is_response_from_consumer_itself(result) and not is_inherited
     )

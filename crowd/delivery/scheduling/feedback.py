@@ -1,7 +1,4 @@
-"""Feeds one consumer's attempt results to its circuit breaker and its concurrency limiter.
-
-Decides which results are evidence about the consumer's health, as opposed to one message's.
-"""
+"""Decides which attempt results are evidence of a consumer's health, not one message's."""
 
 from __future__ import annotations
 

@@ -152,7 +152,7 @@ def outcome_of(result: AttemptResult, overrides: StatusOverrides = _NO_OVERRIDES
 
 
 def _outcome_override_for_status(status: int, overrides: StatusOverrides) -> Outcome | None:
-    """Return the outcome configured for an HTTP status, if any; "404" takes precedence over "4xx"."""
+    """Return the outcome configured for an HTTP status, if any; "404" overrides "4xx"."""
     if overrides is _NO_OVERRIDES:
         return None
     exact = str(status)
@@ -237,7 +237,7 @@ def is_consumer_wide_failure(result: AttemptResult) -> bool:
 
 
 def is_failure_within_crowd(result: AttemptResult) -> bool:
-    """Return whether an attempt failed within crowd, which says nothing of the consumer's health."""
+    """Return whether a failure is crowd's own, and so says nothing of the consumer's health."""
     return isinstance(result, AttemptFailure) and result.kind in _LOCAL_FAILURES
 
 
@@ -248,7 +248,7 @@ def is_overload(result: AttemptResult) -> bool:
 
 
 def is_throttling(result: AttemptResult) -> bool:
-    """Return whether a response explicitly requests less load; a plain 503 may have other causes."""
+    """Return whether a response explicitly requests less load; a plain 503 may not mean that."""
     return isinstance(result, ConsumerResponse) and (
         result.status == 429 or (result.status == 503 and result.retry_after_s is not None)
     )

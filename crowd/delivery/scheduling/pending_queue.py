@@ -21,8 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from crowd.delivery.scheduling.letter_ordering import RedeliveryOrderingQueues
-from crowd.delivery.scheduling.order import ALL, OrderingKeyQueues
+from crowd.delivery.scheduling.order import ALL, OrderingKeyQueues, RedeliveryOrderingQueues
 from crowd.delivery.scheduling.retry_state import (
     RetryState,
     dead_letter_number,

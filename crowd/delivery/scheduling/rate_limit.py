@@ -24,7 +24,7 @@ class AttemptRateLimiter:
     """
 
     def __init__(self, per_s: float, burst: int, start_s: float) -> None:
-        """Start with one attempt available, so that a new leader adds no burst to its predecessor's."""
+        """Start with one attempt available, so that a change of leader adds no burst."""
         assert per_s > 0
         assert burst >= 1
         self.per_s = per_s

@@ -94,7 +94,7 @@ class DeliveryScheduler:
         now_s: float = 0.0,
         saved: SavedSchedulerState | None = None,
     ) -> None:
-        """Schedule the messages after `watermark`, resuming the retries a previous leader `saved`."""
+        """Schedule the messages after `watermark`, resuming a previous leader's `saved` state."""
         self.settings = settings
         self.rate = rate
         saved = saved or SavedSchedulerState(0.0, ())
@@ -186,9 +186,8 @@ class DeliveryScheduler:
 
     def message_count_to_load(self) -> int:
         stride = self.breaker.stride if self.breaker.is_open else 0
-        return self.queue.message_count_to_load(
-            stride, max(self.bypass_queue) if self.bypass_queue else 0
-        )
+        needed_through = max(self.bypass_queue) if self.bypass_queue else 0
+        return self.queue.message_count_to_load(stride, needed_through)
 
     def load_positions(
         self, positions: Iterable[Position], ordering_keys: Sequence[bytes | None] = (),
@@ -289,11 +288,8 @@ class DeliveryScheduler:
         breaker, queue = self.breaker, self.queue
         if not breaker.is_open:
             return queue.pop_due(now_s)
-        if now_s < (
-            breaker.next_new_message_probe_s
-            if queue.has_unattempted_messages
-            else breaker.next_probe_s
-        ):
+        is_new = queue.has_unattempted_messages
+        if now_s < (breaker.next_new_message_probe_s if is_new else breaker.next_probe_s):
             return None
         if not breaker.is_second_probe:
             return queue.pop_oldest_as_breaker_probe(now_s)
@@ -328,12 +324,14 @@ class DeliveryScheduler:
             return math.inf
         if sum(flight.is_bypass for flight in self._in_flight.values()) >= self.limiter.limit:
             return math.inf
-        return max(
-            self._suspended_until_s, -math.inf if self.rate is None else self.rate.next_allowed_s()
-        )
+        allowed_s = -math.inf if self.rate is None else self.rate.next_allowed_s()
+        return max(self._suspended_until_s, allowed_s)
 
     def _defer_if_ordering_key_busy(self, retry: RetryState) -> bool:
-        """Set a message aside if its ordering key is in flight or in a replay; return True if so."""
+        """Set a message aside if its ordering key is in flight or in a replay.
+
+        Returns whether it did.
+        """
         queue = self.queue
         if queue.replay_blocking_key is not None and queue.is_blocked_by_replay(retry.position):
             queue.replay_blocked[retry.position] = retry
@@ -379,15 +377,15 @@ class DeliveryScheduler:
 
     @property
     def _is_stopped(self) -> bool:
-        """Whether delivery is paused, or stopped because too many dead letters are not yet stored."""
+        """Whether delivery is paused, or too many dead letters are not yet stored."""
         is_overflowing = len(self.overflow.unrepeatable) >= DEAD_MAX
         return self.paused or self.uncommitted.is_full or is_overflowing
 
     def next_due_s(self) -> float | None:
         """Return when the next attempt may start (possibly past), or None if it awaits an event."""
         due_s = self._queued_attempt_due_s()
-        if self.bypass_queue and (urgent_s := self._breaker_bypass_due_s()) < math.inf:
-            return urgent_s if due_s is None else min(due_s, urgent_s)
+        if self.bypass_queue and (bypass_s := self._breaker_bypass_due_s()) < math.inf:
+            return bypass_s if due_s is None else min(due_s, bypass_s)
         return due_s
 
     def _queued_attempt_due_s(self) -> float | None:
@@ -416,7 +414,7 @@ class DeliveryScheduler:
         return flight
 
     def postpone(self, position: Position, due_s: float) -> None:
-        """Requeue an attempt that was not sent. It counts neither as an attempt nor as a failure."""
+        """Requeue an attempt that was not sent. It counts as neither attempt nor failure."""
         retry = self._end_attempt(position).retry
         self.queue.schedule_retry(replace(retry, due_s=due_s, not_before_s=due_s))
 
@@ -432,7 +430,8 @@ class DeliveryScheduler:
 
     def complete_attempt(
         self, position: Position, result: AttemptResult, now_s: float, random_fraction: float,
-        *, client_learns_outcome: bool = False, is_response_relayed: bool = False, safe_to_resend: bool = True,
+        *, client_learns_outcome: bool = False, is_response_relayed: bool = False,
+        safe_to_resend: bool = True,
     ) -> Outcome:  # fmt: skip
         """Process an attempt's result and return its outcome. `random_fraction` is for jitter.
 
@@ -455,8 +454,8 @@ class DeliveryScheduler:
             if client_learns_outcome and is_failure_returned_to_client(result, overrides):
                 outcome = Outcome.DEAD
             self._retry_or_dead_letter(
-                flight, flight.retry, result, outcome, now_s, random_fraction, was_breaker_open=was_breaker_open,
-                safe_to_resend=safe_to_resend,
+                flight, flight.retry, result, outcome, now_s, random_fraction,
+                was_breaker_open=was_breaker_open, safe_to_resend=safe_to_resend,
             )  # fmt: skip
             return outcome
         self.limiter.record_success(now_s, flight.started_s, len(self._in_flight))
@@ -477,7 +476,8 @@ class DeliveryScheduler:
 
     def _retry_or_dead_letter(  # noqa: PLR0913  the last three are keywords
         self, flight: InFlightAttempt, retry: RetryState, result: AttemptResult, outcome: Outcome,
-        now_s: float, random_fraction: float, *, was_breaker_open: bool, batch_limit: int = 0, safe_to_resend: bool = True,
+        now_s: float, random_fraction: float, *, was_breaker_open: bool, batch_limit: int = 0,
+        safe_to_resend: bool = True,
     ) -> None:  # fmt: skip
         """Schedule a retry of the failed message `retry`, sent in `flight`, or dead-letter it.
 
@@ -490,13 +490,14 @@ class DeliveryScheduler:
         if retry.position in queue.skipped:
             self._forget_message(retry.position)
             return
+        before = retry.deliveries_at_failure if retry.attempts else flight.deliveries_at_start
         failure = classify_failure(
             settings,
-            flight,
             retry,
             result,
             outcome,
-            delivered_total=delivered,
+            deliveries_before=before,
+            deliveries_now=delivered,
             was_breaker_open=was_breaker_open,
         )
         is_split = batch_limit > 0 and not was_breaker_open
@@ -504,9 +505,7 @@ class DeliveryScheduler:
             outcome is Outcome.DEAD or is_caused_by_message(result, settings.overrides)
         )
         if is_failure_within_crowd(result):  # no evidence: keep comparing with the earlier count
-            delivered = (
-                retry.deliveries_at_failure if retry.attempts else flight.deliveries_at_start
-            )
+            delivered = before
         retry = replace(
             retry,
             attempts=retry.attempts + 1,
@@ -544,7 +543,7 @@ class DeliveryScheduler:
     def _should_dead_letter_blocking_message(
         self, result: AttemptResult, outcome: Outcome, now_s: float
     ) -> bool:
-        """Return whether to dead-letter a is_rejected message that blocks all other attempts."""
+        """Return whether to dead-letter a rejected message that blocks all other attempts."""
         if outcome is Outcome.DEAD or not self.queue.is_head_of_line_blocked:
             return False
         is_rejected = outcome is Outcome.RETRY and is_response_from_consumer_itself(result)

@@ -64,7 +64,7 @@ class UncommittedDeliveryResults:
             self.dead.append(dead)
 
     def delivered_ranges_to_propose(self) -> tuple[tuple[Position, Position], ...]:
-        """Return the inclusive ranges of delivered positions to propose next, without removing them."""
+        """Return the next inclusive ranges of delivered positions, without removing them."""
         return positions_to_ranges(sorted(self.delivered[:SETTLE_MAX]))
 
     def on_deliveries_proposed(self) -> None:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from crowd.delivery.pipeline import TAKEOVER_DELAY_S
-from crowd.delivery.scheduling.letter_ordering import QUEUED_MAX
-from crowd.delivery.scheduling.order import ALL, OrderingRule
+from crowd.delivery.scheduling.order import ALL, LETTERS_QUEUED_MAX, OrderingRule
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.scheduling.pending_queue import LETTER_LOOKUPS_MAX
 from crowd.delivery.scheduling.retry_state import dead_letter_number
@@ -36,13 +35,13 @@ def test_no_letter_is_attempted_until_all_are_sorted_by_position():
 
 def test_letters_queued_behind_one_key_are_limited():
     scheduler = make_scheduler(4, order=OrderingRule("path"))
-    while not scheduler.sync_dead_letters(range(1, 2 * QUEUED_MAX), 0.0):
+    while not scheduler.sync_dead_letters(range(1, 2 * LETTERS_QUEUED_MAX), 0.0):
         pass
     opened = 0
     while scheduler.queue.next_dead_letter_needing_key:
         scheduler.queue.set_next_dead_letter_key(b"one key")
         opened += 1
-    assert opened == QUEUED_MAX + 1
+    assert opened == LETTERS_QUEUED_MAX + 1
 
 
 def test_letter_with_missing_payload_delays_others_only_briefly():

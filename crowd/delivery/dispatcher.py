@@ -204,7 +204,7 @@ class Dispatcher(Service):
     def propose_pending_progress(self) -> None:
         """Propose all delivery outcomes and retry state to Raft, before a leadership transfer."""
         for pipeline in self._pipelines.values():
-            pipeline.propose_final_progress()
+            pipeline.propose_final_progress(self._clock.seconds())
 
     def charge_reactor_time(self, seconds: float) -> None:
         """Count time spent on consumers' responses against delivery's share of the reactor."""

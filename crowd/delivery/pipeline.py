@@ -607,7 +607,7 @@ class DeliveryPipeline:
 
     # --- Shutdown ---
 
-    def propose_final_progress(self) -> None:
+    def propose_final_progress(self, now_s: float) -> None:
         """Propose all outcomes and retry state now, before another pipeline or leader takes over.
 
         Requests in flight to a consumer that is not idempotent are aborted first and become dead
@@ -617,14 +617,15 @@ class DeliveryPipeline:
             for sender in self._recent_senders:
                 sender.abort()
             self._replace_sender()  # an aborted sender fails every later attempt
-        self.report_progress(self._deps.clock.seconds(), force=True)
+        self.report_progress(now_s, force=True)
 
     def close_for_replacement(self) -> SavedSchedulerState:
         """Close and return the retry state. Attempts in flight still count if they succeed."""
-        self.propose_final_progress()
+        now_s = self._deps.clock.seconds()
+        self.propose_final_progress(now_s)
         self._is_replaced = True
         self.close()
-        return self.scheduler.export_state(self._deps.clock.seconds())
+        return self.scheduler.export_state(now_s)
 
     def _record_deliveries_after_close(
         self, results: Mapping[Position, AttemptResult], with_waiters: Container[Position]

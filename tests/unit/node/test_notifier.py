@@ -36,11 +36,11 @@ class Pipeline:
         self.consumer, self.definition, self.is_replay = 1, SimpleNamespace(name=name), False
         self.scheduler = SimpleNamespace(
             breaker=SimpleNamespace(is_open=False, since_s=0.0),
-            suspension=lambda _: ("answered 503", None),
+            suspension_reason_and_end_s=lambda _: ("answered 503", None),
         )
         self.stats = SimpleNamespace(
             counts=SimpleNamespace(delivered=0),
-            activity=SimpleNamespace(last_attempt=None),
+            activity=SimpleNamespace(attempts=()),
             burst=None,
         )
         self.health = ConsumerHealth(name, self.scheduler, self.stats, is_replay=False)

@@ -6,13 +6,16 @@ It is started by ``crowd.producers.validation_queue``, and serves one request at
 from __future__ import annotations
 
 import sys
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from crowd.producers.admission.body_check import BodyCheck, BodyCheckSettings
 from crowd.producers.admission.verdict import AdmissionRequest, EventId, Header, Rejection
 from crowd.sockets.child_main import describe_internal_error, run_helper_process
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 NICE: Final = 5
 """Lower priority, so that the reactor's process runs first when all cores are busy."""
@@ -53,8 +56,9 @@ class BodyCheckResult(msgspec.Struct, frozen=True, array_like=True):
 class BodyValidator:
     """Validates request bodies in the helper process, and caches the routes' compiled checks."""
 
-    def __init__(self) -> None:
-        self._checks: dict[int, BodyCheck] = {}
+    def __init__(self, compile_check: Callable[[BodyCheckSettings], BodyCheck] = BodyCheck) -> None:
+        self._compile_check = compile_check
+        self._checks: dict[int, BodyCheck | BodyCheckSettings] = {}
 
     def validate(self, request: BodyToCheck) -> BodyCheckResult:
         """Validate a body. Exceptions are reported in the result, not raised."""
@@ -63,11 +67,15 @@ class BodyValidator:
             if request.settings is not None:
                 if len(checks) == CACHED_MAX:
                     del checks[next(iter(checks))]
-                checks[request.check_id] = BodyCheck(request.settings)
+                # The parent sends them only once, so they must survive a failure to compile.
+                checks[request.check_id] = request.settings
+            check = checks[request.check_id]
+            if isinstance(check, BodyCheckSettings):
+                check = checks[request.check_id] = self._compile_check(check)
             candidate = AdmissionRequest(
                 request.method, request.headers, request.body, b"", 0.0, 0.0, target=request.target
             )
-            checked = checks[request.check_id].validate(candidate)
+            checked = check.validate(candidate)
             if isinstance(checked, Rejection):
                 return BodyCheckResult(checked)
             event_ids, elements = tuple(checked.event_ids), checked.elements

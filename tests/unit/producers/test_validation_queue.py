@@ -48,6 +48,7 @@ class Process:
     def __init__(self):
         self.started = self.ended = 0
         self.fails = False
+        self.compile_check = BodyCheck
 
     def __call__(self, link):
         if self.fails:
@@ -58,7 +59,7 @@ class Process:
         self.ours, theirs = socket.socketpair()
         self.thread = Thread(
             target=lambda: (
-                serve_requests(theirs, BodyToCheck, BodyValidator().validate),
+                serve_requests(theirs, BodyToCheck, BodyValidator(self.compile_check).validate),
                 theirs.close(),
             ),
             daemon=True,
@@ -195,6 +196,24 @@ def test_check_evicted_from_process_cache_is_sent_again(checks, process):
         checked = checks.submit(check, asked(b"[1]", typed(b"application/json")), "a")
         process.go_on()
         assert len(checked.result.elements.bodies) == 1
+
+
+def test_check_that_failed_to_compile_is_compiled_again(checks, process):
+    """The queue sends a check's settings only once, so the process has to keep them."""
+    errors = [MemoryError()]
+
+    def compile_check(settings):
+        if errors:
+            raise errors.pop()
+        return BodyCheck(settings)
+
+    process.compile_check = compile_check
+    first, second = (checks.submit(CHECK, asked(b"{}"), "a") for _ in range(2))
+    process.go_on()
+    assert first.result.check(RefusedError)
+    first.addErrback(lambda _: None)
+    process.go_on()
+    assert second.result == CheckedBody(None, ())
 
 
 def test_small_bodies_are_validated_inline():

@@ -56,7 +56,7 @@ from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.systemd import SystemdNotifier
 from crowd.peers.dialer import client_endpoint
 from crowd.peers.transport import PeerTransport
-from crowd.producers.handshakes import handshakes_by_route
+from crowd.producers.handshakes import challenge_responders_by_route
 from crowd.producers.ingress import (
     IngressBackend,
     InProcessIngress,
@@ -170,7 +170,7 @@ def _validate_route_secrets(configuration: Configuration, seconds: Callable[[], 
     """Read the routes' secrets; raise ConfigurationError listing the unusable ones."""
     problems = []
     signatures = build_signature_keyrings(configuration, seconds).items()
-    handshakes = handshakes_by_route(configuration.policies, seconds).items()
+    handshakes = challenge_responders_by_route(configuration.policies, seconds).items()
     rings: dict[str, SecretKeyring[Any]] = {
         **{f"route[{path}].signature.secrets": ring for path, ring in signatures},
         **{f"route[{path}].handshake.secret": each.keyring for path, each in handshakes},

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.delivery.dispatcher import DeliveryProgress, Dispatcher
     from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.histogram import LatencyHistogram
-    from crowd.node.readiness import ReadinessCheck
+    from crowd.node.readiness import ReadinessCheckResult
     from crowd.node.response_waits import WaitingClientRegistry
     from crowd.producers.ingress import Ingress
     from crowd.replica.engine import Engine
@@ -80,7 +80,7 @@ class NodeStatusView:
             ],
         }
 
-    def readiness_checks(self) -> list[ReadinessCheck]:
+    def readiness_checks(self) -> list[ReadinessCheckResult]:
         """Return the checks of ``/readyz`` as (name, passed, description)."""
         engine = self.engine
         without_s = engine.seconds_without_leader
@@ -117,7 +117,7 @@ class NodeStatusView:
         blocked = formats.waiting and f"; waiting for a format upgrade: {formats.waiting}"
         return f"{current} of {formats.newest}{blocked}"
 
-    def _check_routes_committed(self) -> ReadinessCheck:
+    def _check_routes_committed(self) -> ReadinessCheckResult:
         """Check that the log has this node's routes; until then, no request is accepted.
 
         One route is enough. A new route may have to wait until all nodes support its options, and
@@ -178,7 +178,7 @@ class NodeStatusView:
         entries = [f"corrupt log entries: {count:,}, being repaired from peers"] if count else []
         return "; ".join([*entries, *self.engine.store.corruption_reports]) or "none detected"
 
-    def _check_certificates(self) -> Iterator[ReadinessCheck]:
+    def _check_certificates(self) -> Iterator[ReadinessCheckResult]:
         """Yield the readiness checks for certificate expiry. They warn, but never fail."""
         http, peer = self.sources.http_certificate_expiry, self.sources.peer_certificate_expiry
         if http is None:

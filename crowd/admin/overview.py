@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.clock import Clock
     from crowd.node.history import ThroughputHistory
-    from crowd.node.readiness import ReadinessCheck
+    from crowd.node.readiness import ReadinessCheckResult
     from crowd.replica.engine import Engine
 
 
@@ -71,7 +71,7 @@ class ClusterOverview:
     engine: Engine
     queries: StatusQueryClient
     history: ThroughputHistory
-    readiness: Callable[[], list[ReadinessCheck]]
+    readiness: Callable[[], list[ReadinessCheckResult]]
     config_warnings: Callable[[], list[ConfigWarning]]
     connections: Callable[[], int]
 

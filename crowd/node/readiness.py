@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 STARTUP_POLL_S: Final = 0.25
 """Polling interval until the node is ready for the first time."""
 
-ReadinessCheck = tuple[str, bool, str]
+ReadinessCheckResult = tuple[str, bool, str]
 """Result of one readiness check: its name, whether it passed, and a description."""
 
 
-def summarize_readiness(checks: Iterable[ReadinessCheck]) -> str:
+def summarize_readiness(checks: Iterable[ReadinessCheckResult]) -> str:
     """Summarize ``/readyz`` in one line: the failed checks, or else any warnings."""
     checks = list(checks)
     if failed := [f"{part}: {detail}" for part, is_ok, detail in checks if not is_ok]:
@@ -49,7 +49,7 @@ class ReadinessReporter:
 
     _clock: Clock
     _systemd: SystemdNotifier
-    _readiness: Callable[[], Iterable[ReadinessCheck]]
+    _readiness: Callable[[], Iterable[ReadinessCheckResult]]
     _config_warnings: Callable[[], Iterable[ConfigWarning]]
     _on_first_ready: Callable[[], None]
 
@@ -97,7 +97,7 @@ class ReadinessReporter:
                 self._log.warn("{warning}", warning=warning)
             self._warned = warnings
 
-    def _log_availability_changes(self, checks: Iterable[ReadinessCheck]) -> None:
+    def _log_availability_changes(self, checks: Iterable[ReadinessCheckResult]) -> None:
         """Log when the node starts or stops rejecting messages, or different readiness checks fail."""
         reasons = {
             part: detail

@@ -101,7 +101,7 @@ class WaitingClientRegistry:
         engine.peers.await_hooks.append(self._on_peer_message)
         engine.leader_hooks.append(self._on_leader_changed)
 
-    def responding_consumer_for_route(self, route: RouteId) -> ConsumerId | None:
+    def consumer_to_wait_for(self, route: RouteId) -> ConsumerId | None:
         """Return the consumer whose response goes back to the clients of `route`, or None.
 
         It is the first subscriber in the configuration file, or else the oldest subscriber.

@@ -41,7 +41,7 @@ from crowd.model.message import (
     encode_message_fields,
 )
 from crowd.producers.admission.api_keys import without_query_fields
-from crowd.producers.admission.verdict import Admitted, Rejection
+from crowd.producers.admission.verdict import AdmittedRequest, RequestRejection
 from crowd.producers.bulk_request import (
     ACCEPTED_HEADERS,
     BulkTooLargeError,
@@ -52,20 +52,24 @@ from crowd.producers.bulk_request import (
 )
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
-    cloudevent_digests,
-    key_and_request_digests,
-    key_owner_hash,
+    idempotency_sender_hash,
+    pack_event_id_digests,
+    pack_key_and_request_digests,
     parse_idempotency_key,
 )
 from crowd.producers.proxy.reverse_proxy import NO_PATH_REPLY, READ_METHODS, ReverseProxyRoute
 from crowd.producers.replies import (
     DEFAULT_REPLIES,
     PIXEL,
-    CustomRouteReplies,
+    ConfiguredProducerReplies,
     without_cache_headers,
 )
 from crowd.producers.route_admission import AdmissionRegistry
-from crowd.producers.url_rules import READS_SUFFIX, find_route_path, url_rules_for_route
+from crowd.producers.url_rules import (
+    READS_SUFFIX,
+    matching_route_pattern,
+    url_patterns_and_endpoints,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -78,12 +82,12 @@ if TYPE_CHECKING:
     from crowd.http.server.request import Request
     from crowd.model.definition import RouteDefinition
     from crowd.model.idempotency import BulkRequestResult
-    from crowd.producers.admission.checks import RouteAdmission
+    from crowd.producers.admission.checks import RouteAdmissionChecker
     from crowd.producers.admission.verdict import AdmissionResult
-    from crowd.producers.handshakes import WebhookVerification
+    from crowd.producers.handshakes import WebhookChallengeResponder
     from crowd.producers.proxy.upstream import UpstreamRegistry
     from crowd.producers.status_api import MessageStatusAPI
-    from crowd.producers.wait_for_response import ConsumerResponseRelay, ResponseWait
+    from crowd.producers.wait_for_response import ConsumerResponseRelay, ConsumerResponseWait
 
     _Handler = Callable[[Request], None]
 
@@ -168,8 +172,8 @@ class ProducerAPI:
         admissions: AdmissionRegistry | None = None,
         response_relay: ConsumerResponseRelay | None = None,
         status_api: MessageStatusAPI | None = None,
-        replies: Mapping[str, CustomRouteReplies] | None = None,
-        handshakes: Mapping[str, WebhookVerification] | None = None,
+        replies: Mapping[str, ConfiguredProducerReplies] | None = None,
+        handshakes: Mapping[str, WebhookChallengeResponder] | None = None,
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
@@ -191,14 +195,14 @@ class ProducerAPI:
             status_api.register_routes(self.app)
         header_filter = UntrustedProxyHeaderFilter(admissions.trusted_proxies)
         for route in routes:
-            storing = _StoringHandler(
+            storing = _IngestRequestHandler(
                 route.path, message_log, wall_us, admissions, admissions.by_route.get(route.path),
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
                 proxy = ReverseProxyRoute(route, upstreams, admissions).handle_request
-            self._add_stored_route(route, storing, proxy, (handshakes or {}).get(route.path))
+            self._register_ingest_route(route, storing, proxy, (handshakes or {}).get(route.path))
 
     def add_pass_through(self, path: str, methods: Sequence[str] | None, handler: _Handler) -> None:
         """Register a route that is only proxied, never stored. `methods` is None for every method.
@@ -208,23 +212,23 @@ class ProducerAPI:
         self._register_handler(path, methods, path, handler)
         self._options_handlers[path] = handler
 
-    def _add_stored_route(
-        self, route: RouteDefinition, storing: _StoringHandler, proxy_read: _Handler | None,
-        handshake: WebhookVerification | None,
+    def _register_ingest_route(
+        self, route: RouteDefinition, storing: _IngestRequestHandler, proxy_read: _Handler | None,
+        handshake: WebhookChallengeResponder | None,
     ) -> None:  # fmt: skip
         path = route.path
         stored_methods = [m for m in route.methods if m not in METHODS_NEVER_STORED]
         stores_get = "GET" in stored_methods
         if stored_methods:
-            write = storing.store_write_or_get if stores_get else storing.store_request
-            handler = storing.with_webhook_handshake(handshake, write)
+            write = storing.store_request_including_get if stores_get else storing.store_request
+            handler = storing.intercept_webhook_challenges(handshake, write)
             self._register_handler(path, stored_methods, path, handler)
         if proxy_read is not None:
             methods = [m for m in READ_METHODS if m != "OPTIONS"]
-            handler = storing.with_webhook_handshake(handshake, proxy_read)
+            handler = storing.intercept_webhook_challenges(handshake, proxy_read)
             self._register_handler(path, methods, path + READS_SUFFIX, handler)
         elif handshake is not None and handshake.uses_get and not stores_get:
-            handler = storing.with_webhook_handshake(handshake, None)
+            handler = storing.intercept_webhook_challenges(handshake, None)
             self._register_handler(path, ["GET"], path + READS_SUFFIX, handler)
         has_cors = storing.admission is not None and storing.admission.has_cors
         own_handler = self._handle_preflight if has_cors else proxy_read
@@ -234,7 +238,11 @@ class ProducerAPI:
         def handle_options(request: Request) -> None:
             # A CORS preflight belongs to the route of the method that it asks about.
             method = preflight_method(request.fields.forwarded)
-            found = "" if method is None else find_route_path(self.app.url_map, method, request.uri)
+            found = (
+                ""
+                if method is None
+                else matching_route_pattern(self.app.url_map, method, request.uri)
+            )
             self._options_handlers.get(found, own_handler)(request)
 
         self._options_handlers[path] = own_handler
@@ -243,7 +251,7 @@ class ProducerAPI:
     def _register_handler(
         self, path: str, methods: Sequence[str] | None, endpoint: str, handler: Callable[..., Any]
     ) -> None:
-        for rule, name in url_rules_for_route(path, endpoint):
+        for rule, name in url_patterns_and_endpoints(path, endpoint):
             self.app.route(rule, methods=methods, endpoint=name, strict_slashes=False)(handler)
 
     def _handle_preflight(self, request: Request) -> None:
@@ -251,20 +259,20 @@ class ProducerAPI:
 
 
 @dataclass(eq=False)
-class _StoringHandler:
+class _IngestRequestHandler:
     """Request handler of the route at `path`: checks each request and stores it as messages."""
 
     path: str
     message_log: MessageLog
     wall_us: Callable[[], int]
     admissions: AdmissionRegistry
-    admission: RouteAdmission | None
+    admission: RouteAdmissionChecker | None
     header_filter: UntrustedProxyHeaderFilter
-    replies: CustomRouteReplies
+    replies: ConfiguredProducerReplies
     response_relay: ConsumerResponseRelay | None
 
-    def with_webhook_handshake(
-        self, handshake: WebhookVerification | None, handler: _Handler | None
+    def intercept_webhook_challenges(
+        self, handshake: WebhookChallengeResponder | None, handler: _Handler | None
     ) -> _Handler:
         """Return a handler that responds to `handshake`, and passes other requests to `handler`."""
         if handshake is None:
@@ -272,30 +280,30 @@ class _StoringHandler:
             return handler
 
         def handle_request(request: Request) -> None:
-            response = handshake.respond_if_handshake(
+            response = handshake.respond_if_challenge(
                 request, lambda: self._check_handshake_sender(request)
             )
             if response is None and handler is not None:
                 handler(request)
                 return
             response = response or handshake.missing_challenge_rejection
-            if isinstance(response, Rejection):
+            if isinstance(response, RequestRejection):
                 response = self.admissions.rejection_reply(response)
             request.reply(response)
 
         return handle_request
 
-    def _check_handshake_sender(self, request: Request) -> Rejection | None:
+    def _check_handshake_sender(self, request: Request) -> RequestRejection | None:
         """Run the route's checks on a webhook verification request, without validating its body."""
         if self.admission is None:
             return None
-        head = self.admissions.admission_request_from_head(
+        head = self.admissions.request_to_check_from_head(
             request.connection, request.method, request.fields.forwarded, request.uri
         )
         verdict = self.admission.check_without_validating_body(replace(head, body=request.body))
-        return verdict if isinstance(verdict, Rejection) else None
+        return verdict if isinstance(verdict, RequestRejection) else None
 
-    def store_write_or_get(self, request: Request) -> None:
+    def store_request_including_get(self, request: Request) -> None:
         """Handle a request on a route that also stores GET requests, such as a tracking pixel.
 
         HEAD is not stored: it comes from link checkers, not from a visitor.
@@ -332,14 +340,14 @@ class _StoringHandler:
             if fields.has_proxy_only:
                 scheme = proxies.client_scheme(connection.client, fields.forwarded, scheme)
         verdict = finished_checks or self._run_admission_checks(request, body, client, scheme)
-        if isinstance(verdict, Admitted):
+        if isinstance(verdict, AdmittedRequest):
             self._store_admitted_request(route, request, body, client, scheme, verdict)
         else:
-            self._reject_or_await_body_check(request, body, verdict)
+            self._reject_or_resume_when_validated(request, body, verdict)
 
     def _store_admitted_request(
         self, route: RouteId, request: Request, body: bytes, client_ip: bytes, scheme: bytes,
-        verdict: Admitted,
+        verdict: AdmittedRequest,
     ) -> None:  # fmt: skip
         fields, admission, headers = request.fields, self.admission, verdict.headers
         if fields.has_proxy_only or request.is_http_10:
@@ -347,7 +355,7 @@ class _StoringHandler:
         if fields.event:
             headers = [*headers, EVENT_MARK]
         if verdict.event_ids and admission and admission.body_check.settings.id_selectors:
-            verdict = self._with_usable_webhook_ids(verdict)
+            verdict = self._drop_event_ids_if_old_format(verdict)
         key = b""
         if fields.idempotency and not verdict.event_ids:  # a message's own id takes precedence
             key = parse_idempotency_key(fields.idempotency)
@@ -356,7 +364,7 @@ class _StoringHandler:
         method, target, replies = request.method, request.uri, self.replies
         if replies is not DEFAULT_REPLIES:
             replies = replies.select_for_request(method, fields.forwarded)
-        responder = _ProducerResponder(request, verdict.cors_headers, replies, self.message_log)
+        responder = _ProducerReplySender(request, verdict.cors_headers, replies, self.message_log)
         if verdict.elements is not None:
             message = Message(
                 method, target, tuple(headers), body, self.wall_us(), client_ip, scheme
@@ -368,7 +376,9 @@ class _StoringHandler:
             fields.prefers or fields.conditional or self.path in relay.upstream_routes
         ):
             has_cors = admission is not None and admission.has_cors
-            wait, headers = relay.plan_wait(request, self.path, route, headers, has_cors=has_cors)
+            wait, headers = relay.prepare_wait_and_headers(
+                request, self.path, route, headers, has_cors=has_cors
+            )
         digests = NO_KEY
         if key or verdict.event_ids:
             digests = self._idempotency_digests(request, body, client_ip, verdict, key, wait)
@@ -381,7 +391,7 @@ class _StoringHandler:
         else:
             stored.addCallbacks(responder.await_consumer_response, responder.send_error, (wait,))
 
-    def _with_usable_webhook_ids(self, admitted: Admitted) -> Admitted:
+    def _drop_event_ids_if_old_format(self, admitted: AdmittedRequest) -> AdmittedRequest:
         """Drop the webhook event ids until the cluster's log format has them; count missing ones.
 
         The format is upgraded only while all members are up, so rejecting the request instead could
@@ -397,23 +407,21 @@ class _StoringHandler:
     ) -> AdmissionResult | Deferred[AdmissionResult]:
         admission = self.admission
         if admission is None:
-            return Admitted("", request.fields.forwarded)
+            return AdmittedRequest("", request.fields.forwarded)
         if admitted := admission.try_api_key_fast_path(request.fields.forwarded):
             return admitted
         admissions = self.admissions
-        candidate = admissions.build_admission_request(
-            request, client_ip, scheme, body, request.uri
-        )
+        candidate = admissions.build_request_to_check(request, client_ip, scheme, body, request.uri)
         return admissions.check_request(admission, candidate)
 
-    def _reject_or_await_body_check(
-        self, request: Request, body: bytes, verdict: Rejection | Deferred[AdmissionResult]
+    def _reject_or_resume_when_validated(
+        self, request: Request, body: bytes, verdict: RequestRejection | Deferred[AdmissionResult]
     ) -> None:
         """Send the rejection, or resume the request when its deferred admission check completes."""
         assert self.admission is not None, "only admission checks reject or defer a request"
         cors_headers = self.admission.cors_headers(request.fields.forwarded)
         replies = self.replies.select_for_request(request.method, request.fields.forwarded)
-        if isinstance(verdict, Rejection):
+        if isinstance(verdict, RequestRejection):
             rejection = self.admissions.rejection_reply(verdict)
             request.reply(replies.sorry or rejection, cors_headers)
             return
@@ -422,12 +430,12 @@ class _StoringHandler:
             request.body = body
             self.store_request(request, checked)
 
-        responder = _ProducerResponder(request, cors_headers, replies, self.message_log)
+        responder = _ProducerReplySender(request, cors_headers, replies, self.message_log)
         verdict.addCallback(resume).addErrback(responder.send_error)
 
     def _store_bulk_request(
-        self, route: RouteId, whole_request: Message, admitted: Admitted, idempotency_key: bytes,
-        responder: _ProducerResponder,
+        self, route: RouteId, whole_request: Message, admitted: AdmittedRequest, idempotency_key: bytes,
+        responder: _ProducerReplySender,
     ) -> None:  # fmt: skip
         assert admitted.elements is not None
         try:
@@ -436,50 +444,52 @@ class _StoringHandler:
             too_large = problem_reply(BODY_TOO_LARGE, str(error))
             responder.request.reply(too_large, responder.cors_headers)
             return
-        owner_hash = self._key_owner_hash_if_supported(admitted, whole_request.client)
-        scope = _idempotency_key_scope(admitted, may_relay_response=False)
+        owner_hash = self._idempotency_sender_hash(admitted, whole_request.client)
+        scope = _idempotency_key_namespace(admitted, may_relay_response=False)
         keys = pack_event_idempotency_keys(self.path, scope, admitted.event_ids, owner_hash)
         if idempotency_key:
-            digests = key_and_request_digests(
+            digests = pack_key_and_request_digests(
                 self.path, scope, idempotency_key, whole_request.method, whole_request.target,
                 whole_request.body, len(messages), owner_hash,
             )  # fmt: skip
             keys = pack_idempotency_key_record(0, digests, len(messages))
-        responder.replies = CustomRouteReplies(stored=responder.replies.stored)  # no form redirects
+        responder.replies = ConfiguredProducerReplies(
+            stored=responder.replies.stored
+        )  # no form redirects
         stored = self.message_log.accept_bulk_request(route, messages, keys)
         stored.addCallbacks(responder.acknowledge_bulk_request, responder.send_error)
 
     def _idempotency_digests(
-        self, request: Request, body: bytes, client_ip: bytes, admitted: Admitted,
-        idempotency_key: bytes, wait: ResponseWait | None,
+        self, request: Request, body: bytes, client_ip: bytes, admitted: AdmittedRequest,
+        idempotency_key: bytes, wait: ConsumerResponseWait | None,
     ) -> bytes:  # fmt: skip
         """Return the digests by which one message is deduplicated, from its key or its event id."""
         relay = self.response_relay
         may_relay = wait is not None or (relay is not None and self.path in relay.timeouts_s)
-        scope = _idempotency_key_scope(admitted, may_relay_response=may_relay)
-        owner_hash = self._key_owner_hash_if_supported(admitted, client_ip)
+        scope = _idempotency_key_namespace(admitted, may_relay_response=may_relay)
+        owner_hash = self._idempotency_sender_hash(admitted, client_ip)
         if idempotency_key:
-            return key_and_request_digests(
+            return pack_key_and_request_digests(
                 self.path, scope, idempotency_key, request.method, request.uri, body, 0, owner_hash
             )
         source, event_id = admitted.event_ids[0]
         if not event_id:
             return NO_KEY
-        return cloudevent_digests(self.path, scope, source, event_id, owner_hash)
+        return pack_event_id_digests(self.path, scope, source, event_id, owner_hash)
 
-    def _key_owner_hash_if_supported(self, admitted: Admitted, client_ip: bytes) -> bytes:
+    def _idempotency_sender_hash(self, admitted: AdmittedRequest, client_ip: bytes) -> bytes:
         """Return the hash of an idempotency key's sender; empty if the log format predates it."""
         if self.message_log.log_format < PRODUCER_TAGS_SINCE:
             return b""
-        return key_owner_hash(self.path, admitted.producer_name, client_ip)
+        return idempotency_sender_hash(self.path, admitted.producer_name, client_ip)
 
 
-class _ProducerResponder(msgspec.Struct, eq=False):
+class _ProducerReplySender(msgspec.Struct, eq=False):
     """Sends a producer the response to its `request`, once the result of storing it is known."""
 
     request: Request
     cors_headers: tuple[Header, ...]
-    replies: CustomRouteReplies
+    replies: ConfiguredProducerReplies
     message_log: MessageLog
 
     def acknowledge_message(self, result: Position | DuplicateResult) -> None:
@@ -502,7 +512,7 @@ class _ProducerResponder(msgspec.Struct, eq=False):
         self.request.reply(reply, headers)
 
     def await_consumer_response(
-        self, stored: Position | DuplicateResult, wait: ResponseWait
+        self, stored: Position | DuplicateResult, wait: ConsumerResponseWait
     ) -> None:
         """Delay the response until the consumer has responded, or `wait` times out."""
         request = self.request
@@ -533,7 +543,7 @@ class _ProducerResponder(msgspec.Struct, eq=False):
         self.request.reply(self.replies.sorry or reply_for_exception(error), self.cors_headers)
 
 
-def _idempotency_key_scope(admitted: Admitted, *, may_relay_response: bool) -> str:
+def _idempotency_key_namespace(admitted: AdmittedRequest, *, may_relay_response: bool) -> str:
     """Return the namespace of a request's idempotency key, so that senders' keys do not collide.
 
     It is the producer that crowd authenticated, or else a hash of the credentials that the request

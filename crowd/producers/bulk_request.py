@@ -15,7 +15,7 @@ from crowd.model.cloudevent import EVENT_MEDIA_TYPE
 from crowd.model.idempotency import pack_idempotency_key_record
 from crowd.model.message import EVENT_MARK, BulkMessageEncoder, MessageIds, Position
 from crowd.producers.admission.bulk_split import ELEMENTS_MAX
-from crowd.producers.idempotency import cloudevent_digests
+from crowd.producers.idempotency import pack_event_id_digests
 from crowd.replica.proposal import MESSAGE_OVERHEAD_BYTES
 from crowd.replica.proposer import BATCH_BYTES_MAX, BATCH_MESSAGES_MAX
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.http.server.response import Reply
     from crowd.model.idempotency import BulkRequestResult
     from crowd.model.message import Message
-    from crowd.producers.admission.verdict import BulkElements, EventId
+    from crowd.producers.admission.verdict import BulkMessageBodies, EventId
 
 assert ELEMENTS_MAX <= BATCH_MESSAGES_MAX, "a bulk request must fit in one Raft log entry"
 
@@ -54,7 +54,7 @@ class BulkTooLargeError(Exception):
     """A bulk request does not fit in one log entry. The text is sent to the producer."""
 
 
-def encode_bulk_elements(message: Message, elements: BulkElements) -> list[bytes]:
+def encode_bulk_elements(message: Message, elements: BulkMessageBodies) -> list[bytes]:
     """Encode one message per element, taking everything but the body from `message`.
 
     Raises BulkTooLargeError, before encoding the elements, if they do not fit in one log entry.
@@ -96,7 +96,7 @@ def pack_event_idempotency_keys(
     """
     records = [
         pack_idempotency_key_record(
-            offset, cloudevent_digests(route_path, scope, source, event_id, owner_hash)
+            offset, pack_event_id_digests(route_path, scope, source, event_id, owner_hash)
         )
         for offset, (source, event_id) in enumerate(event_ids)
         if event_id

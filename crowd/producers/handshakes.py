@@ -5,7 +5,7 @@ Handshakes are not stored, so they work without a quorum or a consumer. Invarian
 
 - A request that carries an event is never mistaken for a handshake, since it would be lost.
 - An echoed challenge is bounded, and is served as plain text that browsers must not sniff.
-- No response helps to forge a signature; see `LinkedInWebhookVerification`.
+- No response helps to forge a signature; see `LinkedInChallengeResponder`.
 
 Each class names the provider's documentation that it follows.
 """
@@ -24,8 +24,8 @@ from crowd.delivery.secrets import SecretKeyring
 from crowd.http.server.response import make_reply
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.selector import MessageView, Selector, UnreadableBodyError
-from crowd.producers.admission.signatures import parse_text_secret
-from crowd.producers.admission.verdict import Rejection, RejectionReason
+from crowd.producers.admission.signatures import strip_secret_line_breaks
+from crowd.producers.admission.verdict import RejectionReason, RequestRejection
 from crowd.producers.replies import NO_STORE
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ BODY_BYTES_MAX: Final = 4_096
 
 _UUID: Final = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _TEXT: Final = b"text/plain; charset=utf-8"
-_UNREADABLE_SECRET: Final = Rejection(
+_UNREADABLE_SECRET: Final = RequestRejection(
     RejectionReason.UNCHECKED, "The handshake's secret cannot be read; retry later", retry_after_s=5
 )
 
@@ -58,8 +58,8 @@ def _json_200_reply(**members: str) -> Reply:
     return _ok_reply(msgspec.json.encode(members), b"application/json")
 
 
-def _rejection(detail: str) -> Rejection:
-    return Rejection(RejectionReason.HANDSHAKE, detail)
+def _rejection(detail: str) -> RequestRejection:
+    return RequestRejection(RejectionReason.HANDSHAKE, detail)
 
 
 def _read_request_field(view: MessageView, field_source: str, field_name: str) -> bytes:
@@ -71,7 +71,7 @@ def _read_request_field(view: MessageView, field_source: str, field_name: str) -
     return b""
 
 
-class WebhookVerification:
+class WebhookChallengeResponder:
     """Responder to a webhook provider's URL verification. By default, any GET gets a plain 200."""
 
     parameter = ""
@@ -81,9 +81,9 @@ class WebhookVerification:
         self.keyring = keyring
         self._url = policy.url.encode("ascii")
 
-    def respond_if_handshake(
-        self, request: Request, authenticate: Callable[[], Rejection | None]
-    ) -> Reply | Rejection | None:
+    def respond_if_challenge(
+        self, request: Request, authenticate: Callable[[], RequestRejection | None]
+    ) -> Reply | RequestRejection | None:
         """Return the response, or None if `request` is not a handshake.
 
         `authenticate` runs the route's admission checks, other than those of the body.
@@ -94,46 +94,50 @@ class WebhookVerification:
             request.uri, request.fields.forwarded, request.body, bytes_max=BODY_BYTES_MAX
         )
         if request.method == b"POST":
-            return self._respond_to_post(view, request.body, authenticate)
+            return self._respond_if_post_is_challenge(view, request.body, authenticate)
         if request.method not in {b"GET", b"HEAD"} or not self.uses_get:
             return None
         challenge = _read_request_field(view, "query", self.parameter)
         if self.parameter and not challenge:
             return None
         try:
-            return _reject_if_too_long(challenge) or self._respond_to_get(view, challenge)
+            return _reject_if_too_long(challenge) or self._respond_to_get_challenge(view, challenge)
         except SecretUnreadableError:
             return _UNREADABLE_SECRET
 
     @property
-    def missing_challenge_rejection(self) -> Rejection:
+    def missing_challenge_rejection(self) -> RequestRejection:
         """Return the rejection for a GET that lacks the challenge query parameter."""
         return _rejection(f"The query parameter {self.parameter} is missing")
 
     def _secret(self) -> bytes:
         return self.keyring.current_keys()[0].reveal()
 
-    def _respond_to_get(self, view: MessageView, challenge: bytes) -> Reply | Rejection:
+    def _respond_to_get_challenge(
+        self, view: MessageView, challenge: bytes
+    ) -> Reply | RequestRejection:
         return _ok_reply()
 
-    def _respond_to_post(
-        self, view: MessageView, body: bytes, authenticate: Callable[[], Rejection | None]
-    ) -> Reply | Rejection | None:
+    def _respond_if_post_is_challenge(
+        self, view: MessageView, body: bytes, authenticate: Callable[[], RequestRejection | None]
+    ) -> Reply | RequestRejection | None:
         return None
 
 
-def _reject_if_too_long(challenge: bytes) -> Rejection | None:
+def _reject_if_too_long(challenge: bytes) -> RequestRejection | None:
     if len(challenge) <= CHALLENGE_BYTES_MAX:
         return None
     return _rejection(f"The challenge is longer than {CHALLENGE_BYTES_MAX:,} bytes")
 
 
-class FacebookWebhookVerification(WebhookVerification):
+class FacebookChallengeResponder(WebhookChallengeResponder):
     """Echoes Meta's challenge (developers.facebook.com, "Webhooks: Verification Requests")."""
 
     parameter = "hub.challenge"
 
-    def _respond_to_get(self, view: MessageView, challenge: bytes) -> Reply | Rejection:
+    def _respond_to_get_challenge(
+        self, view: MessageView, challenge: bytes
+    ) -> Reply | RequestRejection:
         if _read_request_field(view, "query", "hub.mode") != b"subscribe":
             return _rejection("Expected hub.mode=subscribe")
         if not hmac.compare_digest(
@@ -143,7 +147,7 @@ class FacebookWebhookVerification(WebhookVerification):
         return _ok_reply(challenge)
 
 
-class LinkedInWebhookVerification(WebhookVerification):
+class LinkedInChallengeResponder(WebhookChallengeResponder):
     """Signs LinkedIn's challenge (learn.microsoft.com, "Validating the Webhook Endpoint").
 
     Anyone can obtain the HMAC of a challenge under the secret that also signs events. So a
@@ -152,7 +156,9 @@ class LinkedInWebhookVerification(WebhookVerification):
 
     parameter = "challengeCode"
 
-    def _respond_to_get(self, view: MessageView, challenge: bytes) -> Reply | Rejection:
+    def _respond_to_get_challenge(
+        self, view: MessageView, challenge: bytes
+    ) -> Reply | RequestRejection:
         if not _UUID.fullmatch(challenge):
             return _rejection("challengeCode must be a UUID")
         digest = hmac.digest(self._secret(), challenge, "sha256")
@@ -160,44 +166,46 @@ class LinkedInWebhookVerification(WebhookVerification):
             challengeCode=challenge.decode("ascii"), challengeResponse=digest.hex()
         )
 
-    def respond_if_handshake(
-        self, request: Request, authenticate: Callable[[], Rejection | None]
-    ) -> Reply | Rejection | None:
+    def respond_if_challenge(
+        self, request: Request, authenticate: Callable[[], RequestRejection | None]
+    ) -> Reply | RequestRejection | None:
         if _UUID.fullmatch(request.body):
             return _rejection("The body is a challenge code; expected an event")
-        return super().respond_if_handshake(request, authenticate)
+        return super().respond_if_challenge(request, authenticate)
 
 
-class EbayWebhookVerification(WebhookVerification):
+class EbayChallengeResponder(WebhookChallengeResponder):
     """Hashes eBay's challenge (developer.ebay.com, "Marketplace account deletion", and its SDK)."""
 
     parameter = "challenge_code"
 
-    def _respond_to_get(self, view: MessageView, challenge: bytes) -> Reply | Rejection:
+    def _respond_to_get_challenge(
+        self, view: MessageView, challenge: bytes
+    ) -> Reply | RequestRejection:
         digest = hashlib.sha256(challenge + self._secret() + self._url)
         return _json_200_reply(challengeResponse=digest.hexdigest())
 
 
-class MicrosoftGraphWebhookVerification(WebhookVerification):
+class MicrosoftGraphChallengeResponder(WebhookChallengeResponder):
     """Echoes Microsoft Graph's token (learn.microsoft.com/graph, "notificationUrl validation")."""
 
     uses_get = False
 
-    def _respond_to_post(
-        self, view: MessageView, body: bytes, authenticate: Callable[[], Rejection | None]
-    ) -> Reply | Rejection | None:
+    def _respond_if_post_is_challenge(
+        self, view: MessageView, body: bytes, authenticate: Callable[[], RequestRejection | None]
+    ) -> Reply | RequestRejection | None:
         token = b"" if body else _read_request_field(view, "query", "validationToken")
         return (_reject_if_too_long(token) or _ok_reply(token)) if token else None
 
 
-class SlackWebhookVerification(WebhookVerification):
+class SlackChallengeResponder(WebhookChallengeResponder):
     """Answers Slack's signed "url_verification" and unsigned "ssl_check" (docs.slack.dev)."""
 
     uses_get = False
 
-    def _respond_to_post(
-        self, view: MessageView, body: bytes, authenticate: Callable[[], Rejection | None]
-    ) -> Reply | Rejection | None:
+    def _respond_if_post_is_challenge(
+        self, view: MessageView, body: bytes, authenticate: Callable[[], RequestRejection | None]
+    ) -> Reply | RequestRejection | None:
         if (
             b"url_verification" in body
             and _read_request_field(view, "json", "/type") == b"url_verification"
@@ -210,27 +218,27 @@ class SlackWebhookVerification(WebhookVerification):
 
 
 _HANDSHAKES: Final = {
-    "get": WebhookVerification,
-    "meta": FacebookWebhookVerification,
-    "linkedin": LinkedInWebhookVerification,
-    "ebay": EbayWebhookVerification,
-    "microsoft-graph": MicrosoftGraphWebhookVerification,
-    "slack": SlackWebhookVerification,
+    "get": WebhookChallengeResponder,
+    "meta": FacebookChallengeResponder,
+    "linkedin": LinkedInChallengeResponder,
+    "ebay": EbayChallengeResponder,
+    "microsoft-graph": MicrosoftGraphChallengeResponder,
+    "slack": SlackChallengeResponder,
 }
 
 
-def handshakes_by_route(
+def challenge_responders_by_route(
     policies: Iterable[AdmissionPolicy],
     monotonic_s: Callable[[], float],
     on_secret_error: Callable[[SecretUnreadableError], None] = lambda _: None,
-) -> dict[str, WebhookVerification]:
+) -> dict[str, WebhookChallengeResponder]:
     """Return the responders to webhook providers' URL verification requests, by route path."""
     found = {}
     for policy in policies:
         if (handshake := policy.handshake) is not None:
             secrets = [handshake.secret] if handshake.secret else []
             keyring = SecretKeyring(
-                secrets, monotonic_s, parse=parse_text_secret, on_error=on_secret_error
+                secrets, monotonic_s, parse=strip_secret_line_breaks, on_error=on_secret_error
             )
             found[policy.path] = _HANDSHAKES[handshake.form](handshake, keyring)
     return found

@@ -50,7 +50,7 @@ def parse_idempotency_key(values: Sequence[bytes]) -> bytes:
     return value if quoted is None else _ESCAPED.sub(rb"\1", quoted[1])
 
 
-def key_and_request_digests(
+def pack_key_and_request_digests(
     route_path: str,
     scope: str,
     key: bytes,
@@ -65,20 +65,23 @@ def key_and_request_digests(
     Keys match only within one route and `scope`, which identifies the producer or the upstream's
     client and is empty if anonymous. `bulk_count` is the number of messages in a bulk request,
     otherwise 0, so a body that is split differently is a different request. `owner_hash` is the
-    result of `key_owner_hash`, if the log format records key owners.
+    result of `idempotency_sender_hash`, if the log format records key owners.
     """
     request = sha256(pack((method, target, bulk_count) if bulk_count else (method, target)))
     request.update(body)
     key_digest = sha256(
         b"".join(
-            (_encode_route_and_scope(route_path, scope), cbor_byte_string_header(len(key)), key)
+            (_encode_key_digest_prefix(route_path, scope), cbor_byte_string_header(len(key)), key)
         )
     )
-    return _embed_owner_hash(key_digest.digest(), owner_hash) + request.digest()[:DIGEST_BYTES]
+    return (
+        _replace_suffix_with_sender_hash(key_digest.digest(), owner_hash)
+        + request.digest()[:DIGEST_BYTES]
+    )
 
 
 @lru_cache(maxsize=4_096)  # Holds the frequent producers; the set of addresses is unlimited.
-def key_owner_hash(route_path: str, producer_name: str, client_ip: bytes) -> bytes:
+def idempotency_sender_hash(route_path: str, producer_name: str, client_ip: bytes) -> bytes:
     """Return a two-byte hash of who sent an idempotency key: the producer, or else its address.
 
     The ledger groups keys by this hash, so that one sender cannot evict the keys of all others.
@@ -87,22 +90,22 @@ def key_owner_hash(route_path: str, producer_name: str, client_ip: bytes) -> byt
     return sha256(pack(identity)).digest()[: DIGEST_BYTES - KEY_ID_BYTES]
 
 
-def _embed_owner_hash(digest: bytes, owner_hash: bytes) -> bytes:
+def _replace_suffix_with_sender_hash(digest: bytes, owner_hash: bytes) -> bytes:
     return digest[: DIGEST_BYTES - len(owner_hash)] + owner_hash
 
 
 @lru_cache(maxsize=256)  # Holds the most active producers.
-def _encode_route_and_scope(route_path: str, scope: str) -> bytes:
+def _encode_key_digest_prefix(route_path: str, scope: str) -> bytes:
     """Return the first two items of the CBOR array [route path, scope, idempotency key]."""
     return b"".join((b"\x83", pack(route_path), pack(scope)))
 
 
-def cloudevent_digests(
+def pack_event_id_digests(
     route_path: str, scope: str, event_source: bytes, event_id: bytes, owner_hash: bytes = b""
 ) -> bytes:
     """Return the key and request digests of an event that is deduplicated by its source and id.
 
-    `scope` and `owner_hash` identify the sender, as in `key_and_request_digests`.
+    `scope` and `owner_hash` identify the sender, as in `pack_key_and_request_digests`.
     """
     key_digest = sha256(pack((route_path, scope, event_source, event_id))).digest()
-    return _embed_owner_hash(key_digest, owner_hash) + bytes(DIGEST_BYTES)
+    return _replace_suffix_with_sender_hash(key_digest, owner_hash) + bytes(DIGEST_BYTES)

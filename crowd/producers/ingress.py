@@ -20,10 +20,10 @@ from crowd.http.server.listener import FactoryWrappingEndpoint, HTTPChannelFacto
 from crowd.http.server.proxy_protocol import ProxyProtocolFactory
 from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
-from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.admission.signatures import secret_parser_for_scheme
 from crowd.producers.api import ProducerAPI
-from crowd.producers.handshakes import handshakes_by_route
+from crowd.producers.handshakes import challenge_responders_by_route
 from crowd.producers.proxy.pass_through import PassThroughRoute, pass_through_methods
 from crowd.producers.proxy.pass_through_slots import (
     ConnectionLimitKind,
@@ -47,18 +47,18 @@ if TYPE_CHECKING:
     from crowd.http.server.tls import ProducerTLS
     from crowd.producers.admission.signatures import SignatureVerifier
     from crowd.producers.api import MessageLog
-    from crowd.producers.proxy.pass_through_slots import RouteConfig
+    from crowd.producers.proxy.pass_through_slots import RouteAndPolicy
     from crowd.producers.status_api import MessageStatusSource
     from crowd.producers.wait_for_response import DeliveryResultSource
 
 DRAIN_S: Final = 10.0
 """How long shutdown waits for pending responses. Longer than the default `acknowledge_within`."""
 
-ApplyReload = Callable[[], None]
+ActivateRoutesCallback = Callable[[], None]
 """Switches to the routes of a reloaded configuration. Call it in the reactor thread."""
 
 
-class ReadinessCheck(NamedTuple):
+class ReadinessCheckResult(NamedTuple):
     """One line of the ``/readyz`` response."""
 
     name: str
@@ -80,11 +80,11 @@ class Ingress(Protocol):
 
     def metric_samples(self) -> Mapping[str, float]: ...
 
-    def readiness_checks(self) -> list[ReadinessCheck]: ...
+    def readiness_checks(self) -> list[ReadinessCheckResult]: ...
 
     def worker_statuses(self) -> list[dict[str, Any]]: ...
 
-    def prepare_reload(self, configuration: Configuration) -> ApplyReload:
+    def prepare_reload(self, configuration: Configuration) -> ActivateRoutesCallback:
         """Build the routes of a reloaded configuration, without using them yet.
 
         May be called in any thread, because a thousand routes take a second to build. Raises
@@ -154,7 +154,7 @@ def per_process_limits(configuration: Configuration, process_count: int = 1) -> 
     )
 
 
-def _pass_through_configs(configuration: Configuration) -> list[RouteConfig]:
+def _pass_through_routes_and_policies(configuration: Configuration) -> list[RouteAndPolicy]:
     """Return each pass-through route's settings, to detect the routes that a reload changes."""
     policies = {policy.path: policy for policy in configuration.policies}
     return [(route, policies.get(route.path)) for route in configuration.pass_through]
@@ -185,7 +185,9 @@ class RouterBuilder:
         routes, node, policies = configuration.routes, configuration.node, configuration.policies
         monotonic_s = self._reactor.seconds
         keyrings = build_signature_keyrings(configuration, monotonic_s, self._on_secret_unreadable)
-        handshakes = handshakes_by_route(policies, monotonic_s, self._on_secret_unreadable)
+        handshakes = challenge_responders_by_route(
+            policies, monotonic_s, self._on_secret_unreadable
+        )
         secrets: list[SecretKeyring[Any]] = [each.keyring for each in handshakes.values()]
         for keyring in [*secrets, *keyrings.values()]:
             # load the secrets in each process now, just after their validation
@@ -193,7 +195,7 @@ class RouterBuilder:
                 keyring.current_keys()
         try:
             by_route = {
-                policy.path: RouteAdmission(policy, keyrings.get(policy.path))
+                policy.path: RouteAdmissionChecker(policy, keyrings.get(policy.path))
                 for policy in policies
                 if not policy.admits_every_request
             }
@@ -215,7 +217,7 @@ class RouterBuilder:
                 message_log, routes, wall_us, self._upstreams, admissions, relay, status_api,
                 replies, handshakes,
             )  # fmt: skip
-            for route, policy in _pass_through_configs(configuration):
+            for route, policy in _pass_through_routes_and_policies(configuration):
                 proxy = PassThroughRoute(
                     (route, policy), self._upstreams, admissions, self._limiter
                 )
@@ -266,7 +268,7 @@ class InProcessIngress(Service):
             reactor, router, per_process_limits(configuration, process_count), time.time
         )
         ports = [
-            self._wrap_endpoint(text, endpoint)
+            self._add_proxy_protocol_and_tls(text, endpoint)
             for text, endpoint in zip(configuration.node.http, endpoints, strict=True)
         ]
         self._listener = ProducerListener(reactor, ports, self._producers, drain_s=DRAIN_S)
@@ -300,13 +302,13 @@ class InProcessIngress(Service):
             **rejected,
         }
 
-    def readiness_checks(self) -> list[ReadinessCheck]:
+    def readiness_checks(self) -> list[ReadinessCheckResult]:
         return []
 
     def worker_statuses(self) -> list[dict[str, Any]]:
         return []
 
-    def prepare_reload(self, configuration: Configuration) -> ApplyReload:
+    def prepare_reload(self, configuration: Configuration) -> ActivateRoutesCallback:
         router = self._routes.build_router(configuration)
 
         def activate() -> None:
@@ -314,7 +316,9 @@ class InProcessIngress(Service):
             self._upstreams.close_unused_upstreams(
                 (*configuration.routes, *configuration.pass_through)
             )
-            self._limiter.close_streams_of_obsolete_routes(_pass_through_configs(configuration))
+            self._limiter.close_streams_of_obsolete_routes(
+                _pass_through_routes_and_policies(configuration)
+            )
 
         return activate
 
@@ -339,7 +343,7 @@ class InProcessIngress(Service):
             lambda _: self._upstreams.abort()
         )
 
-    def _wrap_endpoint(self, listener_setting: str, endpoint: Any) -> Any:
+    def _add_proxy_protocol_and_tls(self, listener_setting: str, endpoint: Any) -> Any:
         """Add PROXY protocol and TLS to `endpoint`, if its entry in `node.http` asks for them."""
         port = parse_listener(listener_setting)
         # From the network inwards: PROXY protocol header, then TLS, then HTTP.

@@ -43,13 +43,13 @@ def possible_path_interpretations(path: bytes) -> tuple[str, ...]:
         return (text,)
     found = dict.fromkeys(
         _resolve_dot_segments(variant, merge_slashes=merged)
-        for variant in dict.fromkeys(_decoding_variants(octets, text))
+        for variant in dict.fromkeys(_possible_path_decodings(octets, text))
         for merged in (False, True)
     )
     return (text, *(path_variant for path_variant in found if path_variant != text))
 
 
-def _decoding_variants(unquoted_path: bytes, decoded_path: str) -> list[str]:
+def _possible_path_decodings(unquoted_path: bytes, decoded_path: str) -> list[str]:
     """Return the variants of `decoded_path` that different decoders and servers would produce."""
     lenient = _OVERLONG.sub(_decode_overlong_utf8, unquoted_path).decode("utf-8", "replace")
     variants = [decoded_path, lenient, unquote(decoded_path), unquote(lenient)]

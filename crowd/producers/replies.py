@@ -41,7 +41,7 @@ _CACHE_HEADERS: Final = frozenset({
 })  # fmt: skip
 
 
-class CustomRouteReplies(NamedTuple):
+class ConfiguredProducerReplies(NamedTuple):
     """The custom responses that a route sends to producers; None where crowd's default applies.
 
     `stored` acknowledges a write, and `stored_get` a GET. Browsers that submit a form are
@@ -53,33 +53,35 @@ class CustomRouteReplies(NamedTuple):
     stored: Reply | None = None
     stored_get: Reply | None = None
 
-    def select_for_request(self, method: bytes, headers: Sequence[Header]) -> CustomRouteReplies:
+    def select_for_request(
+        self, method: bytes, headers: Sequence[Header]
+    ) -> ConfiguredProducerReplies:
         """Return only the responses that apply to one request.
 
         For a GET, `stored_get` takes the place of `stored`. Only browsers are redirected.
         """
         stored = self.stored_get if method == b"GET" else self.stored
         if (self.thanks or self.sorry) and is_browser_navigation(headers):
-            return CustomRouteReplies(self.thanks, self.sorry, stored)
-        return CustomRouteReplies(None, None, stored)
+            return ConfiguredProducerReplies(self.thanks, self.sorry, stored)
+        return ConfiguredProducerReplies(None, None, stored)
 
 
-DEFAULT_REPLIES: Final = CustomRouteReplies()
+DEFAULT_REPLIES: Final = ConfiguredProducerReplies()
 
 
 def replies_by_route(
     routes: Iterable[RouteDefinition], policies: Iterable[AdmissionPolicy]
-) -> dict[str, CustomRouteReplies]:
+) -> dict[str, ConfiguredProducerReplies]:
     """Return the responses of the routes that do not use only the defaults, by path."""
     found = {
-        route.path: CustomRouteReplies(stored_get=PIXEL)
+        route.path: ConfiguredProducerReplies(stored_get=PIXEL)
         for route in routes
         if "GET" in route.methods
     }
     for policy in policies:
         replies = found.get(policy.path, DEFAULT_REPLIES)._replace(
-            thanks=_build_redirect_reply(options.THANKS.value_in(policy)),
-            sorry=_build_redirect_reply(options.SORRY.value_in(policy)),
+            thanks=_redirect_if_configured(options.THANKS.value_in(policy)),
+            sorry=_redirect_if_configured(options.SORRY.value_in(policy)),
         )
         if policy.reply is not None:
             headers = tuple(
@@ -130,5 +132,5 @@ def is_browser_navigation(headers: Sequence[Header]) -> bool:
     return b"application/xhtml+xml" in fields.get(b"accept", b"")
 
 
-def _build_redirect_reply(url: str | None) -> Reply | None:
+def _redirect_if_configured(url: str | None) -> Reply | None:
     return make_reply(303, ((b"Location", url.encode("ascii")),), b"") if url else None

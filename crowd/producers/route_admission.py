@@ -14,12 +14,12 @@ from crowd.http.server import problems
 from crowd.http.server.client_certificate import certificate_names
 from crowd.http.server.headers import preflight_method
 from crowd.http.server.response import NO_CONTENT, make_reply
-from crowd.producers.admission.checks import with_body_check_result
+from crowd.producers.admission.checks import merge_body_validation
 from crowd.producers.admission.provider_ids import NO_PROVIDER_ID
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_prefix
-from crowd.producers.admission.verdict import AdmissionRequest, Rejection, RejectionReason
+from crowd.producers.admission.verdict import RejectionReason, RequestRejection, RequestToCheck
 from crowd.producers.replies import allowed_methods_reply
-from crowd.producers.url_rules import PREFIX_ROOT_SUFFIX, USUAL_METHODS, find_route_path
+from crowd.producers.url_rules import PREFIX_ROOT_SUFFIX, USUAL_METHODS, matching_route_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from crowd.http.server.request import Request, RequestConnection
     from crowd.http.server.response import Reply
     from crowd.http.server.trusted_proxies import TrustedProxies
-    from crowd.producers.admission.checks import RouteAdmission
+    from crowd.producers.admission.checks import RouteAdmissionChecker
     from crowd.producers.admission.verdict import AdmissionResult, EventId
     from crowd.producers.validation_queue import ValidationQueue
 
@@ -59,7 +59,7 @@ class AdmissionRegistry:
 
     _log = Logger()
 
-    by_route: Mapping[str, RouteAdmission]
+    by_route: Mapping[str, RouteAdmissionChecker]
     wall_us: Callable[[], int]
     monotonic_s: Callable[[], float]
     counters: RejectionCounters = field(default_factory=RejectionCounters)
@@ -77,48 +77,48 @@ class AdmissionRegistry:
     def __bool__(self) -> bool:
         return bool(self.by_route)
 
-    def build_admission_request(
+    def build_request_to_check(
         self,
         request: Request,
         client_ip: bytes,
         scheme: bytes,
         body: bytes = b"",
         target: bytes = b"",
-    ) -> AdmissionRequest:
-        return AdmissionRequest(
+    ) -> RequestToCheck:
+        return RequestToCheck(
             request.method, request.fields.forwarded, body, client_ip, self.wall_us() / 1e6,
             self.monotonic_s(), partial(certificate_names, request.connection.transport),
             scheme == b"https", target,
         )  # fmt: skip
 
-    def admission_request_from_head(
+    def request_to_check_from_head(
         self,
         connection: RequestConnection,
         method: bytes,
         headers: list[Header],
         target: bytes = b"",
-    ) -> AdmissionRequest:
+    ) -> RequestToCheck:
         client_ip = connection.client
         if self.trusted_proxies is not None:
             client_ip = self.trusted_proxies.client_address(client_ip, headers)
-        return AdmissionRequest(
+        return RequestToCheck(
             method, headers, b"", client_ip, self.wall_us() / 1e6, self.monotonic_s(),
             partial(certificate_names, connection.transport), connection.scheme == b"https", target,
         )  # fmt: skip
 
     def check_request(
-        self, admission: RouteAdmission, request: AdmissionRequest
+        self, admission: RouteAdmissionChecker, request: RequestToCheck
     ) -> AdmissionResult | Deferred[AdmissionResult]:
         """Run a route's checks. The result is a Deferred if a helper process validates the body."""
         verdict = admission.check_without_validating_body(request)
-        if isinstance(verdict, Rejection):
+        if isinstance(verdict, RequestRejection):
             return verdict
         body_check = admission.body_check
         if self.validation_queue is None or body_check.is_cheap_enough_for_reactor(request):
-            return with_body_check_result(verdict, body_check.validate(request))
+            return merge_body_validation(verdict, body_check.validate(request))
         producer = verdict.producer_name or str(ipv4_or_ipv6_prefix(request.client))
         checked = self.validation_queue.submit(body_check, request, producer)
-        return checked.addCallback(partial(with_body_check_result, verdict))
+        return checked.addCallback(partial(merge_body_validation, verdict))
 
     def count_missing_event_ids(self, route_path: str, event_ids: Sequence[EventId]) -> None:
         missing = sum(source == NO_PROVIDER_ID for source, _ in event_ids)
@@ -140,7 +140,7 @@ class AdmissionRegistry:
         if admission is None:
             return None
         length = fields.length or 0 if fields.transfer is None else None
-        request = self.admission_request_from_head(connection, method, fields.forwarded)
+        request = self.request_to_check_from_head(connection, method, fields.forwarded)
         rejection = admission.check_before_body(request, length, expects_continue=expects_continue)
         return None if rejection is None else self.rejection_reply(rejection)
 
@@ -152,11 +152,13 @@ class AdmissionRegistry:
         admission = self._find_route_checks(method, target)
         if admission is None:
             return problems.problem_reply(problems.NOT_ALLOWED, allow=self._allowed_methods(target))
-        return self.route_preflight_reply(admission, headers)
+        return self.build_cors_preflight_reply(admission, headers)
 
-    def route_preflight_reply(self, admission: RouteAdmission, headers: Sequence[Header]) -> Reply:
+    def build_cors_preflight_reply(
+        self, admission: RouteAdmissionChecker, headers: Sequence[Header]
+    ) -> Reply:
         cors_headers = admission.preflight_headers(headers)
-        if isinstance(cors_headers, Rejection):
+        if isinstance(cors_headers, RequestRejection):
             return self.rejection_reply(cors_headers)
         return make_reply(NO_CONTENT, cors_headers, b"")
 
@@ -171,8 +173,8 @@ class AdmissionRegistry:
             admission = admission or self._find_route_checks(other.encode("ascii"), target)
         return () if admission is None else admission.cors_headers(headers)
 
-    def _find_route_checks(self, method: bytes, target: bytes) -> RouteAdmission | None:
-        return self.by_route.get(find_route_path(self.url_map, method, target))
+    def _find_route_checks(self, method: bytes, target: bytes) -> RouteAdmissionChecker | None:
+        return self.by_route.get(matching_route_pattern(self.url_map, method, target))
 
     def _allowed_methods(self, target: bytes) -> tuple[str, ...]:
         text = unquote_to_bytes(target.partition(b"?")[0]).decode("utf-8", "replace")
@@ -181,7 +183,7 @@ class AdmissionRegistry:
         # Werkzeug lists no methods for a path that has a rule for every method.
         return allowed or (USUAL_METHODS if adapter.test(method="GET") else ())
 
-    def rejection_reply(self, rejection: Rejection) -> Reply:
+    def rejection_reply(self, rejection: RequestRejection) -> Reply:
         """Count a rejection and return its error response."""
         self.counters.by_reason[rejection.reason] += 1
         return problems.problem_reply(

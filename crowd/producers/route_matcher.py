@@ -4,7 +4,7 @@ A rule is simple if each of its segments is literal text, ``<name>`` or a final 
 Such rules form a tree, which is searched in Werkzeug's order of precedence: a literal segment, then
 a variable, then the rest of the path. A trailing slash is optional, but an exact match wins.
 
-Invariant: the result is always that of `url_rules.match_request`. That function decides whenever
+Invariant: the result is always that of `url_rules.match_klein_endpoint`. That function decides whenever
 the tree cannot: for an ambiguous path, at a segment where a rule has another converter, and to
 produce the error for a request that matches nothing.
 """
@@ -15,7 +15,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from crowd.producers.path_ambiguity import possible_path_interpretations
-from crowd.producers.url_rules import USUAL_METHODS, match_request
+from crowd.producers.url_rules import USUAL_METHODS, match_klein_endpoint
 
 if TYPE_CHECKING:
     from werkzeug.routing import Map, Rule
@@ -26,14 +26,14 @@ _UNDECIDED: Final = "\0"
 """Result in place of an endpoint: a rule that is not in the tree may take precedence."""
 
 
-class _RuleTreeNode:
+class _UrlPatternTrieNode:
     """Node of the URL rule tree: the rules that share a path prefix, with endpoints by method."""
 
     __slots__ = ("ends", "has_complex_rules", "literals", "rest", "variable")
 
     def __init__(self) -> None:
-        self.literals: dict[str, _RuleTreeNode] = {}
-        self.variable: _RuleTreeNode | None = None
+        self.literals: dict[str, _UrlPatternTrieNode] = {}
+        self.variable: _UrlPatternTrieNode | None = None
         self.rest: dict[bytes, str] = {}
         self.has_complex_rules = False
         self.ends: dict[tuple[bytes, str], str] = {}
@@ -46,7 +46,7 @@ class _RuleTreeNode:
         if child is not None and (
             found := child.find_endpoint(method, remainder)
             if remainder
-            else child.endpoint_ending_here(method, slash)
+            else child.find_endpoint_at_path_end(method, slash)
         ):
             return found
         if self.has_complex_rules:
@@ -55,12 +55,12 @@ class _RuleTreeNode:
         if child is not None and (
             found := child.find_endpoint(method, remainder)
             if remainder
-            else child.endpoint_ending_here(method, slash)
+            else child.find_endpoint_at_path_end(method, slash)
         ):
             return found
         return self.rest.get(method)
 
-    def endpoint_ending_here(self, method: bytes, trailing_slash: str) -> str | None:
+    def find_endpoint_at_path_end(self, method: bytes, trailing_slash: str) -> str | None:
         """Return the Klein endpoint name for a path with no segments beyond this node, if any."""
         found = self.ends.get((method, trailing_slash))
         if found is None and self.has_complex_rules:  # a converter may accept an empty segment
@@ -73,7 +73,7 @@ class RouteMatcher:
 
     def __init__(self, url_map: Map) -> None:
         self._url_map = url_map
-        self._root = _RuleTreeNode()
+        self._root = _UrlPatternTrieNode()
         rules = list(url_map.iter_rules())
         # These rules make Werkzeug redirect, or match paths that the tree does not model.
         if not any(
@@ -82,7 +82,7 @@ class RouteMatcher:
             named = {method for rule in rules for method in rule.methods or ()}
             for rule in rules:
                 methods = named.union(USUAL_METHODS) if rule.methods is None else rule.methods
-                self._add_rule(rule, [method.encode() for method in methods])
+                self._add_url_pattern(rule, [method.encode() for method in methods])
 
     def match(self, method: bytes, path: bytes) -> str:
         """Return the name of the Klein endpoint (handler) for a request's method and path.
@@ -93,23 +93,23 @@ class RouteMatcher:
         text = interpretations[0]
         if len(interpretations) == 1 and text[:1] == "/" and "//" not in text and "\n" not in text:
             if text == "/":
-                found = self._root.endpoint_ending_here(method, "/")
+                found = self._root.find_endpoint_at_path_end(method, "/")
             else:
                 found = self._root.find_endpoint(method, text[1:])
             if found is not None and found is not _UNDECIDED:
                 return found
-        return match_request(self._url_map, method, path)
+        return match_klein_endpoint(self._url_map, method, path)
 
-    def _add_rule(self, rule: Rule, methods: list[bytes]) -> None:
+    def _add_url_pattern(self, rule: Rule, methods: list[bytes]) -> None:
         """Add a rule. Of two rules that match the same requests, the first one wins."""
         slash = "/" if rule.rule.endswith("/") else ""
         segments = rule.rule.removesuffix("/").split("/")[1:]
         node = self._root
         for position, segment in enumerate(segments, 1):
             if "<" not in segment:
-                node = node.literals.setdefault(segment, _RuleTreeNode())
+                node = node.literals.setdefault(segment, _UrlPatternTrieNode())
             elif _VARIABLE.fullmatch(segment):
-                node.variable = node.variable or _RuleTreeNode()
+                node.variable = node.variable or _UrlPatternTrieNode()
                 node = node.variable
             elif position == len(segments) and not slash and _REST.fullmatch(segment):
                 node.rest = dict.fromkeys(methods, rule.endpoint) | node.rest

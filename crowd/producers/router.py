@@ -22,7 +22,7 @@ from crowd.http.server.problems import (
 from crowd.producers.path_ambiguity import BadPathError
 from crowd.producers.replies import DEFAULT_REPLIES, is_browser_navigation
 from crowd.producers.route_matcher import RouteMatcher
-from crowd.producers.url_rules import PREFIX_ROOT_SUFFIX, find_route_path
+from crowd.producers.url_rules import PREFIX_ROOT_SUFFIX, matching_route_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from crowd.http.server.headers import ClassifiedHeaders, Header
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
-    from crowd.producers.replies import CustomRouteReplies
+    from crowd.producers.replies import ConfiguredProducerReplies
     from crowd.producers.route_admission import AdmissionRegistry
 
 
@@ -54,7 +54,7 @@ class KleinRouter:
 
     def __init__(
         self, app: Klein, hosts: Iterable[bytes] = (), admissions: AdmissionRegistry | None = None,
-        replies: Mapping[str, CustomRouteReplies] | None = None,
+        replies: Mapping[str, ConfiguredProducerReplies] | None = None,
         streamed_routes: Collection[str] = (),
     ) -> None:  # fmt: skip
         self._streamed = frozenset(streamed_routes)
@@ -64,7 +64,7 @@ class KleinRouter:
         self._hosts = frozenset(hosts)
         self.check_before_body = self._check_before_body if admissions else None
         self.adapt_error: ErrorResponseAdapter | None = (
-            self._adapt_error_for_browser if admissions or replies else None
+            self._error_reply_and_cors_headers if admissions or replies else None
         )
         self._replies = replies or {}
         self._admissions = admissions
@@ -119,14 +119,14 @@ class KleinRouter:
             endpoint, connection, method, fields, expects_continue=expects_continue
         )
 
-    def _adapt_error_for_browser(
+    def _error_reply_and_cors_headers(
         self, method: bytes, target: bytes, headers: Sequence[Header], reply: Reply
     ) -> tuple[Reply, tuple[Header, ...]]:
         """Return the error response, or the route's error page redirect, and the CORS headers."""
         extra = self._admissions.cors_headers(method, target, headers) if self._admissions else ()
         if self._replies and is_browser_navigation(headers):
             replies = self._replies.get(
-                find_route_path(self._url_map, method, target), DEFAULT_REPLIES
+                matching_route_pattern(self._url_map, method, target), DEFAULT_REPLIES
             )
             reply = replies.sorry or reply
         return reply, extra

@@ -24,7 +24,7 @@ from crowd.http.server.problems import (
     problem_reply,
 )
 from crowd.http.server.response import Reply, make_reply
-from crowd.producers.admission.verdict import Rejection
+from crowd.producers.admission.verdict import RequestRejection
 from crowd.producers.replies import NO_STORE, allowed_methods_reply
 
 if TYPE_CHECKING:
@@ -113,15 +113,15 @@ class MessageStatusAPI:
         admission = self.admissions.by_route.get(status.route)
         if request.method == b"OPTIONS":
             if admission is not None and admission.has_cors:
-                return self.admissions.route_preflight_reply(admission, headers), ()
+                return self.admissions.build_cors_preflight_reply(admission, headers), ()
             return allowed_methods_reply(_METHODS), ()
         cors_headers: tuple[Header, ...] = ()
         if admission is not None:
-            candidate = self.admissions.admission_request_from_head(
+            candidate = self.admissions.request_to_check_from_head(
                 request.connection, request.method, headers, request.uri
             )
             verdict = admission.check_message_status_query(candidate)
-            if isinstance(verdict, Rejection):
+            if isinstance(verdict, RequestRejection):
                 return self.admissions.rejection_reply(verdict), admission.cors_headers(headers)
             cors_headers = verdict.cors_headers
         is_authenticated = admission is not None and admission.requires_auth

@@ -27,7 +27,7 @@ USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PU
 """The methods that ``Allow`` lists for a route that accepts every method."""
 
 
-def url_rules_for_route(path: str, endpoint: str) -> Sequence[tuple[str, str]]:
+def url_patterns_and_endpoints(path: str, endpoint: str) -> Sequence[tuple[str, str]]:
     """Return the (rule, endpoint) pairs to register in the Klein app for a route."""
     front, converter, _ = path.rpartition("<path:")
     if converter and front.endswith("/") and path.endswith(">"):
@@ -37,7 +37,7 @@ def url_rules_for_route(path: str, endpoint: str) -> Sequence[tuple[str, str]]:
     return ((path, endpoint),)
 
 
-def match_request(url_map: Map, method: bytes, path: bytes) -> str:
+def match_klein_endpoint(url_map: Map, method: bytes, path: bytes) -> str:
     """Return a request's endpoint, or raise Werkzeug's routing exception.
 
     The path is decoded for matching only. A matching path that is not UTF-8 is delivered as
@@ -58,10 +58,10 @@ def match_request(url_map: Map, method: bytes, path: bytes) -> str:
     return endpoint
 
 
-def find_route_path(url_map: Map, method: bytes, target: bytes) -> str:
+def matching_route_pattern(url_map: Map, method: bytes, target: bytes) -> str:
     """Return the path of the route that matches a request, or "" if there is none."""
     try:
-        endpoint = match_request(url_map, method, target.partition(b"?")[0])
+        endpoint = match_klein_endpoint(url_map, method, target.partition(b"?")[0])
     except (BadPathError, HTTPException, UnicodeDecodeError):
         return ""
     return endpoint.removesuffix(PREFIX_ROOT_SUFFIX).removesuffix(READS_SUFFIX)

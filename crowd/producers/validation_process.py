@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.producers.admission.body_check import BodyCheck, BodyCheckSettings
-from crowd.producers.admission.verdict import AdmissionRequest, EventId, Header, Rejection
+from crowd.producers.admission.body_check import BodyValidatorSettings, RouteBodyValidator
+from crowd.producers.admission.verdict import EventId, Header, RequestRejection, RequestToCheck
 from crowd.sockets.child_main import describe_internal_error, run_helper_process
 
 if TYPE_CHECKING:
@@ -26,41 +26,44 @@ settings of an evicted check.
 """
 
 
-class BodyToCheck(msgspec.Struct, frozen=True, array_like=True):
+class BodyValidationRequest(msgspec.Struct, frozen=True, array_like=True):
     """Request to the helper process to validate one body.
 
     `check_id` identifies the compiled check; `settings` defines a check that is not cached.
     """
 
     check_id: int
-    settings: BodyCheckSettings | None
+    settings: BodyValidatorSettings | None
     method: bytes
     headers: list[Header]
     body: bytes
     target: bytes = b""
 
 
-class BodyCheckResult(msgspec.Struct, frozen=True, array_like=True):
+class BodyValidationResponse(msgspec.Struct, frozen=True, array_like=True):
     """Validation result: a rejection, or a bulk body's elements and its messages' event ids.
 
     `internal_error` describes an internal error in the helper process.
     """
 
-    rejection: Rejection | None = None
+    rejection: RequestRejection | None = None
     bodies: list[bytes] | None = None
     content_type: bytes = b""
     event_ids: tuple[EventId, ...] = ()
     internal_error: str = ""
 
 
-class BodyValidator:
+class BodyValidationServer:
     """Validates request bodies in the helper process, and caches the routes' compiled checks."""
 
-    def __init__(self, compile_check: Callable[[BodyCheckSettings], BodyCheck] = BodyCheck) -> None:
+    def __init__(
+        self,
+        compile_check: Callable[[BodyValidatorSettings], RouteBodyValidator] = RouteBodyValidator,
+    ) -> None:
         self._compile_check = compile_check
-        self._checks: dict[int, BodyCheck | BodyCheckSettings] = {}
+        self._checks: dict[int, RouteBodyValidator | BodyValidatorSettings] = {}
 
-    def validate(self, request: BodyToCheck) -> BodyCheckResult:
+    def validate(self, request: BodyValidationRequest) -> BodyValidationResponse:
         """Validate a body. Exceptions are reported in the result, not raised."""
         checks = self._checks
         try:
@@ -70,22 +73,22 @@ class BodyValidator:
                 # The parent sends them only once, so they must survive a failure to compile.
                 checks[request.check_id] = request.settings
             check = checks[request.check_id]
-            if isinstance(check, BodyCheckSettings):
+            if isinstance(check, BodyValidatorSettings):
                 check = checks[request.check_id] = self._compile_check(check)
-            candidate = AdmissionRequest(
+            candidate = RequestToCheck(
                 request.method, request.headers, request.body, b"", 0.0, 0.0, target=request.target
             )
             checked = check.validate(candidate)
-            if isinstance(checked, Rejection):
-                return BodyCheckResult(checked)
+            if isinstance(checked, RequestRejection):
+                return BodyValidationResponse(checked)
             event_ids, elements = tuple(checked.event_ids), checked.elements
             if elements is None:
-                return BodyCheckResult(event_ids=event_ids)
+                return BodyValidationResponse(event_ids=event_ids)
             bodies = [bytes(body) for body in elements.bodies]
-            return BodyCheckResult(None, bodies, elements.content_type, event_ids)
+            return BodyValidationResponse(None, bodies, elements.content_type, event_ids)
         except (Exception, MemoryError) as error:  # noqa: BLE001 - the parent logs it
-            return BodyCheckResult(internal_error=describe_internal_error(error))
+            return BodyValidationResponse(internal_error=describe_internal_error(error))
 
 
 if __name__ == "__main__":
-    sys.exit(run_helper_process(BodyToCheck, BodyValidator().validate, NICE))
+    sys.exit(run_helper_process(BodyValidationRequest, BodyValidationServer().validate, NICE))

@@ -19,9 +19,13 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from crowd.model.errors import RefusedError
-from crowd.producers.admission.body_check import CheckedBody
-from crowd.producers.admission.verdict import BulkElements
-from crowd.producers.validation_process import CACHED_MAX, BodyCheckResult, BodyToCheck
+from crowd.producers.admission.body_check import ValidatedBody
+from crowd.producers.admission.verdict import BulkMessageBodies
+from crowd.producers.validation_process import (
+    CACHED_MAX,
+    BodyValidationRequest,
+    BodyValidationResponse,
+)
 from crowd.sockets.child_process import HelperProcessConnection
 from crowd.sockets.frames import encode_frame
 
@@ -29,8 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.model.clock import Clock, Timer
-    from crowd.producers.admission.body_check import BodyCheck, BodyCheckSettings
-    from crowd.producers.admission.verdict import AdmissionRequest, Rejection
+    from crowd.producers.admission.body_check import BodyValidatorSettings, RouteBodyValidator
+    from crowd.producers.admission.verdict import RequestRejection, RequestToCheck
 
 CHECK_S: Final = 10.0
 """Timeout for one check; the worst 16 MiB body takes about 3 s. On timeout the process is killed
@@ -47,8 +51,8 @@ _BROKEN: Final = "body validation failed with an internal error"
 
 
 class _BodyValidationJob(NamedTuple):
-    check: BodyCheck
-    request: AdmissionRequest
+    check: RouteBodyValidator
+    request: RequestToCheck
     deadline_s: float
     done: Deferred[Any]
 
@@ -74,17 +78,17 @@ class ValidationQueue:
         self._connection: HelperProcessConnection | None = None
         self._kill_helper: Callable[[], None] = lambda: None
         # checks cached by the helper, with their numbers
-        self._check_numbers: dict[BodyCheckSettings, int] = {}
+        self._check_numbers: dict[BodyValidatorSettings, int] = {}
         self._last_number = 0
 
     def submit(
-        self, body_check: BodyCheck, request: AdmissionRequest, producer_id: str
-    ) -> Deferred[CheckedBody | Rejection]:
+        self, body_check: RouteBodyValidator, request: RequestToCheck, producer_id: str
+    ) -> Deferred[ValidatedBody | RequestRejection]:
         """Queue a request's body for validation, behind earlier bodies of the same producer.
 
         The Deferred fails with RefusedError on timeout or error.
         """
-        done: Deferred[CheckedBody | Rejection] = Deferred()
+        done: Deferred[ValidatedBody | RequestRejection] = Deferred()
         job = _BodyValidationJob(body_check, request, self._clock.seconds() + WAIT_S, done)
         self._waiting.setdefault(producer_id, deque()).append(job)
         self._start_next_job()
@@ -106,7 +110,7 @@ class ValidationQueue:
     def _send_job_to_helper_process(self, job: _BodyValidationJob) -> None:
         if self._connection is None:
             connection = HelperProcessConnection(
-                self._on_result, self._on_helper_process_lost, BodyCheckResult
+                self._on_result, self._on_helper_process_lost, BodyValidationResponse
             )
             try:
                 self._kill_helper = self._spawn_helper(connection)
@@ -125,14 +129,14 @@ class ValidationQueue:
                 del self._check_numbers[next(iter(self._check_numbers))]
             number = self._check_numbers[settings] = self._last_number = self._last_number + 1
         request, headers = job.request, job.check.headers_needed_for_check(job.request)
-        message = BodyToCheck(
+        message = BodyValidationRequest(
             number, settings, request.method, headers, request.body, request.target
         )
         self._in_flight = job
         self._timeout = self._clock.callLater(CHECK_S, self._kill_helper)
         self._connection.transport.write(encode_frame(msgspec.msgpack.encode(message)))
 
-    def _on_result(self, result: BodyCheckResult) -> None:
+    def _on_result(self, result: BodyValidationResponse) -> None:
         job = self._pop_in_flight_job()
         if job is None:
             return
@@ -142,7 +146,7 @@ class ValidationQueue:
             )
             job.done.errback(RefusedError(_BROKEN))
         else:
-            job.done.callback(result.rejection or _decode_body_check_result(result))
+            job.done.callback(result.rejection or _validated_body_from_response(result))
         self._start_next_job()
 
     def _on_helper_process_lost(self) -> None:
@@ -163,8 +167,10 @@ class ValidationQueue:
         return job
 
 
-def _decode_body_check_result(result: BodyCheckResult) -> CheckedBody:
+def _validated_body_from_response(result: BodyValidationResponse) -> ValidatedBody:
     elements = None
     if result.bodies is not None:
-        elements = BulkElements([msgspec.Raw(body) for body in result.bodies], result.content_type)
-    return CheckedBody(elements, result.event_ids)
+        elements = BulkMessageBodies(
+            [msgspec.Raw(body) for body in result.bodies], result.content_type
+        )
+    return ValidatedBody(elements, result.event_ids)

@@ -68,7 +68,7 @@ SECONDS_MAX: Final = 10**_DIGITS_MAX - 1
 class DeliveryResultSource(Protocol):
     """Lets a request handler wait for the result of delivering a message. Reactor thread only."""
 
-    def responding_consumer_for_route(self, route: RouteId) -> ConsumerId | None:
+    def consumer_to_wait_for(self, route: RouteId) -> ConsumerId | None:
         """Return the consumer whose responses are relayed to the producers of `route`, if any."""
 
     def wait_for_delivery_result(
@@ -98,10 +98,10 @@ class ConsumerResponseRelay:
     def __post_init__(self) -> None:
         self.large_responses = LargeResponseWriter(self.clock)
 
-    def plan_wait(
+    def prepare_wait_and_headers(
         self, request: Request, route_path: str, route: RouteId, headers: list[Header],
         *, has_cors: bool,
-    ) -> tuple[ResponseWait | None, list[Header]]:  # fmt: skip
+    ) -> tuple[ConsumerResponseWait | None, list[Header]]:  # fmt: skip
         """Return how `request` waits for the consumer, if at all, and the headers to store with it.
 
         A route with no configured wait forwards the Prefer header unchanged.
@@ -118,11 +118,11 @@ class ConsumerResponseRelay:
         if requested_s is not None:
             within_s = min(requested_s, within_s)
             preference_applied = ((b"Preference-Applied", b"wait=%d" % within_s),)
-        consumer = self.results.responding_consumer_for_route(route) if within_s else None
+        consumer = self.results.consumer_to_wait_for(route) if within_s else None
         if consumer is not None:
             mark = wait_for_consumer_header(consumer)
             rest = [*rest, RESPONSE_MARK, mark] if is_upstream_route else [*rest, mark]
-        wait = ResponseWait(
+        wait = ConsumerResponseWait(
             self,
             consumer,
             within_s,
@@ -136,7 +136,7 @@ class ConsumerResponseRelay:
         return wait, rest
 
 
-class ResponseWait(msgspec.Struct, eq=False):
+class ConsumerResponseWait(msgspec.Struct, eq=False):
     """One producer's wait for the consumer's response to its message.
 
     `consumer` is None if there is no consumer to wait for. `preference_applied` is empty unless the

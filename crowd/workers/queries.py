@@ -71,7 +71,7 @@ class DeliveryQueryClient:
         self._link.write([MessageStatusQuery(self._last_query_id, position)])
         return found
 
-    def responding_consumer_for_route(self, route: RouteId) -> ConsumerId | None:
+    def consumer_to_wait_for(self, route: RouteId) -> ConsumerId | None:
         """Return the consumer whose responses are relayed to the producers of `route`, if any."""
         return self._consumers.get(route)
 

@@ -22,7 +22,7 @@ from twisted.logger import Logger
 
 from crowd.http.server.listener import set_zero_listen_backlog
 from crowd.model.backoff import exponential_delay_s
-from crowd.producers.ingress import DRAIN_S, IngressBackend, ReadinessCheck, RouterBuilder
+from crowd.producers.ingress import DRAIN_S, IngressBackend, ReadinessCheckResult, RouterBuilder
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.workers.wire import (
     DrainWorker,
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
     from crowd.node.response_waits import WaitingClientRegistry
-    from crowd.producers.ingress import ApplyReload
+    from crowd.producers.ingress import ActivateRoutesCallback
     from crowd.replica.engine import Engine
     from crowd.workers.process import WorkerProcess
     from crowd.workers.wire import ConfigureWorker
@@ -164,14 +164,14 @@ class WorkerSupervisor(Service):
             sums["crowd_worker_in_flight_bytes" + label] = slot.worker.in_flight_bytes
         return sums
 
-    def readiness_checks(self) -> list[ReadinessCheck]:
+    def readiness_checks(self) -> list[ReadinessCheckResult]:
         """Return the ``/readyz`` check, which passes if at least one worker is ready."""
         # With only pass-through routes, there is no route in the log for a worker to wait for.
         stores = bool(self._configuration.routes)
         workers = [slot.worker for slot in self._slots]
         ready = sum(worker.accepts_messages if stores else worker.ready for worker in workers)
         description = f"{ready} of {len(self._slots)}"
-        return [ReadinessCheck("workers", ready > 0 or self.draining, description)]
+        return [ReadinessCheckResult("workers", ready > 0 or self.draining, description)]
 
     def worker_statuses(self) -> list[dict[str, Any]]:
         """Return each worker's status for ``/api/status``."""
@@ -189,7 +189,7 @@ class WorkerSupervisor(Service):
             for slot in self._slots
         ]
 
-    def prepare_reload(self, configuration: Configuration) -> ApplyReload:
+    def prepare_reload(self, configuration: Configuration) -> ActivateRoutesCallback:
         """Validate a configuration, and return a function that applies it to all workers.
 
         May be called in any thread. Raises ConfigurationError.
@@ -357,7 +357,7 @@ def build_routes_and_backpressure(
     for path in (route.path for route in configuration.routes):
         route_id = ledger.route_id(path)
         if route_id is not None:
-            routes.append((path, route_id, waits.responding_consumer_for_route(route_id) or 0))
+            routes.append((path, route_id, waits.consumer_to_wait_for(route_id) or 0))
     refusal = proposer.refusal
     return RoutesAndBackpressure(
         ids=ledger.ids,

@@ -15,8 +15,8 @@ from hashlib import sha256
 
 from crowd.config.loader import from_text
 from crowd.node import gc_tuning
-from crowd.producers.admission.checks import RouteAdmission
-from crowd.producers.admission.verdict import AdmissionRequest, Admitted
+from crowd.producers.admission.checks import RouteAdmissionChecker
+from crowd.producers.admission.verdict import AdmittedRequest, RequestToCheck
 from tests.bench.traffic import Traffic
 
 KEY = b"crowd_SrDJXrxrlSLTAdLuZCExgdIiyX-4eA8d4hvBvkTbLRg"
@@ -58,7 +58,7 @@ def main() -> None:
 
     bodies = [TRAFFIC.body() for _ in range(TIMES)]
     requests = [
-        AdmissionRequest(
+        RequestToCheck(
             b"POST", [*TRAFFIC.headers(body), AUTHORIZATION], body, b"192.0.2.7", 0.0, 0.0
         )
         for body in bodies
@@ -70,8 +70,8 @@ def main() -> None:
         for name, policy in POLICIES.items():
             text = ROUTE + policy.replace("{schema}", str(schema))
             (read,) = from_text(text, "bench").policies
-            admission = RouteAdmission(read)
-            assert isinstance(admission.check_request(requests[0]), Admitted)
+            admission = RouteAdmissionChecker(read)
+            assert isinstance(admission.check_request(requests[0]), AdmittedRequest)
             took_s = min(timeit.repeat(partial(admit_all, admission, requests), number=1, repeat=5))
             print(f"{took_s / TIMES * 1e6:8.2f} us  {name}")
     decoded()
@@ -82,14 +82,12 @@ def decoded() -> None:
     gc_tuning.tune_gc_after_startup()  # as in a node
     print(f"{DECODED_BYTES} bytes of JSON, decoded; processor time, the median of 9")
     (read,) = from_text(ROUTE + POLICIES["JSON"], "bench").policies
-    admission = RouteAdmission(read)
+    admission = RouteAdmissionChecker(read)
     for name, (frame, part) in DOCUMENTS.items():
         document = frame % (part * ((DECODED_BYTES - len(frame)) // len(part)))
         headers = [(b"Content-Type", b"application/json"), (b"Content-Encoding", b"gzip")]
-        request = AdmissionRequest(
-            b"POST", headers, gzip.compress(document), b"192.0.2.7", 0.0, 0.0
-        )
-        assert isinstance(admission.check_request(request), Admitted)
+        request = RequestToCheck(b"POST", headers, gzip.compress(document), b"192.0.2.7", 0.0, 0.0)
+        assert isinstance(admission.check_request(request), AdmittedRequest)
         admit = partial(admission.check_request, request)
         took_s = statistics.median(
             timeit.repeat(admit, timer=time.process_time, number=1, repeat=9)

@@ -30,7 +30,7 @@ from crowd.http.server.listener import HTTPChannelFactory, ProducerListener
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import MessageIds, Position, RouteId
 from crowd.node import gc_tuning, reactor_patch
-from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.api import ProducerAPI
 from crowd.producers.route_admission import AdmissionRegistry
 from crowd.producers.router import KleinRouter
@@ -106,7 +106,7 @@ def serve(candidate, seconds):
     routes = (RouteDefinition(PATH, ("POST",), "refuse", None),)
     admission_by_path = {}
     if candidate in ("key", "both"):
-        admission_by_path[PATH] = RouteAdmission(
+        admission_by_path[PATH] = RouteAdmissionChecker(
             AdmissionPolicy(PATH, ("POST",), keys=KEYS, key_from=("bearer",))
         )
     admissions = AdmissionRegistry(

@@ -24,8 +24,8 @@ class Marking(ConsumerResponseRelay):
     def __init__(self, waits, clock):
         super().__init__(waits, {ROUTE: WAIT_S}, clock, upstream_routes=(ROUTE,))
 
-    def plan_wait(self, *args, **kwargs):
-        wait, headers = super().plan_wait(*args, **kwargs)
+    def prepare_wait_and_headers(self, *args, **kwargs):
+        wait, headers = super().prepare_wait_and_headers(*args, **kwargs)
         if wait is not None:
             wait.consumer = None
         return wait, headers

@@ -18,12 +18,12 @@ KEYED = (
     # --- Key scope and digests --------------------------------------------------------------------
     Mutation(
         "keys ignore the credential", "an idempotency key is scoped to its credential", NAMED,
-        "_encode_route_and_scope(route_path, scope)", '_encode_route_and_scope(route_path, "")',
+        "_encode_key_digest_prefix(route_path, scope)", '_encode_key_digest_prefix(route_path, "")',
         profile="keys",
     ),
     Mutation(
         "keys ignore the route", "an idempotency key is scoped to its route", NAMED,
-        "_encode_route_and_scope(route_path, scope)", '_encode_route_and_scope("", scope)',
+        "_encode_key_digest_prefix(route_path, scope)", '_encode_key_digest_prefix("", scope)',
         profile="keys",
     ),
     Mutation(

@@ -38,10 +38,7 @@ class Waits:
         for position in map(Position, positions if consumers else ()):
             consumer = consumers[position % len(consumers)]
             if self._process.node.cluster.plan.front and path == front.ROUTE:
-                consumer = (
-                    self._waits.responding_consumer_for_route(self._ledger.route_id(path))
-                    or consumer
-                )
+                consumer = self._waits.consumer_to_wait_for(self._ledger.route_id(path)) or consumer
             ended = self._wait(position, consumer)
             if position % GONE_EVERY == 0:
                 self._later(GONE_S, self._waits.cancel_delivery_wait, position, consumer, ended)

@@ -18,13 +18,17 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.model.form_data import parse_urlencoded
 from crowd.model.selector import MessageView, Selector, UnreadableBodyError
-from crowd.producers.admission.verdict import AuthenticatedProducer, Rejection, RejectionReason
+from crowd.producers.admission.verdict import (
+    AuthenticatedProducer,
+    RejectionReason,
+    RequestRejection,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from crowd.config.policy import ApiKeyPolicy
-    from crowd.producers.admission.verdict import AdmissionRequest, Header
+    from crowd.producers.admission.verdict import Header, RequestToCheck
 
 KEY_BODY_BYTES_MAX: Final = 64 * 1024
 """Largest body searched for a key. It is parsed in the reactor before the sender is known."""
@@ -56,11 +60,17 @@ class ApiKeyAuthenticator:
         self.query_names = frozenset(each.name for each in self.selectors if not each.reads_body)
         challenge, invalid = _www_authenticate_headers(sources), RejectionReason.UNKNOWN_CREDENTIAL
         missing = f"The API key is missing; expected {_describe_key_sources(sources)}"
-        self._missing = Rejection(RejectionReason.NO_CREDENTIAL, missing, challenge, absent=True)
-        self._several = Rejection(invalid, "The request has several API keys; send one", challenge)
-        self._unknown = Rejection(invalid, "The API key is not valid for this route", challenge)
+        self._missing = RequestRejection(
+            RejectionReason.NO_CREDENTIAL, missing, challenge, absent=True
+        )
+        self._several = RequestRejection(
+            invalid, "The request has several API keys; send one", challenge
+        )
+        self._unknown = RequestRejection(
+            invalid, "The API key is not valid for this route", challenge
+        )
 
-    def authenticate(self, request: AdmissionRequest) -> AuthenticatedProducer | Rejection:
+    def authenticate(self, request: RequestToCheck) -> AuthenticatedProducer | RequestRejection:
         """Identify the producer by its API key, and remove the key from the forwarded headers."""
         identity = self.verify_header_key(request.headers)
         if identity is self._missing and self.selectors:
@@ -71,7 +81,7 @@ class ApiKeyAuthenticator:
         """Return `headers` without API keys, for a request that authenticated in another way."""
         return [header for header in headers if self._parse_key_header(*header) is None]
 
-    def verify_header_key(self, headers: list[Header]) -> AuthenticatedProducer | Rejection:
+    def verify_header_key(self, headers: list[Header]) -> AuthenticatedProducer | RequestRejection:
         key_headers = self._key_headers
         presented = [
             (header, parsed)
@@ -89,8 +99,8 @@ class ApiKeyAuthenticator:
         return AuthenticatedProducer(name, forwarded)
 
     def _verify_query_or_body_key(
-        self, request: AdmissionRequest
-    ) -> AuthenticatedProducer | Rejection:
+        self, request: RequestToCheck
+    ) -> AuthenticatedProducer | RequestRejection:
         """Verify the first API key found in the configured query or body fields."""
         view = MessageView(
             request.target, request.headers, request.body, bytes_max=KEY_BODY_BYTES_MAX
@@ -114,9 +124,11 @@ class ApiKeyAuthenticator:
                 return AuthenticatedProducer(name, request.headers)
         return rejection
 
-    def _unreadable_key_rejection(self, reason: str) -> Rejection:
+    def _unreadable_key_rejection(self, reason: str) -> RequestRejection:
         detail = f"The API key cannot be read, because {reason}"
-        return Rejection(RejectionReason.NO_CREDENTIAL, detail, self._missing.headers, absent=True)
+        return RequestRejection(
+            RejectionReason.NO_CREDENTIAL, detail, self._missing.headers, absent=True
+        )
 
     def _parse_key_header(self, name: bytes, value: bytes) -> _UserAndKey | None:
         """Return the API key in a request header, or None if that header does not carry one."""

@@ -13,15 +13,15 @@ from crowd.config.policy import ContentPolicy  # noqa: TC001 - msgspec needs it 
 from crowd.model.cloudevent import EVENT_MEDIA_TYPE
 from crowd.producers.admission.bulk_split import BULK_MEDIA_TYPES, split_bulk_body
 from crowd.producers.admission.cloudevents import read_cloudevent_ids
-from crowd.producers.admission.content import ContentValidator, decompress_body
+from crowd.producers.admission.content import ContentPolicyChecker, decompress_body
 from crowd.producers.admission.provider_ids import WebhookEventIdReader
-from crowd.producers.admission.verdict import BulkElements, Rejection, RejectionReason
+from crowd.producers.admission.verdict import BulkMessageBodies, RejectionReason, RequestRejection
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.config.policy import AdmissionPolicy
-    from crowd.producers.admission.verdict import AdmissionRequest, EventId, Header
+    from crowd.producers.admission.verdict import EventId, Header, RequestToCheck
 
 SMALL_BYTES: Final = 16 * 1024
 """Largest decoded body checked in the reactor: 0.1 ms for typical JSON, 4 ms at worst."""
@@ -33,7 +33,7 @@ _BODY_HEADERS: Final = frozenset({
 })  # fmt: skip
 
 
-class BodyCheckSettings(msgspec.Struct, frozen=True):
+class BodyValidatorSettings(msgspec.Struct, frozen=True):
     content: ContentPolicy | None
     many: bool
     by_event: bool
@@ -42,19 +42,19 @@ class BodyCheckSettings(msgspec.Struct, frozen=True):
     route: str = ""
 
 
-class CheckedBody(msgspec.Struct, frozen=True, gc=False):
+class ValidatedBody(msgspec.Struct, frozen=True, gc=False):
     """A valid request body: its messages if it is a bulk request, and their deduplication ids."""
 
-    elements: BulkElements | None = None
+    elements: BulkMessageBodies | None = None
     event_ids: Sequence[EventId] = ()
 
 
-def body_check_settings(policy: AdmissionPolicy) -> BodyCheckSettings:
+def body_validator_settings(policy: AdmissionPolicy) -> BodyValidatorSettings:
     by_event = policy.idempotency == "event"
     route = (
         policy.path if policy.idempotency_selectors else ""
     )  # other routes may share a compiled check
-    return BodyCheckSettings(
+    return BodyValidatorSettings(
         policy.content,
         policy.many,
         by_event,
@@ -64,22 +64,22 @@ def body_check_settings(policy: AdmissionPolicy) -> BodyCheckSettings:
     )
 
 
-class BodyCheck:
+class RouteBodyValidator:
     """Compiled validation and bulk splitting of a route's request bodies.
 
     The constructor raises ValueError for an invalid schema.
     """
 
-    def __init__(self, settings: BodyCheckSettings) -> None:
+    def __init__(self, settings: BodyValidatorSettings) -> None:
         self.settings = settings
-        self.content = ContentValidator(settings.content) if settings.content else None
+        self.content = ContentPolicyChecker(settings.content) if settings.content else None
         self._id_reader = None
         if settings.id_selectors:
             self._id_reader = WebhookEventIdReader(
                 settings.id_selectors, settings.route, settings.decoded_bytes_max
             )
 
-    def headers_needed_for_check(self, request: AdmissionRequest) -> list[Header]:
+    def headers_needed_for_check(self, request: RequestToCheck) -> list[Header]:
         names = (
             _BODY_HEADERS
             if self._id_reader is None
@@ -87,7 +87,7 @@ class BodyCheck:
         )
         return [field for field in request.headers if field[0].lower() in names]
 
-    def is_cheap_enough_for_reactor(self, request: AdmissionRequest) -> bool:
+    def is_cheap_enough_for_reactor(self, request: RequestToCheck) -> bool:
         settings = self.settings
         reads_all = settings.content is not None and settings.content.json
         reads_all = reads_all or (
@@ -100,18 +100,18 @@ class BodyCheck:
         if len(request.body) > SMALL_BYTES:
             return False
         body = decompress_body(request, SMALL_BYTES)
-        return not (isinstance(body, Rejection) and body.reason is RejectionReason.BODY)
+        return not (isinstance(body, RequestRejection) and body.reason is RejectionReason.BODY)
 
-    def validate(self, request: AdmissionRequest) -> CheckedBody | Rejection:
+    def validate(self, request: RequestToCheck) -> ValidatedBody | RequestRejection:
         bytes_max = self.settings.decoded_bytes_max
         elements = split_bulk_body(request, bytes_max) if self.settings.many else None
-        if isinstance(elements, Rejection):
+        if isinstance(elements, RequestRejection):
             return elements
         if self.content is not None and (rejection := self.content.check_body(request, elements)):
             return rejection
         if self._id_reader is not None:
-            return CheckedBody(elements, self._id_reader.read_event_ids(request, elements))
+            return ValidatedBody(elements, self._id_reader.read_event_ids(request, elements))
         if not self.settings.by_event:
-            return CheckedBody(elements)
+            return ValidatedBody(elements)
         events = read_cloudevent_ids(request, elements, bytes_max)
-        return events if isinstance(events, Rejection) else CheckedBody(elements, events)
+        return events if isinstance(events, RequestRejection) else ValidatedBody(elements, events)

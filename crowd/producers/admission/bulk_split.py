@@ -25,12 +25,12 @@ from crowd.producers.admission.json_check import (
     syntax_error,
     too_deep_message,
 )
-from crowd.producers.admission.verdict import BulkElements, Rejection, RejectionReason
+from crowd.producers.admission.verdict import BulkMessageBodies, RejectionReason, RequestRejection
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.producers.admission.verdict import AdmissionRequest
+    from crowd.producers.admission.verdict import RequestToCheck
 
 ELEMENTS_MAX: Final = 4_096
 """Maximum messages per request, which limits the work per log entry."""
@@ -66,8 +66,8 @@ class TooManyElementsError(Exception): ...
 
 
 def split_bulk_body(
-    request: AdmissionRequest, decoded_bytes_max: int
-) -> BulkElements | Rejection | None:
+    request: RequestToCheck, decoded_bytes_max: int
+) -> BulkMessageBodies | RequestRejection | None:
     """Split a request's body into messages; return None if it is a single message.
 
     Unless it is a CloudEvents batch, a request with a ``ce-specversion`` header is a single event
@@ -79,34 +79,36 @@ def split_bulk_body(
     ):
         return None
     body = decompress_body(request, decoded_bytes_max)
-    if isinstance(body, Rejection):
+    if isinstance(body, RequestRejection):
         return body
     if media == JSON and not _ARRAY.match(body):
         return None
     bodies = _split_by_media_type(media, body)
-    if isinstance(bodies, Rejection):
+    if isinstance(bodies, RequestRejection):
         return bodies
-    return BulkElements(bodies, EVENT_MEDIA_TYPE if media == BATCH_MEDIA_TYPE else JSON)
+    return BulkMessageBodies(bodies, EVENT_MEDIA_TYPE if media == BATCH_MEDIA_TYPE else JSON)
 
 
-def _split_by_media_type(media_type: bytes, body: bytes) -> Sequence[Raw] | Rejection:
+def _split_by_media_type(media_type: bytes, body: bytes) -> Sequence[Raw] | RequestRejection:
     if len(body) > BYTES_MAX:
         detail = f"The limit is {BYTES_MAX:,} bytes; split the bulk request"
-        return Rejection(RejectionReason.BODY, detail)
+        return RequestRejection(RejectionReason.BODY, detail)
     if media_type == BATCH_MEDIA_TYPE and not _ARRAY.match(body):
         detail = "A CloudEvents batch must be a JSON array"
-        return Rejection(RejectionReason.MALFORMED, detail)
+        return RequestRejection(RejectionReason.MALFORMED, detail)
     try:
-        bodies = split_lines(body) if media_type in _NDJSON_TYPES else split_array(body)
+        bodies = split_ndjson(body) if media_type in _NDJSON_TYPES else split_json_array(body)
     except TooManyElementsError:
         detail = f"The limit is {ELEMENTS_MAX:,} messages; split the bulk request"
-        return Rejection(RejectionReason.BODY, detail)
+        return RequestRejection(RejectionReason.BODY, detail)
     except MalformedBulkError as error:
         return invalid_json_rejection(error, body, error.index)
-    return bodies or Rejection(RejectionReason.MALFORMED, "The bulk request contains no messages")
+    return bodies or RequestRejection(
+        RejectionReason.MALFORMED, "The bulk request contains no messages"
+    )
 
 
-def split_lines(body: bytes) -> Sequence[Raw]:
+def split_ndjson(body: bytes) -> Sequence[Raw]:
     """Return the JSON value on each line, or raise MalformedBulkError or TooManyElementsError.
 
     Blank lines are skipped, but count towards the limit.
@@ -158,7 +160,7 @@ def _parse_line(line: bytes, offset_in_body: int, element_index: int) -> Raw:
     raise MalformedBulkError(error.reason, offset, element_index)
 
 
-def split_array(body: bytes) -> Sequence[Raw]:
+def split_json_array(body: bytes) -> Sequence[Raw]:
     """Return the array's raw elements, or raise MalformedBulkError or TooManyElementsError."""
     try:
         values = _decode_array(body)
@@ -176,10 +178,12 @@ def split_array(body: bytes) -> Sequence[Raw]:
         if len(values) > ELEMENTS_MAX:
             raise TooManyElementsError
         return values
-    raise MalformedBulkError(error.reason, error.offset, _element_index_at(body, valid_bytes))
+    raise MalformedBulkError(
+        error.reason, error.offset, _array_index_at_byte_offset(body, valid_bytes)
+    )
 
 
-def _element_index_at(body: bytes, offset: int) -> int | None:
+def _array_index_at_byte_offset(body: bytes, offset: int) -> int | None:
     """Return the index of the element that contains byte `offset`; earlier bytes must be valid."""
     opened = _ARRAY.match(body)
     if opened is None:

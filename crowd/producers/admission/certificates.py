@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.producers.admission.verdict import (
-    AdmissionRequest,
     AuthenticatedProducer,
-    Rejection,
     RejectionReason,
+    RequestRejection,
+    RequestToCheck,
 )
 
 if TYPE_CHECKING:
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
     from crowd.config.policy import CertificatePolicy
 
-_MISSING = Rejection(
+_MISSING = RequestRejection(
     RejectionReason.CERTIFICATE,
     "This route requires a TLS client certificate",
     absent=True,
 )
-_UNKNOWN = Rejection(
+_UNKNOWN = RequestRejection(
     RejectionReason.CERTIFICATE, "The certificate is not authorized for this route"
 )
 
@@ -30,7 +30,7 @@ class CertificateAuthenticator:
     def __init__(self, policies: Iterable[CertificatePolicy]) -> None:
         self._producers = {name: policy.name for policy in policies for name in policy.names}
 
-    def authenticate(self, request: AdmissionRequest) -> AuthenticatedProducer | Rejection:
+    def authenticate(self, request: RequestToCheck) -> AuthenticatedProducer | RequestRejection:
         names = request.certificate()
         if names is None:
             return _MISSING

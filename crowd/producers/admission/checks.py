@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from crowd.producers.admission.api_keys import ApiKeyAuthenticator
-from crowd.producers.admission.body_check import BodyCheck, body_check_settings
+from crowd.producers.admission.body_check import RouteBodyValidator, body_validator_settings
 from crowd.producers.admission.certificates import CertificateAuthenticator
 from crowd.producers.admission.content import BODILESS_METHODS
 from crowd.producers.admission.cors import CorsChecker
 from crowd.producers.admission.rate_limit import ProducerRateLimiter, ipv4_or_ipv6_prefix
 from crowd.producers.admission.signatures import SignatureAuthenticator
 from crowd.producers.admission.verdict import (
-    Admitted,
+    AdmittedRequest,
     AuthenticatedProducer,
-    Rejection,
     RejectionReason,
+    RequestRejection,
 )
 
 if TYPE_CHECKING:
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
     from crowd.config.policy import AdmissionPolicy
     from crowd.delivery.secrets import SecretKeyring
-    from crowd.producers.admission.body_check import CheckedBody
+    from crowd.producers.admission.body_check import ValidatedBody
     from crowd.producers.admission.signatures import SignatureVerifier
-    from crowd.producers.admission.verdict import AdmissionRequest, AdmissionResult, Header
+    from crowd.producers.admission.verdict import AdmissionResult, Header, RequestToCheck
 
 EARLY_BYTES: Final = 16 * 1024
 """Larger requests are checked before the body is read. Smaller ones are checked afterwards,
@@ -39,14 +39,16 @@ which keeps the connection open after a rejection.
 
 ProducerAuthenticator = ApiKeyAuthenticator | CertificateAuthenticator | SignatureAuthenticator
 
-_NO_BROWSERS: Final = Rejection(RejectionReason.FOREIGN_PAGE, "CORS is not enabled on this route")
-_NO_STATUS_AUTH: Final = Rejection(
+_NO_BROWSERS: Final = RequestRejection(
+    RejectionReason.FOREIGN_PAGE, "CORS is not enabled on this route"
+)
+_NO_STATUS_AUTH: Final = RequestRejection(
     RejectionReason.SIGNATURE,
     "Status queries are not available on a route that authenticates only by signature",
 )
 
 
-class RouteAdmission:
+class RouteAdmissionChecker:
     """The checks that a request to one route must pass before it is stored or proxied.
 
     A request with a body of at most `early_check_bytes` needs no check before its body has arrived.
@@ -60,7 +62,7 @@ class RouteAdmission:
         self._keys = ApiKeyAuthenticator(policy.keys, policy.key_from) if policy.keys else None
         self.query_key_names = frozenset() if self._keys is None else self._keys.query_names
         self._cors = CorsChecker(policy.cors, policy.methods) if policy.cors else None
-        self.body_check = BodyCheck(body_check_settings(policy))
+        self.body_check = RouteBodyValidator(body_validator_settings(policy))
         self._content = self.body_check.content
         self._rate = ProducerRateLimiter(policy.rate) if policy.rate else None
         route_bytes_max = policy.content.body_bytes_max if policy.content else EARLY_BYTES
@@ -87,60 +89,60 @@ class RouteAdmission:
         self.has_cors = self._cors is not None
         self._only_keys = None if has_other_checks else self._keys
 
-    def check_request(self, request: AdmissionRequest) -> AdmissionResult:
+    def check_request(self, request: RequestToCheck) -> AdmissionResult:
         """Run all checks synchronously, however large the body is."""
         verdict = self.check_without_validating_body(request)
-        if isinstance(verdict, Rejection):
+        if isinstance(verdict, RequestRejection):
             return verdict
-        return with_body_check_result(verdict, self.body_check.validate(request))
+        return merge_body_validation(verdict, self.body_check.validate(request))
 
-    def check_without_validating_body(self, request: AdmissionRequest) -> AdmissionResult:
-        verdict = self._check_sender(request, self._authenticators)
-        if self._content is None or isinstance(verdict, Rejection):
+    def check_without_validating_body(self, request: RequestToCheck) -> AdmissionResult:
+        verdict = self._check_rate_cors_and_auth(request, self._authenticators)
+        if self._content is None or isinstance(verdict, RequestRejection):
             return verdict
         rejection = self._content.check_size_limits(request.headers, len(request.body))
-        return rejection or self._content.check_content_type_if_needed(request) or verdict
+        return rejection or self._content.check_type_unless_bodiless(request) or verdict
 
-    def try_api_key_fast_path(self, headers: list[Header]) -> Admitted | None:
+    def try_api_key_fast_path(self, headers: list[Header]) -> AdmittedRequest | None:
         """Fast path for routes that check only an API key header; None if full checks must run."""
         identity = None if self._only_keys is None else self._only_keys.verify_header_key(headers)
         if isinstance(identity, AuthenticatedProducer):
-            return Admitted(identity.name, identity.headers_with_producer_header())
+            return AdmittedRequest(identity.name, identity.headers_to_forward())
         return None
 
-    def check_message_status_query(self, request: AdmissionRequest) -> AdmissionResult:
+    def check_message_status_query(self, request: RequestToCheck) -> AdmissionResult:
         """Authenticate and rate limit a message status query like a write to the same route."""
-        return self._check_sender(request, self._query_authenticators)
+        return self._check_rate_cors_and_auth(request, self._query_authenticators)
 
-    def _check_sender(
-        self, request: AdmissionRequest, authenticators: Sequence[ProducerAuthenticator]
+    def _check_rate_cors_and_auth(
+        self, request: RequestToCheck, authenticators: Sequence[ProducerAuthenticator]
     ) -> AdmissionResult:
         """Apply the rate limit, the CORS policy and authentication."""
         if rejection := self._rate_limit_by_address(request):
             return rejection
         cors_headers = self._check_origin(request)
-        if isinstance(cors_headers, Rejection):
+        if isinstance(cors_headers, RequestRejection):
             return cors_headers
         if self._authenticators and not authenticators:
             return _NO_STATUS_AUTH
         producer = self._authenticate(request, authenticators)
-        if isinstance(producer, Rejection):
+        if isinstance(producer, RequestRejection):
             return producer
         if self._rate is not None and not self._rate.by_address:
             rejection = self._rate.check_rate(producer.name, request.now_s)
-        return rejection or Admitted(
-            producer.name, producer.headers_with_producer_header(), cors_headers
+        return rejection or AdmittedRequest(
+            producer.name, producer.headers_to_forward(), cors_headers
         )
 
-    def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | Rejection:
+    def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | RequestRejection:
         return _NO_BROWSERS if self._cors is None else self._cors.preflight_headers(headers)
 
     def cors_headers(self, headers: Sequence[Header]) -> tuple[Header, ...]:
         return () if self._cors is None else self._cors.cors_headers(headers)
 
     def check_before_body(
-        self, request: AdmissionRequest, body_bytes: int | None, *, expects_continue: bool
-    ) -> Rejection | None:
+        self, request: RequestToCheck, body_bytes: int | None, *, expects_continue: bool
+    ) -> RequestRejection | None:
         """Return a rejection based on the head alone. `body_bytes` is the declared size, if any."""
         if expects_continue or body_bytes is None or body_bytes > EARLY_BYTES:
             rejection = self._check_request_head(request, body_bytes)
@@ -151,51 +153,53 @@ class RouteAdmission:
         return self._content.check_size_limits(request.headers, body_bytes or 0)
 
     def _check_request_head(
-        self, request: AdmissionRequest, body_bytes: int | None
-    ) -> Rejection | None:
+        self, request: RequestToCheck, body_bytes: int | None
+    ) -> RequestRejection | None:
         origin_verdict = self._check_origin(request)
-        if isinstance(origin_verdict, Rejection):
+        if isinstance(origin_verdict, RequestRejection):
             return origin_verdict
         if self._keys is not None and (not self._requires_any or len(self._authenticators) == 1):
             identity = self._keys.authenticate(request)
             # A key in the query or the body is checked only once the request is complete.
-            if isinstance(identity, Rejection) and not (identity.absent and self._keys.selectors):
+            if isinstance(identity, RequestRejection) and not (
+                identity.absent and self._keys.selectors
+            ):
                 return identity
         # A GET or DELETE needs no Content-Type if its body turns out to be empty.
         if self._content is None or (request.method in BODILESS_METHODS and not body_bytes):
             return None
         return self._content.check_content_type(request)
 
-    def _rate_limit_by_address(self, request: AdmissionRequest) -> Rejection | None:
+    def _rate_limit_by_address(self, request: RequestToCheck) -> RequestRejection | None:
         """Apply the per-address rate limit. It precedes authentication, so guesses count too."""
         if self._rate is None or not self._rate.by_address:
             return None
         return self._rate.check_rate(ipv4_or_ipv6_prefix(request.client), request.now_s)
 
-    def _check_origin(self, request: AdmissionRequest) -> tuple[Header, ...] | Rejection:
+    def _check_origin(self, request: RequestToCheck) -> tuple[Header, ...] | RequestRejection:
         if self._cors is None:
             return ()
         return self._cors.check_origin(request.headers, over_tls=request.over_tls)
 
     def _authenticate(
-        self, request: AdmissionRequest, authenticators: Sequence[ProducerAuthenticator]
-    ) -> AuthenticatedProducer | Rejection:
+        self, request: RequestToCheck, authenticators: Sequence[ProducerAuthenticator]
+    ) -> AuthenticatedProducer | RequestRejection:
         """Require all or any of `authenticators`. The first that succeeds names the producer."""
         if self._requires_any:
             return self._authenticate_any(request, authenticators)
         found: AuthenticatedProducer | None = None
         for each in authenticators:
             identity = each.authenticate(request)
-            if isinstance(identity, Rejection):
+            if isinstance(identity, RequestRejection):
                 return identity
             # API keys come first, so the forwarded headers are those with the key removed.
             found = found or identity
         return found or AuthenticatedProducer("", request.headers)
 
     def _authenticate_any(
-        self, request: AdmissionRequest, authenticators: Sequence[ProducerAuthenticator]
-    ) -> AuthenticatedProducer | Rejection:
-        rejections: list[Rejection] = []
+        self, request: RequestToCheck, authenticators: Sequence[ProducerAuthenticator]
+    ) -> AuthenticatedProducer | RequestRejection:
+        rejections: list[RequestRejection] = []
         for each in authenticators:
             identity = each.authenticate(request)
             if isinstance(identity, AuthenticatedProducer):
@@ -212,10 +216,10 @@ class RouteAdmission:
         return rejections[0] if rejections else AuthenticatedProducer("", request.headers)
 
 
-def with_body_check_result(
-    admitted: Admitted, body_result: CheckedBody | Rejection
+def merge_body_validation(
+    admitted: AdmittedRequest, body_result: ValidatedBody | RequestRejection
 ) -> AdmissionResult:
     """Add a valid body's messages and event ids to `admitted`, or return the body's rejection."""
-    if isinstance(body_result, Rejection):
+    if isinstance(body_result, RequestRejection):
         return body_result
     return replace(admitted, elements=body_result.elements, event_ids=body_result.event_ids)

@@ -15,12 +15,12 @@ import msgspec
 
 from crowd.model.cloudevent import EVENT_MEDIA_TYPE, decode_header_value
 from crowd.producers.admission.content import decompress_body
-from crowd.producers.admission.verdict import Rejection, RejectionReason
+from crowd.producers.admission.verdict import RejectionReason, RequestRejection
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.producers.admission.verdict import AdmissionRequest, BulkElements, EventId
+    from crowd.producers.admission.verdict import BulkMessageBodies, EventId, RequestToCheck
 
 _Text = Annotated[str, msgspec.Meta(min_length=1, max_length=4_096)]
 
@@ -34,8 +34,8 @@ _decode_identity: Final = msgspec.json.Decoder(_EventIdentity).decode
 
 
 def read_cloudevent_ids(
-    request: AdmissionRequest, elements: BulkElements | None, decoded_bytes_max: int
-) -> Sequence[EventId] | Rejection:
+    request: RequestToCheck, elements: BulkMessageBodies | None, decoded_bytes_max: int
+) -> Sequence[EventId] | RequestRejection:
     """Return the source and id of each CloudEvent in the request; empty if it has none.
 
     The result is also empty if there is an Idempotency-Key, which takes precedence. An event
@@ -49,13 +49,17 @@ def read_cloudevent_ids(
         return _read_json_event_ids(elements.bodies, is_batch=True)
     if request.media_type() == EVENT_MEDIA_TYPE:
         body = decompress_body(request, decoded_bytes_max)
-        return body if isinstance(body, Rejection) else _read_json_event_ids([body], is_batch=False)
+        return (
+            body
+            if isinstance(body, RequestRejection)
+            else _read_json_event_ids([body], is_batch=False)
+        )
     return _read_header_event_id(request) if request.header_values(b"ce-specversion") else ()
 
 
 def _read_json_event_ids(
     bodies: Sequence[bytes | msgspec.Raw], *, is_batch: bool
-) -> Sequence[EventId] | Rejection:
+) -> Sequence[EventId] | RequestRejection:
     event_ids = []
     for index, body in enumerate(bodies):
         try:
@@ -64,13 +68,15 @@ def _read_json_event_ids(
         except (RecursionError, ValueError) as error:  # msgspec's errors are ValueErrors
             detail = f"A CloudEvent needs a source and an id: {str(error) or 'nested too deeply'}"
             if not is_batch:
-                return Rejection(RejectionReason.MALFORMED, detail)
+                return RequestRejection(RejectionReason.MALFORMED, detail)
             facts = (("index", index),)
-            return Rejection(RejectionReason.MALFORMED, f"Element {index}: {detail}", facts=facts)
+            return RequestRejection(
+                RejectionReason.MALFORMED, f"Element {index}: {detail}", facts=facts
+            )
     return tuple(event_ids)
 
 
-def _read_header_event_id(request: AdmissionRequest) -> Sequence[EventId] | Rejection:
+def _read_header_event_id(request: RequestToCheck) -> Sequence[EventId] | RequestRejection:
     parts = []
     for name in (b"ce-source", b"ce-id"):
         values = request.header_values(name)
@@ -82,6 +88,6 @@ def _read_header_event_id(request: AdmissionRequest) -> Sequence[EventId] | Reje
             detail = (
                 f"A CloudEvent needs one {name.decode('ascii')} header of 1 to 4,096 UTF-8 bytes"
             )
-            return Rejection(RejectionReason.MALFORMED, detail)
+            return RequestRejection(RejectionReason.MALFORMED, detail)
         parts.append(value)
     return ((parts[0], parts[1]),)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.json_schema import compile_schema
 from crowd.model.content_encoding import WBITS_BY_CODING, TooLargeError, decode
 from crowd.producers.admission.json_check import NotJsonError, line_and_column, parse_strict_json
-from crowd.producers.admission.verdict import Rejection, RejectionReason
+from crowd.producers.admission.verdict import RejectionReason, RequestRejection
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import msgspec
 
     from crowd.config.policy import ContentPolicy
-    from crowd.producers.admission.verdict import AdmissionRequest, BulkElements, Header
+    from crowd.producers.admission.verdict import BulkMessageBodies, Header, RequestToCheck
 
 _BOM: Final = b"\xef\xbb\xbf"
 """Some programs put a byte order mark before JSON, and parsers may ignore it (RFC 8259, 8.1)."""
@@ -31,7 +31,7 @@ _QUOTED_MAX: Final = 80
 """Maximum length of client input that an error response quotes."""
 
 
-class ContentValidator:
+class ContentPolicyChecker:
     """Content validator of one route. The constructor raises ValueError for an invalid schema."""
 
     def __init__(self, policy: ContentPolicy) -> None:
@@ -44,7 +44,9 @@ class ContentValidator:
             (name, listed.encode("ascii")) for name in (b"Accept", b"Accept-Post")
         )
 
-    def check_size_limits(self, headers: Sequence[Header], body_bytes: int) -> Rejection | None:
+    def check_size_limits(
+        self, headers: Sequence[Header], body_bytes: int
+    ) -> RequestRejection | None:
         policy = self._policy
         if body_bytes > policy.body_bytes_max:
             return _over_limit_rejection(RejectionReason.BODY, policy.body_bytes_max, "bytes")
@@ -55,13 +57,13 @@ class ContentValidator:
             return _over_limit_rejection(RejectionReason.HEAD, policy.head_bytes_max, "bytes")
         return None
 
-    def check_content_type_if_needed(self, request: AdmissionRequest) -> Rejection | None:
+    def check_type_unless_bodiless(self, request: RequestToCheck) -> RequestRejection | None:
         """Check the Content-Type of a complete request. A bodiless GET or DELETE is exempt."""
         return None if _is_bodiless(request) else self.check_content_type(request)
 
     def check_body(
-        self, request: AdmissionRequest, elements: BulkElements | None = None
-    ) -> Rejection | None:
+        self, request: RequestToCheck, elements: BulkMessageBodies | None = None
+    ) -> RequestRejection | None:
         """Check the JSON syntax and schema of the body, or of each element of a bulk body."""
         if not self._policy.json:
             return None
@@ -70,14 +72,14 @@ class ContentValidator:
         if _is_bodiless(request):
             return None
         body = decompress_body(request, self._policy.decoded_bytes_max)
-        if isinstance(body, Rejection):
+        if isinstance(body, RequestRejection):
             return body
         try:
             return self._parse_and_check_schema(body)
         except NotJsonError as error:
             return invalid_json_rejection(error, body)
 
-    def _check_bulk_elements(self, bodies: Iterable[msgspec.Raw]) -> Rejection | None:
+    def _check_bulk_elements(self, bodies: Iterable[msgspec.Raw]) -> RequestRejection | None:
         for index, body in enumerate(bodies):
             facts = (("index", index),)
             try:
@@ -85,13 +87,13 @@ class ContentValidator:
             except NotJsonError as error:
                 location = "" if error.offset is None else f", at its byte {error.offset}"
                 reason = f"Element {index} is not valid JSON: {error.reason}{location}"
-                return Rejection(RejectionReason.MALFORMED, reason, facts=facts)
+                return RequestRejection(RejectionReason.MALFORMED, reason, facts=facts)
             if rejection is not None:
                 detail = f"Element {index}: {rejection.detail}"
-                return Rejection(rejection.reason, detail, facts=(*facts, *rejection.facts))
+                return RequestRejection(rejection.reason, detail, facts=(*facts, *rejection.facts))
         return None
 
-    def check_content_type(self, request: AdmissionRequest) -> Rejection | None:
+    def check_content_type(self, request: RequestToCheck) -> RequestRejection | None:
         if not self._types:
             return None
         media = request.media_type()
@@ -101,9 +103,9 @@ class ContentValidator:
         count = len(request.header_values(b"content-type"))
         found = {0: "missing", 1: _quote_for_error(media)}.get(count, f"repeated {count} times")
         detail = f"Content-Type is {found}; expected {' or '.join(self._policy.types)}"
-        return Rejection(RejectionReason.TYPE, detail, self._accepted)
+        return RequestRejection(RejectionReason.TYPE, detail, self._accepted)
 
-    def _parse_and_check_schema(self, body: bytes) -> Rejection | None:
+    def _parse_and_check_schema(self, body: bytes) -> RequestRejection | None:
         """Return a rejection if `body` violates the route's schema. Raises NotJsonError."""
         policy = self._policy
         value = parse_strict_json(body, depth_max=policy.depth, unique_keys=policy.unique)
@@ -112,18 +114,18 @@ class ContentValidator:
             return None
         pointer, detail = violation
         facts = () if pointer is None else (("pointer", pointer),)
-        return Rejection(RejectionReason.SCHEMA, detail, facts=facts)
+        return RequestRejection(RejectionReason.SCHEMA, detail, facts=facts)
 
 
-def _over_limit_rejection(reason: RejectionReason, limit: int, unit: str) -> Rejection:
-    return Rejection(reason, f"This route's limit is {limit:,} {unit}")
+def _over_limit_rejection(reason: RejectionReason, limit: int, unit: str) -> RequestRejection:
+    return RequestRejection(reason, f"This route's limit is {limit:,} {unit}")
 
 
-def _is_bodiless(request: AdmissionRequest) -> bool:
+def _is_bodiless(request: RequestToCheck) -> bool:
     return not request.body and request.method in BODILESS_METHODS
 
 
-def decompress_body(request: AdmissionRequest, bytes_max: int) -> bytes | Rejection:
+def decompress_body(request: RequestToCheck, bytes_max: int) -> bytes | RequestRejection:
     """Return the body, decompressed and without a byte order mark, or a rejection.
 
     `bytes_max` limits the decompressed size. It does not apply to an uncompressed body.
@@ -132,7 +134,7 @@ def decompress_body(request: AdmissionRequest, bytes_max: int) -> bytes | Reject
     if not coding or coding == b"identity":
         return request.body.removeprefix(_BOM)
     if coding not in WBITS_BY_CODING:
-        return Rejection(
+        return RequestRejection(
             RejectionReason.CODING,
             f"Content-Encoding is {_quote_for_error(coding)}; expected gzip, deflate or none",
             ((b"Accept-Encoding", b"gzip, deflate"),),
@@ -140,18 +142,18 @@ def decompress_body(request: AdmissionRequest, bytes_max: int) -> bytes | Reject
     try:
         return decode(request.body, coding, bytes_max).removeprefix(_BOM)
     except TooLargeError:
-        return Rejection(
+        return RequestRejection(
             RejectionReason.BODY, f"The limit is {bytes_max:,} bytes after decompression"
         )
     except ValueError as error:
-        return Rejection(
+        return RequestRejection(
             RejectionReason.MALFORMED, f"The body is not valid {coding.decode('ascii')}: {error}"
         )
 
 
 def invalid_json_rejection(
     error: NotJsonError, body: bytes, element_index: int | None = None
-) -> Rejection:
+) -> RequestRejection:
     facts: tuple[tuple[str, int], ...] = ()
     if element_index is not None:
         facts = (("index", element_index),)
@@ -162,7 +164,7 @@ def invalid_json_rejection(
         facts = (*facts, ("line", line), ("column", column), ("offset", error.offset))
     if not body:
         detail = "The body is empty; expected JSON"
-    return Rejection(RejectionReason.MALFORMED, detail, facts=facts)
+    return RequestRejection(RejectionReason.MALFORMED, detail, facts=facts)
 
 
 def _quote_for_error(value: bytes) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import ANY_METHOD
-from crowd.producers.admission.verdict import Rejection, RejectionReason
+from crowd.producers.admission.verdict import RejectionReason, RequestRejection
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,7 +56,7 @@ class CorsChecker:
 
     def check_origin(
         self, headers: Sequence[Header], *, over_tls: bool = False
-    ) -> tuple[Header, ...] | Rejection:
+    ) -> tuple[Header, ...] | RequestRejection:
         """Return the CORS headers for any response to this request, or a rejection."""
         origins = [value for name, value in headers if name.lower() == _ORIGIN]
         if not origins:
@@ -66,18 +66,20 @@ class CorsChecker:
                 return self._allow_origin_headers(origins[0])
             if _is_same_origin(origins[0], headers, over_tls=over_tls):
                 return (_VARY_ORIGIN,)
-        return Rejection(RejectionReason.FOREIGN_PAGE, _NOT_ALLOWED, headers=(_VARY_ORIGIN,))
+        return RequestRejection(RejectionReason.FOREIGN_PAGE, _NOT_ALLOWED, headers=(_VARY_ORIGIN,))
 
     def cors_headers(self, headers: Sequence[Header]) -> tuple[Header, ...]:
         """Return the CORS headers for an error response; empty if the Origin is not allowed."""
         verdict = self.check_origin(headers)
-        return () if isinstance(verdict, Rejection) else verdict
+        return () if isinstance(verdict, RequestRejection) else verdict
 
-    def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | Rejection:
+    def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | RequestRejection:
         by_name = {name.lower(): value for name, value in headers}
         origin = by_name.get(_ORIGIN, b"")
         if not self._is_origin_allowed(origin):
-            return Rejection(RejectionReason.FOREIGN_PAGE, _NOT_ALLOWED, headers=(_VARY_PREFLIGHT,))
+            return RequestRejection(
+                RejectionReason.FOREIGN_PAGE, _NOT_ALLOWED, headers=(_VARY_PREFLIGHT,)
+            )
         allowed = self._allowed_headers
         requested = by_name.get(b"access-control-request-headers", b"")
         if self._any_header and len(requested) <= REQUEST_HEADERS_BYTES_MAX:

@@ -24,7 +24,7 @@ from crowd.model.selector import MessageView, Selector, UnreadableBodyError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.producers.admission.verdict import AdmissionRequest, BulkElements, EventId
+    from crowd.producers.admission.verdict import BulkMessageBodies, EventId, RequestToCheck
 
 NO_PROVIDER_ID: Final = b""
 """The source in the `EventId` of a message that lacks the id. No CloudEvent has an empty source."""
@@ -49,7 +49,7 @@ class WebhookEventIdReader:
         self._bytes_max = bytes_max
 
     def read_event_ids(
-        self, request: AdmissionRequest, elements: BulkElements | None
+        self, request: RequestToCheck, elements: BulkMessageBodies | None
     ) -> list[EventId]:
         """Return the deduplication id of each message: the selectors and a hash of their values."""
         view = MessageView(

@@ -15,7 +15,7 @@ import math
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
-from crowd.producers.admission.verdict import Rejection, RejectionReason
+from crowd.producers.admission.verdict import RejectionReason, RequestRejection
 
 if TYPE_CHECKING:
     from crowd.config.policy import RateLimitPolicy
@@ -36,7 +36,7 @@ class ProducerRateLimiter:
         self._tolerance_s = self._interval_s * (policy.burst - 1)
         self._arrival_s: dict[str | bytes, float] = {}  # theoretical arrival times, in LRU order
 
-    def check_rate(self, producer: str | bytes, now_s: float) -> Rejection | None:
+    def check_rate(self, producer: str | bytes, now_s: float) -> RequestRejection | None:
         """Count a request of `producer`; return a rejection if it exceeds the rate, else None."""
         arrivals = self._arrival_s
         arrival_s = max(arrivals.pop(producer, now_s), now_s)
@@ -44,7 +44,7 @@ class ProducerRateLimiter:
         # Allow a nanosecond for floating-point error in the sum of intervals.
         if early_s > 1e-9:
             arrivals[producer] = arrival_s
-            return Rejection(
+            return RequestRejection(
                 RejectionReason.RATE,
                 "This producer exceeded the route's rate limit; retry later",
                 retry_after_s=math.ceil(early_s),

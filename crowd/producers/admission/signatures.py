@@ -31,15 +31,19 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from crowd.config.policy import SIGNATURE_SCHEMES
 from crowd.delivery.formats.signing import SYMMETRIC, Secret
 from crowd.model.errors import SecretUnreadableError
-from crowd.producers.admission.signed_content import SignedContentBuilder
-from crowd.producers.admission.verdict import AuthenticatedProducer, Rejection, RejectionReason
+from crowd.producers.admission.signed_content import SignedPayloadBuilder
+from crowd.producers.admission.verdict import (
+    AuthenticatedProducer,
+    RejectionReason,
+    RequestRejection,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.config.policy import SignaturePolicy, SignatureScheme
     from crowd.delivery.secrets import SecretKeyring
-    from crowd.producers.admission.verdict import AdmissionRequest
+    from crowd.producers.admission.verdict import RequestToCheck
 
 PUBLIC: Final = b"whpk_"
 """Prefix of a Standard Webhooks public key. Shared secrets start with ``whsec_``."""
@@ -50,7 +54,7 @@ SIGNATURES_MAX: Final = 16
 PUBLIC_SIGNATURES_MAX: Final = 4
 """Maximum signatures tried against a public key, because each attempt hashes the whole body."""
 
-_rejection: Final = partial(Rejection, RejectionReason.SIGNATURE)
+_rejection: Final = partial(RequestRejection, RejectionReason.SIGNATURE)
 
 _SECONDS = re.compile(rb"[0-9]{1,12}\Z")
 _MILLISECONDS = re.compile(rb"[1-9][0-9]{0,14}\Z")  # a leading zero could be taken from the body
@@ -109,7 +113,7 @@ def secret_parser_for_scheme(scheme_name: str) -> Callable[[Secret], SignatureVe
     """Return the parser of a signature scheme's secrets. It raises ValueError for a bad secret."""
     if scheme_name in {"standard", "svix"}:
         return _parse_standard_webhooks_secret
-    return lambda secret: SharedSecret(parse_text_secret(secret))
+    return lambda secret: SharedSecret(strip_secret_line_breaks(secret))
 
 
 class SignatureAuthenticator:
@@ -123,7 +127,7 @@ class SignatureAuthenticator:
         self._timestamp = scheme.timestamp.lower().encode("ascii")
         self._id = scheme.id.lower().encode("ascii")
         self._timestamp_key = (scheme.timestamp or "t=").encode("ascii")
-        self._content = SignedContentBuilder(scheme.content, policy.base_url or "")
+        self._content = SignedPayloadBuilder(scheme.content, policy.base_url or "")
         in_ms = "{timestamp_ms}" in scheme.content
         self._timestamp_pattern, self._ticks_per_s = (
             (_MILLISECONDS, 1_000) if in_ms else (_SECONDS, 1)
@@ -152,18 +156,18 @@ class SignatureAuthenticator:
             f"The signature's timestamp is more than {policy.tolerance_s:g} s from the current time"
         )
 
-    def authenticate(self, request: AdmissionRequest) -> AuthenticatedProducer | Rejection:
+    def authenticate(self, request: RequestToCheck) -> AuthenticatedProducer | RequestRejection:
         """Verify the signature. Its headers are forwarded, so the consumer can verify it too."""
         presented = self._parse_signature_headers(request)
-        if isinstance(presented, Rejection):
+        if isinstance(presented, RequestRejection):
             return presented
         timestamp = presented.timestamp
         try:
             secrets = self._secrets.current_keys()
         except SecretUnreadableError:
             detail = "The signing secrets cannot be read; retry later"
-            return Rejection(RejectionReason.UNCHECKED, detail, retry_after_s=5)
-        contents = self._content.possible_signed_contents(request, timestamp, presented.webhook_id)
+            return RequestRejection(RejectionReason.UNCHECKED, detail, retry_after_s=5)
+        contents = self._content.possible_signed_payloads(request, timestamp, presented.webhook_id)
         try:
             is_valid = any(
                 each.has_valid_signature(self._scheme, content, presented.signatures)
@@ -179,7 +183,9 @@ class SignatureAuthenticator:
             return self._expired
         return AuthenticatedProducer(self._name, request.headers)
 
-    def _parse_signature_headers(self, request: AdmissionRequest) -> _SignatureHeaders | Rejection:
+    def _parse_signature_headers(
+        self, request: RequestToCheck
+    ) -> _SignatureHeaders | RequestRejection:
         values = request.header_values(self._header)
         if not values:
             return self._missing
@@ -207,7 +213,7 @@ class SignatureAuthenticator:
         return _SignatureHeaders(signatures, timestamps[0] if timestamps else b"", ids[0])
 
 
-def parse_text_secret(secret: Secret) -> Secret:
+def strip_secret_line_breaks(secret: Secret) -> Secret:
     """Strip the line breaks around a secret. Raises ValueError if it is empty."""
     text = secret.reveal().strip(b"\r\n")
     if not text.strip():

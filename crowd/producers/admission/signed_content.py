@@ -17,7 +17,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.producers.admission.verdict import AdmissionRequest
+    from crowd.producers.admission.verdict import RequestToCheck
 
 FORM_BYTES_MAX: Final = 64 * 1024
 """Largest signed form. Small, because it is parsed in the reactor before the sender is known."""
@@ -29,14 +29,14 @@ _BODY_HASH: Final = re.compile(rb"[?&]bodySHA256=([^&]*)")
 _DECODED_BY_HUBSPOT: Final = re.compile(rb"%(?:2[14789ACF]|3[ABF]|40)", re.IGNORECASE)
 
 
-class SignedContentBuilder:
+class SignedPayloadBuilder:
     def __init__(self, template: str, base_url: str) -> None:
         self._parts = re.split(rb"(\{[a-z_]+\})", template.encode("ascii"))
         self._signs_form = "{form}" in template
         self._base_urls = _url_with_and_without_port(base_url) if "{url" in template else ()
 
-    def possible_signed_contents(
-        self, request: AdmissionRequest, timestamp: bytes, webhook_id: bytes
+    def possible_signed_payloads(
+        self, request: RequestToCheck, timestamp: bytes, webhook_id: bytes
     ) -> Iterator[bytes]:
         """Yield each byte string that the provider may have signed, one per spelling of the URL.
 
@@ -47,7 +47,7 @@ class SignedContentBuilder:
             b"{timestamp}": timestamp, b"{timestamp_ms}": timestamp,
         }  # fmt: skip
         if self._signs_form:
-            values[b"{form}"] = _twilio_signed_form(request)
+            values[b"{form}"] = _twilio_canonical_form_body(request)
         for base_url in self._base_urls or (b"",):
             if base_url:
                 url = values[b"{url}"] = base_url + request.target
@@ -66,7 +66,7 @@ def _url_with_and_without_port(base_url: str) -> tuple[bytes, bytes]:
     return f"{url.scheme}://{url.netloc}{path}".encode(), f"{url.scheme}://{other}{path}".encode()
 
 
-def _twilio_signed_form(request: AdmissionRequest) -> bytes:
+def _twilio_canonical_form_body(request: RequestToCheck) -> bytes:
     """Return the bytes that Twilio signs for a form body: its distinct fields, sorted.
 
     The result is empty if the signed URL carries the body's hash in ``bodySHA256`` instead.

@@ -18,7 +18,7 @@ EventId = tuple[bytes, bytes]
 """The source and id by which an event is deduplicated. An empty id disables deduplication."""
 
 
-class AdmissionRequest(msgspec.Struct, frozen=True, gc=False):
+class RequestToCheck(msgspec.Struct, frozen=True, gc=False):
     """A request as seen by the admission checks.
 
     - `wall_s`: Unix time, for checking producers' timestamps. `now_s` is monotonic.
@@ -65,7 +65,7 @@ class RejectionReason(enum.Enum):
     UNCHECKED = "unchecked"
 
 
-class Rejection(msgspec.Struct, frozen=True, gc=False):
+class RequestRejection(msgspec.Struct, frozen=True, gc=False):
     """Result for a request that failed an admission check: the content of its error response.
 
     `detail` helps the client fix a mistake, but never distinguishes one wrong guess at a credential
@@ -87,19 +87,19 @@ class AuthenticatedProducer(msgspec.Struct, frozen=True, gc=False):
     name: str
     headers: list[Header]
 
-    def headers_with_producer_header(self) -> list[Header]:
+    def headers_to_forward(self) -> list[Header]:
         """Return `headers` plus ``Crowd-Producer``, which names the producer, unless anonymous."""
         return [*self.headers, (PRODUCER_HEADER, self.name.encode())] if self.name else self.headers
 
 
-class BulkElements(msgspec.Struct, frozen=True, gc=False):
+class BulkMessageBodies(msgspec.Struct, frozen=True, gc=False):
     """The message bodies of a bulk request, and the Content-Type that they share."""
 
     bodies: Sequence[msgspec.Raw]
     content_type: bytes
 
 
-class Admitted(msgspec.Struct, frozen=True, gc=False):
+class AdmittedRequest(msgspec.Struct, frozen=True, gc=False):
     """Result for a request that passed its route's admission checks, with what they extracted.
 
     - `producer_name`: the authenticated producer, or empty if the route has no authentication.
@@ -112,8 +112,8 @@ class Admitted(msgspec.Struct, frozen=True, gc=False):
     producer_name: str
     headers: list[Header]
     cors_headers: tuple[Header, ...] = ()
-    elements: BulkElements | None = None
+    elements: BulkMessageBodies | None = None
     event_ids: Sequence[EventId] = ()
 
 
-AdmissionResult = Admitted | Rejection
+AdmissionResult = AdmittedRequest | RequestRejection

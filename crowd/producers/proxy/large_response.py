@@ -49,11 +49,13 @@ class LargeResponseWriter:
         head = ProxiedResponseHead(
             reply.status, reason_phrase(reply.status), lines, size, False, False
         )
-        _BodyWriter(self._clock, request, reply.body, release).stream.send_head(head)
+        _ClientResponseBodyStreamer(self._clock, request, reply.body, release).stream.send_head(
+            head
+        )
         return True
 
 
-class _BodyWriter:
+class _ClientResponseBodyStreamer:
     """Writer that streams an in-memory response body to the client in chunks."""
 
     def __init__(

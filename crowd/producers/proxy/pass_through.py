@@ -35,7 +35,7 @@ from crowd.http.server.headers import preflight_method
 from crowd.http.server.problems import problem_reply
 from crowd.http.server.stream import ResponseStream, StreamPhase
 from crowd.model.errors import AttemptFailedError
-from crowd.producers.admission.verdict import Rejection
+from crowd.producers.admission.verdict import RequestRejection
 from crowd.producers.proxy.pass_through_slots import ConnectionLimitKind
 from crowd.producers.proxy.reverse_proxy import READ_METHODS, ProxiedRequest, ReverseProxyRoute
 from crowd.producers.replies import allowed_methods_reply
@@ -53,7 +53,10 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message
-    from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter, RouteConfig
+    from crowd.producers.proxy.pass_through_slots import (
+        PassThroughConnectionLimiter,
+        RouteAndPolicy,
+    )
     from crowd.producers.proxy.upstream import UpstreamRegistry
     from crowd.producers.route_admission import AdmissionRegistry
 
@@ -103,7 +106,7 @@ class PassThroughRoute(ReverseProxyRoute):
     """Handler that checks and forwards the requests of one route with ``store = false``."""
 
     def __init__(
-        self, route_config: RouteConfig, upstreams: UpstreamRegistry, admissions: AdmissionRegistry,
+        self, route_config: RouteAndPolicy, upstreams: UpstreamRegistry, admissions: AdmissionRegistry,
         limiter: PassThroughConnectionLimiter,
     ) -> None:  # fmt: skip
         super().__init__(route_config[0], upstreams, admissions)
@@ -125,9 +128,9 @@ class PassThroughRoute(ReverseProxyRoute):
         if admission is not None:
             # The rate limit, the CORS policy and authentication do not need the body.
             client_ip, scheme = self._client_address_and_scheme(request)
-            head = self._admissions.build_admission_request(request, client_ip, scheme)
+            head = self._admissions.build_request_to_check(request, client_ip, scheme)
             verdict = admission.check_without_validating_body(head)
-            if isinstance(verdict, Rejection):
+            if isinstance(verdict, RequestRejection):
                 reply = self._admissions.rejection_reply(verdict)
                 request.reply(reply, admission.cors_headers(forwarded))
                 return

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from crowd.config.policy import AdmissionPolicy
     from crowd.model.definition import RouteDefinition
 
-    RouteConfig = tuple[RouteDefinition, AdmissionPolicy | None]
+    RouteAndPolicy = tuple[RouteDefinition, AdmissionPolicy | None]
 
 DESCRIPTORS_PER_SLOT: Final = 8
 
@@ -32,10 +32,10 @@ class ConnectionLimitKind(enum.StrEnum):
     STREAM = "streams"
 
 
-class InFlightPassThrough(Protocol):
+class InFlightPassThroughRequest(Protocol):
     """A pass-through request in flight. `route_config` is that of its route when it began."""
 
-    route_config: RouteConfig
+    route_config: RouteAndPolicy
 
     def close_gracefully(self) -> None:
         """End the request at a message boundary if it is a WebSocket or an event stream."""
@@ -53,9 +53,9 @@ class PassThroughConnectionLimiter:
             ConnectionLimitKind.STREAM: streams_max,
         }
         self._descriptors_max = descriptors_max  # a node raises it after this is built
-        self._kind_by_request: dict[InFlightPassThrough, ConnectionLimitKind] = {}
+        self._kind_by_request: dict[InFlightPassThroughRequest, ConnectionLimitKind] = {}
         self._in_use = dict.fromkeys(ConnectionLimitKind, 0)
-        self._route_configs: frozenset[RouteConfig] | None = None
+        self._route_configs: frozenset[RouteAndPolicy] | None = None
 
     def in_use(self, kind: ConnectionLimitKind) -> int:
         return self._in_use[kind]
@@ -72,7 +72,7 @@ class PassThroughConnectionLimiter:
         setting = f"limits.{kind.value}" if limit == self._configured[kind] else "ulimit -n"
         return f"The limit of {limit:,} connections per process is reached; raise {setting}"
 
-    def acquire(self, request: InFlightPassThrough, kind: ConnectionLimitKind) -> bool:
+    def acquire(self, request: InFlightPassThroughRequest, kind: ConnectionLimitKind) -> bool:
         """Count `request` against the `kind` limit; return False if that limit is reached.
 
         A request that turns into a stream thereby moves from one limit to the other.
@@ -86,17 +86,17 @@ class PassThroughConnectionLimiter:
         self._in_use[kind] += 1
         return True
 
-    def release(self, request: InFlightPassThrough) -> None:
+    def release(self, request: InFlightPassThroughRequest) -> None:
         held = self._kind_by_request.pop(request, None)
         if held is not None:
             self._in_use[held] -= 1
 
-    def is_route_obsolete(self, route_config: RouteConfig) -> bool:
+    def is_route_obsolete(self, route_config: RouteAndPolicy) -> bool:
         """Return whether a reload changed or removed a route, or the process is stopping."""
         return self._route_configs is not None and route_config not in self._route_configs
 
     def close_streams_of_obsolete_routes(
-        self, current_route_configs: Iterable[RouteConfig]
+        self, current_route_configs: Iterable[RouteAndPolicy]
     ) -> None:
         """Close the WebSockets and event streams of routes that are not configured as before."""
         self._route_configs = frozenset(current_route_configs)

@@ -178,13 +178,13 @@ class UpstreamRegistry:
 
     def get_or_create(self, route: RouteDefinition) -> Upstream:
         """Return a route's upstream, creating it if needed. Raises ValueError if it is invalid."""
-        key = _connection_settings(route)
+        key = _upstream_cache_key(route)
         if key not in self._by_key:
             self._by_key[key] = Upstream(self, route)
         return self._by_key[key]
 
     def close_unused_upstreams(self, routes: Iterable[RouteDefinition]) -> None:
-        kept = {_connection_settings(route) for route in routes if route.upstream is not None}
+        kept = {_upstream_cache_key(route) for route in routes if route.upstream is not None}
         for key in [key for key in self._by_key if key not in kept]:
             self._by_key.pop(key).pool.close()
 
@@ -193,5 +193,5 @@ class UpstreamRegistry:
             upstream.pool.abort()
 
 
-def _connection_settings(route: RouteDefinition) -> tuple[Any, ...]:
+def _upstream_cache_key(route: RouteDefinition) -> tuple[Any, ...]:
     return (route.upstream, route.timeout_us, route.reach, route.proof, route.options)

@@ -267,6 +267,6 @@ def test_closing_ends_all_waits_and_rejects_new_ones(cluster):
 
 def test_responding_consumer_is_the_first_in_the_file_for_the_route(cluster):
     waits = cluster.waits["a"]
-    assert waits.responding_consumer_for_route(1) == FIRST
+    assert waits.consumer_to_wait_for(1) == FIRST
     waits.preferred_consumers = ["nobody", "rest-api"]
-    assert waits.responding_consumer_for_route(1) == FIRST
+    assert waits.consumer_to_wait_for(1) == FIRST

@@ -18,9 +18,9 @@ from crowd.http.server.listener import HTTPChannelFactory
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import ConsumerId, Message, MessageIds, Position, RouteId, decode_message
-from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.api import ProducerAPI
-from crowd.producers.handshakes import handshakes_by_route
+from crowd.producers.handshakes import challenge_responders_by_route
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.replies import replies_by_route
 from crowd.producers.route_admission import AdmissionRegistry, RejectionCounters
@@ -110,7 +110,7 @@ class FakeWaits:
         self.asked: list[tuple[Position, ConsumerId, float, Deferred[Any]]] = []
         self.left: list[tuple[Position, ConsumerId, Deferred[Any]]] = []
 
-    def responding_consumer_for_route(self, route: RouteId) -> ConsumerId | None:
+    def consumer_to_wait_for(self, route: RouteId) -> ConsumerId | None:
         del route
         return self.consumer
 
@@ -255,7 +255,7 @@ class InMemoryServer:
         )
         self.counters = RejectionCounters()
         admission_checks = {
-            policy.path: RouteAdmission(policy)
+            policy.path: RouteAdmissionChecker(policy)
             for policy in policies
             if not policy.admits_every_request
         }
@@ -271,7 +271,7 @@ class InMemoryServer:
         self.producer_api = ProducerAPI(
             self.message_log, taken, self.wall_us, self.upstreams, self.admissions,
             ConsumerResponseRelay(self.waits, waits, self.clock, own), pages, replies,
-            handshakes_by_route(policies, self.clock.seconds),
+            challenge_responders_by_route(policies, self.clock.seconds),
         )  # fmt: skip
         self.router = KleinRouter(self.producer_api.app, (), self.admissions, replies)
         self.producers = HTTPChannelFactory(

@@ -12,7 +12,7 @@ from crowd.model.errors import KeyReusedError, OutcomeUnknownError
 from crowd.model.idempotency import BulkRequestResult, are_valid_key_records, unpack_key_records
 from crowd.model.message import Position
 from crowd.producers.admission.bulk_split import ELEMENTS_MAX
-from crowd.producers.idempotency import cloudevent_digests, key_and_request_digests
+from crowd.producers.idempotency import pack_event_id_digests, pack_key_and_request_digests
 
 MANY = AdmissionPolicy("/leads", ("POST",), many=True)
 EVENTS = AdmissionPolicy("/leads", ("POST",), many=True, idempotency="event")
@@ -151,12 +151,12 @@ def test_idempotency_key_covers_whole_bulk_request(make_server):
     assert are_valid_key_records(packed, 2)
     ((place, count, key, request),) = unpack_key_records(packed)
     assert (place, count) == (0, 2)
-    assert key + request == key_and_request_digests(
+    assert key + request == pack_key_and_request_digests(
         "/leads", "", b"k", b"POST", b"/leads?a=b", b"1\n2\n", 2
     )
     assert (
         request
-        != key_and_request_digests("/leads", "", b"k", b"POST", b"/leads?a=b", b"1\n2\n")[16:]
+        != pack_key_and_request_digests("/leads", "", b"k", b"POST", b"/leads?a=b", b"1\n2\n")[16:]
     )
     server.message_log.answer_group(0, BulkRequestResult(Position(9), 2, ((0, 2, 4),)))
     answer = response_to(producer)
@@ -188,7 +188,7 @@ def test_each_event_in_batch_has_own_idempotency_key(make_server):
         (place, count, key + request) for place, count, key, request in unpack_key_records(packed)
     ]
     assert found == [
-        (n, 1, cloudevent_digests("/leads", "", b"/s", name)) for n, name in enumerate((b"1", b"2", b"1"))
+        (n, 1, pack_event_id_digests("/leads", "", b"/s", name)) for n, name in enumerate((b"1", b"2", b"1"))
     ]  # fmt: skip
     assert {m.headers[2] for m in server.message_log.groups[0]} == {
         (b"content-type", b"application/cloudevents+json")
@@ -212,7 +212,7 @@ def test_event_source_and_id_are_the_idempotency_key(make_server):
     post(server, b"x", b"a/b", *fields, b"Idempotency-Key: k")
     post(server, b"x", b"a/b")
     first, second, third, fourth, last = server.message_log.digests
-    assert first == second == third == cloudevent_digests("/leads", "", b"/s", b"1")
+    assert first == second == third == pack_event_id_digests("/leads", "", b"/s", b"1")
     assert fourth not in (first, b"")
     assert last == b""
     assert problem_of(post(server, b"{}", structured))[0] == 400

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from crowd.model.errors import KeyReusedError
 from crowd.model.idempotency import DIGEST_BYTES, DIGESTS_BYTES, KEY_ID_BYTES, DuplicateResult
 from crowd.producers.idempotency import (
-    key_and_request_digests,
-    key_owner_hash,
+    idempotency_sender_hash,
+    pack_key_and_request_digests,
     parse_idempotency_key,
 )
 
@@ -77,7 +77,7 @@ PIECES = st.tuples(
 @given(PIECES, PIECES)
 def test_digests_are_equal_only_for_equal_keys_and_requests(one, other):
     """Shifting the boundaries between the hashed parts must not cause a collision."""
-    ours, theirs = key_and_request_digests(*one), key_and_request_digests(*other)
+    ours, theirs = pack_key_and_request_digests(*one), pack_key_and_request_digests(*other)
     assert len(ours) == DIGESTS_BYTES
     assert (ours[:DIGEST_BYTES] == theirs[:DIGEST_BYTES]) == (one[:3] == other[:3])
     assert (ours[DIGEST_BYTES:] == theirs[DIGEST_BYTES:]) == (one[3:] == other[3:])
@@ -86,17 +86,21 @@ def test_digests_are_equal_only_for_equal_keys_and_requests(one, other):
 def test_key_owner_is_credential_or_client_address():
     """The owner does not change the part of the digest that identifies the key."""
     owners = {
-        key_owner_hash("/a", "", b"192.0.2.1"), key_owner_hash("/a", "", b"192.0.2.2"),
-        key_owner_hash("/a", "shop", b"192.0.2.1"), key_owner_hash("/b", "shop", b"192.0.2.1"),
-        key_owner_hash("/a", "", b"2001:db8::1"),
+        idempotency_sender_hash("/a", "", b"192.0.2.1"), idempotency_sender_hash("/a", "", b"192.0.2.2"),
+        idempotency_sender_hash("/a", "shop", b"192.0.2.1"), idempotency_sender_hash("/b", "shop", b"192.0.2.1"),
+        idempotency_sender_hash("/a", "", b"2001:db8::1"),
     }  # fmt: skip
     assert len(owners) == 5
-    assert key_owner_hash("/a", "shop", b"192.0.2.1") == key_owner_hash("/a", "shop", b"192.0.2.2")
-    assert key_owner_hash("/a", "", b"2001:db8::1") == key_owner_hash("/b", "", b"2001:db8::2")
+    assert idempotency_sender_hash("/a", "shop", b"192.0.2.1") == idempotency_sender_hash(
+        "/a", "shop", b"192.0.2.2"
+    )
+    assert idempotency_sender_hash("/a", "", b"2001:db8::1") == idempotency_sender_hash(
+        "/b", "", b"2001:db8::2"
+    )
     request = ("/a", "", b"k", b"POST", b"/a", b"x")
     plain, owned = (
-        key_and_request_digests(*request),
-        key_and_request_digests(*request, owner_hash=b"me"),
+        pack_key_and_request_digests(*request),
+        pack_key_and_request_digests(*request, owner_hash=b"me"),
     )
     assert owned == plain[:KEY_ID_BYTES] + b"me" + plain[DIGEST_BYTES:]
 
@@ -113,7 +117,7 @@ def test_key_is_logged_as_digest_and_stored_unchanged(server, post):
     """I9: the header keeps its case, quotes and position."""
     server.connect().send(post(b"/leads?a=1", b"x", b'idempotency-KEY: "k"', b"X-A: 1"))
     assert server.message_log.digests == [
-        key_and_request_digests("/leads", "", b"k", b"POST", b"/leads?a=1", b"x")
+        pack_key_and_request_digests("/leads", "", b"k", b"POST", b"/leads?a=1", b"x")
     ]
     (message,) = server.message_log.messages
     assert message.headers[1:3] == ((b"idempotency-KEY", b'"k"'), (b"X-A", b"1"))
@@ -126,7 +130,7 @@ def test_digest_includes_owner_once_log_supports_owners(server, post):
     server.connect().send(post(b"/leads", b"x", field))
     before, since = server.message_log.digests
     assert before[:KEY_ID_BYTES] == since[:KEY_ID_BYTES]
-    assert since[KEY_ID_BYTES:DIGEST_BYTES] == key_owner_hash(
+    assert since[KEY_ID_BYTES:DIGEST_BYTES] == idempotency_sender_hash(
         "/leads", "", server.message_log.messages[0].client
     )
 
@@ -184,6 +188,6 @@ def test_key_named_in_connection_is_used_but_not_forwarded(server, post):
     fields = (b"Connection: idempotency-key", b"Idempotency-Key: k")
     server.connect().send(post(b"/leads", b"x", *fields))
     assert server.message_log.digests == [
-        key_and_request_digests("/leads", "", b"k", b"POST", b"/leads", b"x")
+        pack_key_and_request_digests("/leads", "", b"k", b"POST", b"/leads", b"x")
     ]
     assert b"Idempotency-Key" not in dict(server.message_log.messages[0].headers)

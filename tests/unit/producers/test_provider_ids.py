@@ -10,8 +10,12 @@ from crowd.config.loader import from_text, load_with_settings_report
 from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.model.idempotency import NO_KEY, unpack_key_records
-from crowd.producers.admission.body_check import SMALL_BYTES, BodyCheck, body_check_settings
-from crowd.producers.admission.verdict import AdmissionRequest
+from crowd.producers.admission.body_check import (
+    SMALL_BYTES,
+    RouteBodyValidator,
+    body_validator_settings,
+)
+from crowd.producers.admission.verdict import RequestToCheck
 from crowd.replica.format_version import required_log_format
 
 PATH = "/shops/<shop>"
@@ -179,8 +183,10 @@ def test_id_in_a_header_keeps_every_message_of_a_bulk_request(send):
 def test_only_small_bodies_are_parsed_in_the_reactor():
     def is_cheap(selector, body, *headers):
         (policy,) = from_text(f"{ROUTE}idempotency = '{selector}'", "a").policies
-        request = AdmissionRequest(b"POST", list(headers), body, b"", 0.0, 0.0)
-        return BodyCheck(body_check_settings(policy)).is_cheap_enough_for_reactor(request)
+        request = RequestToCheck(b"POST", list(headers), body, b"", 0.0, 0.0)
+        return RouteBodyValidator(body_validator_settings(policy)).is_cheap_enough_for_reactor(
+            request
+        )
 
     large = b" " * (SMALL_BYTES + 1)
     assert is_cheap("json:/id", large[1:])

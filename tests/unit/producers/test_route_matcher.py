@@ -10,7 +10,7 @@ from werkzeug.routing import Map, Rule
 
 from crowd.producers.path_ambiguity import BadPathError
 from crowd.producers.route_matcher import RouteMatcher
-from crowd.producers.url_rules import match_request, url_rules_for_route
+from crowd.producers.url_rules import match_klein_endpoint, url_patterns_and_endpoints
 
 SIMPLE_SEGMENTS = ["a", "b", "1", "é", "a.b", "<{}>", "<{}>", "<string:{}>"]
 OTHER_SEGMENTS = ["<int:{}>", "<{}>.b", "a<{}>", "<path:{}>", "<string(minlength=0):{}>", ""]
@@ -37,7 +37,7 @@ def make_map(routes, **options):
     rules = [
         Rule(rule, endpoint=endpoint, methods=methods)
         for number, (path, methods) in enumerate(routes)
-        for rule, endpoint in url_rules_for_route(path, f"route {number}")
+        for rule, endpoint in url_patterns_and_endpoints(path, f"route {number}")
     ]
     return CountingMap(rules, **{"strict_slashes": False, "merge_slashes": False} | options)
 
@@ -68,7 +68,7 @@ def test_matcher_agrees_with_werkzeug_on_random_routes(seed):
         for _ in range(120):
             path = b"".join(b"/" + rng.choice(PATH_SEGMENTS) for _ in range(rng.randrange(5)))
             request = rng.choice(METHODS), path + rng.choice([b"", b"", b"/"])
-            expected = outcome(match_request, url_map, *request)
+            expected = outcome(match_klein_endpoint, url_map, *request)
             uses = url_map.uses
             assert outcome(matcher.match, *request) == expected, (routes, request)
             matched_by_tree += url_map.uses == uses

@@ -17,13 +17,17 @@ from crowd.config.policy import AdmissionPolicy, ContentPolicy
 from crowd.model.errors import RefusedError
 from crowd.producers.admission.body_check import (
     SMALL_BYTES,
-    BodyCheck,
-    BodyCheckSettings,
-    CheckedBody,
-    body_check_settings,
+    BodyValidatorSettings,
+    RouteBodyValidator,
+    ValidatedBody,
+    body_validator_settings,
 )
-from crowd.producers.admission.verdict import AdmissionRequest
-from crowd.producers.validation_process import CACHED_MAX, BodyToCheck, BodyValidator
+from crowd.producers.admission.verdict import RequestToCheck
+from crowd.producers.validation_process import (
+    CACHED_MAX,
+    BodyValidationRequest,
+    BodyValidationServer,
+)
 from crowd.producers.validation_queue import CHECK_S, WAIT_S, ValidationQueue
 from crowd.sockets.child_main import serve_requests
 
@@ -31,11 +35,13 @@ JSON = ContentPolicy(
     types=(), json=True, depth=64, unique=True, schema=None, schema_text=None,
     body_bytes_max=2**24, decoded_bytes_max=2**20, head_bytes_max=2**15, fields_max=128,
 )  # fmt: skip
-CHECK = BodyCheck(BodyCheckSettings(JSON, many=True, by_event=True, decoded_bytes_max=2**20))
+CHECK = RouteBodyValidator(
+    BodyValidatorSettings(JSON, many=True, by_event=True, decoded_bytes_max=2**20)
+)
 
 
 def asked(body, *headers):
-    return AdmissionRequest(b"POST", [(b"Host", b"a"), *headers], body, b"192.0.2.7", 0.0, 0.0)
+    return RequestToCheck(b"POST", [(b"Host", b"a"), *headers], body, b"192.0.2.7", 0.0, 0.0)
 
 
 def typed(media):
@@ -48,7 +54,7 @@ class Process:
     def __init__(self):
         self.started = self.ended = 0
         self.fails = False
-        self.compile_check = BodyCheck
+        self.compile_check = RouteBodyValidator
 
     def __call__(self, link):
         if self.fails:
@@ -59,7 +65,9 @@ class Process:
         self.ours, theirs = socket.socketpair()
         self.thread = Thread(
             target=lambda: (
-                serve_requests(theirs, BodyToCheck, BodyValidator(self.compile_check).validate),
+                serve_requests(
+                    theirs, BodyValidationRequest, BodyValidationServer(self.compile_check).validate
+                ),
                 theirs.close(),
             ),
             daemon=True,
@@ -126,7 +134,7 @@ def test_child_process_result_matches_inline_check(checks, process, one):
     checked = checks.submit(CHECK, one, "shop")
     process.go_on()
     found, here = checked.result, CHECK.validate(one)
-    if isinstance(here, CheckedBody):
+    if isinstance(here, ValidatedBody):
         assert [tuple(each) for each in found.event_ids] == list(here.event_ids)
         assert (found.elements is None) == (here.elements is None)
         if here.elements is not None:
@@ -151,7 +159,7 @@ def test_check_queued_too_long_is_rejected(checks, process, clock):
     first, second = (checks.submit(CHECK, asked(b"{}"), "a") for _ in range(2))
     clock.advance(WAIT_S + 1)
     process.go_on()
-    assert first.result == CheckedBody(None, ())
+    assert first.result == ValidatedBody(None, ())
     assert second.result.check(RefusedError)
     second.addErrback(lambda _: None)
     last = checks.submit(CHECK, asked(b"{}"), "a")
@@ -171,7 +179,7 @@ def test_check_timeout_kills_process(checks, process, clock):
     first.addErrback(lambda _: None)
     assert process.started == 2
     process.go_on()
-    assert second.result == CheckedBody(None, ())
+    assert second.result == ValidatedBody(None, ())
 
 
 def test_spawn_failure_rejects_request_and_is_retried(checks, process):
@@ -187,8 +195,8 @@ def test_spawn_failure_rejects_request_and_is_retried(checks, process):
 
 def test_check_evicted_from_process_cache_is_sent_again(checks, process):
     kinds = [
-        BodyCheck(
-            BodyCheckSettings(None, many=True, by_event=False, decoded_bytes_max=1000 + number)
+        RouteBodyValidator(
+            BodyValidatorSettings(None, many=True, by_event=False, decoded_bytes_max=1000 + number)
         )
         for number in range(CACHED_MAX + 1)
     ]
@@ -205,7 +213,7 @@ def test_check_that_failed_to_compile_is_compiled_again(checks, process):
     def compile_check(settings):
         if errors:
             raise errors.pop()
-        return BodyCheck(settings)
+        return RouteBodyValidator(settings)
 
     process.compile_check = compile_check
     first, second = (checks.submit(CHECK, asked(b"{}"), "a") for _ in range(2))
@@ -213,7 +221,7 @@ def test_check_that_failed_to_compile_is_compiled_again(checks, process):
     assert first.result.check(RefusedError)
     first.addErrback(lambda _: None)
     process.go_on()
-    assert second.result == CheckedBody(None, ())
+    assert second.result == ValidatedBody(None, ())
 
 
 def test_small_bodies_are_validated_inline():
@@ -224,12 +232,12 @@ def test_small_bodies_are_validated_inline():
     assert CHECK.is_cheap_enough_for_reactor(asked(b"none", coded))
     assert not CHECK.is_cheap_enough_for_reactor(asked(large))
     assert not CHECK.is_cheap_enough_for_reactor(asked(gzip.compress(large), coded))
-    many = BodyCheck(body_check_settings(AdmissionPolicy("/leads", many=True)))
+    many = RouteBodyValidator(body_validator_settings(AdmissionPolicy("/leads", many=True)))
     assert many.is_cheap_enough_for_reactor(asked(large, typed(b"text/plain")))
     assert not many.is_cheap_enough_for_reactor(asked(large, typed(b"application/json")))
-    assert BodyCheck(body_check_settings(AdmissionPolicy("/leads"))).is_cheap_enough_for_reactor(
-        asked(large)
-    )
+    assert RouteBodyValidator(
+        body_validator_settings(AdmissionPolicy("/leads"))
+    ).is_cheap_enough_for_reactor(asked(large))
 
 
 class Later:

@@ -145,7 +145,7 @@ class Waits:
     def __init__(self):
         self.requests, self.cancelled = [], []
 
-    def responding_consumer_for_route(self, route):
+    def consumer_to_wait_for(self, route):
         return route
 
     def wait_for_delivery_result(self, position, consumer, within_s):

@@ -99,7 +99,7 @@ def test_pending_wait_is_cancelled_once(client):
 
 
 def test_route_consumer_comes_from_engine_state(client):
-    assert (client.responding_consumer_for_route(1), client.responding_consumer_for_route(2)) == (
+    assert (client.consumer_to_wait_for(1), client.consumer_to_wait_for(2)) == (
         7,
         None,
     )

@@ -32,7 +32,7 @@ from crowd.model.errors import (
 from crowd.model.idempotency import BulkRequestResult, DuplicateResult
 from crowd.model.message import ConsumerId, MessageIds, Position, RouteId, decode_message
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
-from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.api import ProducerAPI
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.route_admission import AdmissionRegistry
@@ -98,7 +98,7 @@ class Waits:
     def __init__(self) -> None:
         self.late = False
 
-    def responding_consumer_for_route(self, _: RouteId) -> ConsumerId:
+    def consumer_to_wait_for(self, _: RouteId) -> ConsumerId:
         return ConsumerId(3)
 
     def wait_for_delivery_result(
@@ -355,7 +355,7 @@ async def record_transcript(later: Callable[..., object]) -> str:
     reads = RouteDefinition("/api/<path:rest>", ("POST",), "proxy", url)
     upstreams = UpstreamRegistry(reactor, 16, b"thisnode")
     later(upstreams.abort)
-    admission_checks = {policy.path: RouteAdmission(policy) for policy in (POLICY, MANY)}
+    admission_checks = {policy.path: RouteAdmissionChecker(policy) for policy in (POLICY, MANY)}
     admissions = AdmissionRegistry(admission_checks, lambda: 0, time.monotonic)
     pages = MessageStatusAPI(Statuses(), {"/leads", "/keyed"}, admissions)
     producer_api = ProducerAPI(
@@ -523,7 +523,7 @@ class TestListener(TestCase):
                 certificates=(CertificatePolicy("shop", ("dns:shop.leads.crowd",)),),
             )
             admissions = AdmissionRegistry(
-                {"/leads": RouteAdmission(policy)}, lambda: 0, time.monotonic
+                {"/leads": RouteAdmissionChecker(policy)}, lambda: 0, time.monotonic
             )
             routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
             producer_api = ProducerAPI(message_log, routes, lambda: 0, None, admissions)

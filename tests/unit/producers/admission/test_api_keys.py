@@ -20,13 +20,13 @@ from crowd.config.policy import (
     SignaturePolicy,
 )
 from crowd.producers.admission.api_keys import ApiKeyAuthenticator
-from crowd.producers.admission.checks import EARLY_BYTES, RouteAdmission
+from crowd.producers.admission.checks import EARLY_BYTES, RouteAdmissionChecker
 from crowd.producers.admission.verdict import (
-    AdmissionRequest,
-    Admitted,
+    AdmittedRequest,
     AuthenticatedProducer,
-    Rejection,
     RejectionReason,
+    RequestRejection,
+    RequestToCheck,
 )
 
 KEY, OTHER = b"crowd_one", b"crowd_two"
@@ -44,7 +44,7 @@ EVERYWHERE = ("bearer", "basic", "header:x-api-key")
 
 
 def request_for(*headers, body=b"x"):
-    return AdmissionRequest(b"POST", [(b"Host", b"h"), *headers], body, b"192.0.2.7", 0.0, 0.0)
+    return RequestToCheck(b"POST", [(b"Host", b"h"), *headers], body, b"192.0.2.7", 0.0, 0.0)
 
 
 def basic(text):
@@ -138,18 +138,20 @@ def test_unrelated_authorization_header_is_forwarded():
 @given(st.binary(max_size=40), st.sampled_from([b"", b"Bearer ", b"Basic ", b"basic", b"Digest "]))
 def test_arbitrary_authorization_value_is_rejected(value, scheme):
     found = known((b"Authorization", scheme + value))
-    assert isinstance(found, Rejection)
+    assert isinstance(found, RequestRejection)
 
 
 def test_route_without_authentication_admits_anonymously():
-    assert RouteAdmission(AdmissionPolicy("/leads")).check_request(request_for()) == Admitted(
-        "", [(b"Host", b"h")]
-    )
+    assert RouteAdmissionChecker(AdmissionPolicy("/leads")).check_request(
+        request_for()
+    ) == AdmittedRequest("", [(b"Host", b"h")])
 
 
 def test_unauthenticated_large_body_is_rejected_before_reading():
     """This protects memory. A small body is read so that the connection can stay open."""
-    admission = RouteAdmission(AdmissionPolicy("/leads", keys=PRODUCERS, key_from=("bearer",)))
+    admission = RouteAdmissionChecker(
+        AdmissionPolicy("/leads", keys=PRODUCERS, key_from=("bearer",))
+    )
     stranger, producer = request_for(), request_for((b"Authorization", b"Bearer " + KEY))
     assert admission.check_before_body(stranger, EARLY_BYTES, expects_continue=False) is None
     for size, waits in ((EARLY_BYTES + 1, False), (1, True)):
@@ -171,11 +173,13 @@ def test_shortcut_for_routes_with_only_keys_agrees_with_the_full_checks():
     admitted = 0
     for _ in range(1000):
         key_from = tuple(rng.sample(sources, rng.randint(1, 4)))
-        admission = RouteAdmission(AdmissionPolicy("/leads", keys=PRODUCERS, key_from=key_from))
+        admission = RouteAdmissionChecker(
+            AdmissionPolicy("/leads", keys=PRODUCERS, key_from=key_from)
+        )
         headers = [(rng.choice(names), rng.choice(values)) for _ in range(rng.randrange(4))]
         request = request_for(*headers)
         verdict = admission.check_request(request)
-        expected = verdict if isinstance(verdict, Admitted) else None
+        expected = verdict if isinstance(verdict, AdmittedRequest) else None
         assert admission.try_api_key_fast_path(request.headers) == expected
         admitted += expected is not None
     assert admitted > 100
@@ -196,7 +200,7 @@ def test_shortcut_for_routes_with_only_keys_agrees_with_the_full_checks():
     ids="-".join,
 )
 def test_key_alone_does_not_admit_if_route_has_other_checks(policy):
-    admission = RouteAdmission(
+    admission = RouteAdmissionChecker(
         AdmissionPolicy("/leads", keys=PRODUCERS, key_from=("bearer",), **policy),
         secrets=lambda: [b"s"],
     )

@@ -16,16 +16,16 @@ from crowd.producers.admission.bulk_split import (
     ELEMENTS_MAX,
     MalformedBulkError,
     TooManyElementsError,
-    split_array,
-    split_lines,
+    split_json_array,
+    split_ndjson,
 )
-from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.admission.verdict import (
-    AdmissionRequest,
-    Admitted,
-    BulkElements,
-    Rejection,
+    AdmittedRequest,
+    BulkMessageBodies,
     RejectionReason,
+    RequestRejection,
+    RequestToCheck,
 )
 
 SPACE = st.sampled_from([b"", b" ", b"\t", b"  \t"])
@@ -67,31 +67,31 @@ def exact(values):
 @example(ODD, True)
 def test_i9_split_lines_preserves_element_bytes(elements, ended):
     body = b"\n".join(elements) + b"\n" * ended
-    assert exact(split_lines(body)) == elements
+    assert exact(split_ndjson(body)) == elements
 
 
 @given(st.lists(st.tuples(SPACE, ELEMENT | st.just(b""), SPACE, st.sampled_from([b"\n", b"\r\n"]))))
 def test_i9_whitespace_around_lines_is_stripped(lines):
     body = b"".join(b"".join(line) for line in lines)
-    assert exact(split_lines(body)) == [element for _, element, _, _ in lines if element]
+    assert exact(split_ndjson(body)) == [element for _, element, _, _ in lines if element]
 
 
 @given(st.lists(st.tuples(SPACE | st.just(b"\r\n"), ELEMENT, SPACE), max_size=8), SPACE)
 def test_i9_split_array_preserves_element_bytes(parts, around):
     body = around + b"[" + b",".join(b"".join(part) for part in parts) + b"]" + around
-    assert exact(split_array(body)) == [element for _, element, _ in parts]
+    assert exact(split_json_array(body)) == [element for _, element, _ in parts]
 
 
 @given(st.binary(max_size=40) | st.text('[]{},"\\ \n\r10eé', max_size=30).map(str.encode))
 def test_arbitrary_bytes_split_into_valid_json_or_raise_known_errors(body):
-    for split in (split_lines, split_array):
+    for split in (split_ndjson, split_json_array):
         try:
             values = exact(split(body))
         except (MalformedBulkError, TooManyElementsError):
             continue
         for value in values:
             json.loads(value)
-        if split is split_lines:
+        if split is split_ndjson:
             lines = [line.strip(b" \t\r") for line in body.split(b"\n")]
             assert values == [line for line in lines if line]
 
@@ -112,7 +112,7 @@ def test_arbitrary_bytes_split_into_valid_json_or_raise_known_errors(body):
 )
 def test_invalid_line_reports_index_and_offset(body, index, offset):
     with pytest.raises(MalformedBulkError) as caught:
-        split_lines(body)
+        split_ndjson(body)
     assert (caught.value.index, caught.value.offset) == (index, offset)
 
 
@@ -140,18 +140,18 @@ def test_invalid_line_reports_index_and_offset(body, index, offset):
 )
 def test_invalid_array_element_reports_index_and_offset(body, index, offset):
     with pytest.raises(MalformedBulkError) as caught:
-        split_array(body)
+        split_json_array(body)
     assert (caught.value.index, caught.value.offset) == (index, offset)
 
 
 def test_i7_element_count_is_limited():
-    assert len(split_lines(b"1\n" * ELEMENTS_MAX)) == ELEMENTS_MAX
-    assert len(split_array(b"[%b]" % b",".join([b"1"] * ELEMENTS_MAX))) == ELEMENTS_MAX
+    assert len(split_ndjson(b"1\n" * ELEMENTS_MAX)) == ELEMENTS_MAX
+    assert len(split_json_array(b"[%b]" % b",".join([b"1"] * ELEMENTS_MAX))) == ELEMENTS_MAX
     for split, body in (
-        (split_lines, b"1\n" * (ELEMENTS_MAX + 1)),
-        (split_lines, b"\n" * (ELEMENTS_MAX + 1)),
-        (split_array, b"[1%b]" % (b",1" * ELEMENTS_MAX)),
-        (split_array, b"[1%b,x]" % (b",1" * ELEMENTS_MAX)),
+        (split_ndjson, b"1\n" * (ELEMENTS_MAX + 1)),
+        (split_ndjson, b"\n" * (ELEMENTS_MAX + 1)),
+        (split_json_array, b"[1%b]" % (b",1" * ELEMENTS_MAX)),
+        (split_json_array, b"[1%b,x]" % (b",1" * ELEMENTS_MAX)),
     ):
         with pytest.raises(TooManyElementsError):
             split(body)
@@ -165,7 +165,7 @@ def test_i7_locating_invalid_element_uses_limited_memory(element):
     tracemalloc.start()
     try:
         with pytest.raises(MalformedBulkError) as caught:
-            split_array(b"[%b, x]" % element)
+            split_json_array(b"[%b, x]" % element)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -184,8 +184,8 @@ def admit(body, media=LINES, *fields, content=None, idempotency="header", many=T
         "/x", ("POST",), content=content, many=many, idempotency=idempotency, decoded_bytes_max=most
     )
     headers = [(b"Content-Type", media), *fields]
-    return RouteAdmission(policy).check_request(
-        AdmissionRequest(b"POST", headers, body, b"192.0.2.7", 0.0, 0.0)
+    return RouteAdmissionChecker(policy).check_request(
+        RequestToCheck(b"POST", headers, body, b"192.0.2.7", 0.0, 0.0)
     )
 
 
@@ -195,8 +195,8 @@ def admit(body, media=LINES, *fields, content=None, idempotency="header", many=T
 )
 def test_each_ndjson_line_is_a_message(media):
     admitted = admit(b'{"a": 1}\n[2]\n', media)
-    assert isinstance(admitted, Admitted)
-    assert isinstance(admitted.elements, BulkElements)
+    assert isinstance(admitted, AdmittedRequest)
+    assert isinstance(admitted.elements, BulkMessageBodies)
     assert exact(admitted.elements.bodies) == [b'{"a": 1}', b"[2]"]
     assert admitted.elements.content_type == b"application/json"
 
@@ -233,7 +233,7 @@ def test_cloudevents_batch_is_split_and_binary_event_is_one_message():
 )
 def test_invalid_bulk_body_is_rejected_entirely(body, media, reason):
     refused = admit(body, media)
-    assert isinstance(refused, Rejection)
+    assert isinstance(refused, RequestRejection)
     assert refused.reason is reason
     if reason is RejectionReason.BODY:
         assert "split" in refused.detail
@@ -270,7 +270,7 @@ def test_each_element_is_validated_like_a_single_body():
         (), True, 8, True, "s", '{"properties": {"n": {"type": "integer"}}}', 1 << 20, 1 << 20,
         1 << 15, 128,
     )  # fmt: skip
-    assert isinstance(admit(b'{"n": 1}\n{"n": 2}', content=schema), Admitted)
+    assert isinstance(admit(b'{"n": 1}\n{"n": 2}', content=schema), AdmittedRequest)
     refused = admit(b'{"n": 1}\n{"n": "x"}', content=schema)
     assert refused.reason is RejectionReason.SCHEMA
     assert dict(refused.facts) == {"index": 1, "pointer": "/n"}
@@ -284,7 +284,7 @@ BATCH = b"application/cloudevents-batch+json"
 
 def names(body, media, *fields):
     found = admit(body, media, *fields, idempotency="event")
-    return found.event_ids if isinstance(found, Admitted) else found.reason
+    return found.event_ids if isinstance(found, AdmittedRequest) else found.reason
 
 
 def test_event_source_and_id_are_the_same_in_every_mode():

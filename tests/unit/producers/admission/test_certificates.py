@@ -7,9 +7,9 @@ import pytest
 from crowd.config.policy import CertificatePolicy
 from crowd.producers.admission.certificates import CertificateAuthenticator
 from crowd.producers.admission.verdict import (
-    AdmissionRequest,
     AuthenticatedProducer,
     RejectionReason,
+    RequestToCheck,
 )
 
 PRODUCERS = (
@@ -31,7 +31,7 @@ PRODUCERS = (
     ],
 )
 def test_certificate_name_and_type_identify_producer(names, producer):
-    request = AdmissionRequest(b"POST", [], b"", b"", 0.0, 0.0, lambda: names)
+    request = RequestToCheck(b"POST", [], b"", b"", 0.0, 0.0, lambda: names)
     found = CertificateAuthenticator(PRODUCERS).authenticate(request)
     if producer is None:
         assert found.reason is RejectionReason.CERTIFICATE
@@ -41,6 +41,6 @@ def test_certificate_name_and_type_identify_producer(names, producer):
 
 def test_missing_client_certificate_is_reported():
     found = CertificateAuthenticator(PRODUCERS).authenticate(
-        AdmissionRequest(b"POST", [], b"", b"", 0.0, 0.0)
+        RequestToCheck(b"POST", [], b"", b"", 0.0, 0.0)
     )
     assert "requires a TLS client certificate" in found.detail

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from crowd.config.json_schema import compile_schema, format_json_pointer
 from crowd.config.policy import AdmissionPolicy, ContentPolicy
 from crowd.model.content_encoding import TooLargeError, decode
-from crowd.producers.admission.checks import RouteAdmission
-from crowd.producers.admission.content import ContentValidator
+from crowd.producers.admission.checks import RouteAdmissionChecker
+from crowd.producers.admission.content import ContentPolicyChecker
 from crowd.producers.admission.json_check import NotJsonError, line_and_column, parse_strict_json
-from crowd.producers.admission.verdict import AdmissionRequest, Admitted, RejectionReason
+from crowd.producers.admission.verdict import AdmittedRequest, RejectionReason, RequestToCheck
 
 SCHEMA = """{
     "$defs": {"shop": {"type": "string", "pattern": "^[a-z0-9]+$"}},
@@ -32,8 +32,8 @@ ANYTHING = ContentPolicy(
 
 def verdict(body=b"{}", *headers, method=b"POST", **changes):
     policy = AdmissionPolicy("/leads", content=msgspec.structs.replace(ANYTHING, **changes))
-    return RouteAdmission(policy).check_request(
-        AdmissionRequest(method, [*headers], body, b"", 0.0, 0.0)
+    return RouteAdmissionChecker(policy).check_request(
+        RequestToCheck(method, [*headers], body, b"", 0.0, 0.0)
     )
 
 
@@ -61,7 +61,7 @@ TYPES = ("application/json", "text/*")
 )
 def test_only_configured_media_types_are_accepted(value, taken):
     found = verdict(b"x", content_type(value), types=TYPES)
-    assert isinstance(found, Admitted) is taken
+    assert isinstance(found, AdmittedRequest) is taken
     if not taken:
         assert found.reason is RejectionReason.TYPE
         listed = b"application/json, text/*"
@@ -78,7 +78,7 @@ def test_exactly_one_content_type_is_required():
 
 
 def test_delete_without_body_skips_content_checks():
-    assert isinstance(verdict(b"", method=b"DELETE", types=TYPES, json=True), Admitted)
+    assert isinstance(verdict(b"", method=b"DELETE", types=TYPES, json=True), AdmittedRequest)
     assert verdict(b"", method=b"POST", json=True).reason is RejectionReason.MALFORMED
     assert verdict(b"x", method=b"DELETE", json=True).reason is RejectionReason.MALFORMED
 
@@ -86,14 +86,14 @@ def test_delete_without_body_skips_content_checks():
 @pytest.mark.parametrize("length", [None, 0])
 def test_delete_with_possibly_empty_body_is_not_rejected_at_head(length):
     policy = msgspec.structs.replace(ANYTHING, types=TYPES)
-    admission = RouteAdmission(AdmissionPolicy("/leads", content=policy))
+    admission = RouteAdmissionChecker(AdmissionPolicy("/leads", content=policy))
     for method, type_counts in ((b"DELETE", False), (b"POST", True)):
         refused = admission.check_before_body(
-            AdmissionRequest(method, [], b"", b"", 0.0, 0.0), length, expects_continue=True
+            RequestToCheck(method, [], b"", b"", 0.0, 0.0), length, expects_continue=True
         )
         assert (refused is not None) is type_counts
     refused = admission.check_before_body(
-        AdmissionRequest(b"DELETE", [], b"", b"", 0.0, 0.0), 1, expects_continue=True
+        RequestToCheck(b"DELETE", [], b"", b"", 0.0, 0.0), 1, expects_continue=True
     )
     assert refused.reason is RejectionReason.TYPE
     assert verdict(b"x", method=b"DELETE", types=TYPES).reason is RejectionReason.TYPE
@@ -103,7 +103,7 @@ def test_delete_with_possibly_empty_body_is_not_rejected_at_head(length):
     "body", [b"{}", b" [1, 2.5e3, null]\n", b'"\xc3\xa9"', b"0", b'{"a":{"b":1},"b":1}']
 )
 def test_valid_json_is_accepted(body):
-    assert isinstance(verdict(body, json=True), Admitted)
+    assert isinstance(verdict(body, json=True), AdmittedRequest)
 
 
 def test_empty_body_is_rejected_as_empty():
@@ -163,11 +163,13 @@ def test_number_outside_double_range_is_rejected(unique, number, taken):
     """JSON parsers disagree on such numbers: infinity, an error or the exact value."""
     for body in (number, b'{"a": [%b, 1]}' % number):
         found = verdict(body, json=True, unique=unique, body_bytes_max=10_000)
-        assert isinstance(found, Admitted) is taken
+        assert isinstance(found, AdmittedRequest) is taken
         if not taken:
             assert found.detail == "The body is not valid JSON: Number out of range"
     text = b'"%b %b 1e999"' % (number, b"9" * 400)
-    assert isinstance(verdict(text, json=True, unique=unique, body_bytes_max=10_000), Admitted)
+    assert isinstance(
+        verdict(text, json=True, unique=unique, body_bytes_max=10_000), AdmittedRequest
+    )
 
 
 @given(st.text("0123456789.eE+-", max_size=12), st.integers(0, 320), st.sampled_from(["", "e99", "E+308", "e-9"]))  # fmt: skip
@@ -179,20 +181,20 @@ def test_number_is_accepted_exactly_if_it_fits_a_double(text, zeros, end):
         expected = False
     for unique in (True, False):
         found = verdict(number.encode(), json=True, unique=unique)
-        assert isinstance(found, Admitted) is expected
+        assert isinstance(found, AdmittedRequest) is expected
 
 
 def test_depth_limit_counts_nesting_not_siblings():
     deep = b'{"a":' * 64 + b"1" + b"}" * 64
-    assert isinstance(verdict(deep, json=True), Admitted)
-    assert isinstance(verdict(b"[" + b"[],{}," * 100 + b"1]", json=True, depth=2), Admitted)
+    assert isinstance(verdict(deep, json=True), AdmittedRequest)
+    assert isinstance(verdict(b"[" + b"[],{}," * 100 + b"1]", json=True, depth=2), AdmittedRequest)
     assert verdict(b"[[[]], 1]", json=True, depth=2).detail.endswith(
         "nested more than 2 levels deep"
     )
 
 
 def test_duplicate_names_are_accepted_if_unique_is_off():
-    assert isinstance(verdict(b'{"a": 1, "a": 2}', json=True, unique=False), Admitted)
+    assert isinstance(verdict(b'{"a": 1, "a": 2}', json=True, unique=False), AdmittedRequest)
 
 
 @given(st.binary(max_size=60) | st.text('{}[]":,\\u0123 \ttrue', max_size=40).map(str.encode))
@@ -235,7 +237,7 @@ def test_any_valid_json_is_accepted(value):
 def test_schema_mismatch_is_reported_with_json_pointer(body, location):
     found = verdict(body, json=True, schema_text=SCHEMA)
     if location is None:
-        assert isinstance(found, Admitted)
+        assert isinstance(found, AdmittedRequest)
     else:
         assert (found.reason, found.facts) == (RejectionReason.SCHEMA, (("pointer", location),))
         assert found.detail
@@ -385,10 +387,10 @@ def encoded(coding):
 )
 def test_compressed_body_is_validated_after_decoding(coding, encode):
     """The body is stored as received; only the decoded content is checked."""
-    assert isinstance(verdict(encode(b'{"a": 1}'), encoded(coding), json=True), Admitted)
+    assert isinstance(verdict(encode(b'{"a": 1}'), encoded(coding), json=True), AdmittedRequest)
     assert verdict(encode(b"{"), encoded(coding), json=True).reason is RejectionReason.MALFORMED
-    assert isinstance(verdict(b"{}", encoded(b"identity"), json=True), Admitted)
-    assert isinstance(verdict(b"not so", encoded(coding)), Admitted)
+    assert isinstance(verdict(b"{}", encoded(b"identity"), json=True), AdmittedRequest)
+    assert isinstance(verdict(b"not so", encoded(coding)), AdmittedRequest)
 
 
 def test_decompression_bomb_is_rejected():
@@ -440,7 +442,7 @@ def test_arbitrary_bytes_decode_within_limit_or_are_rejected(body, coding, bytes
 
 
 def test_size_limits_are_checked_at_head():
-    content = ContentValidator(ANYTHING)
+    content = ContentPolicyChecker(ANYTHING)
     assert content.check_size_limits([(b"A", b"b")] * 5, 1000) is None
     assert content.check_size_limits([], 1001).reason is RejectionReason.BODY
     assert content.check_size_limits([(b"A", b"b")] * 6, 0).reason is RejectionReason.HEAD

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from crowd.config.policy import CorsPolicy
 from crowd.producers.admission.cors import CorsChecker
-from crowd.producers.admission.verdict import Rejection, RejectionReason
+from crowd.producers.admission.verdict import RejectionReason, RequestRejection
 
 SHOP = CorsPolicy(
     origins=("https://shop.example", "https://*.shop.example:8443", "null"),
@@ -51,7 +51,7 @@ def check_origin(origin, host=b"crowd.test", **changes):
     ],
 )
 def test_origin_must_match_in_full(origin, may):
-    assert isinstance(check_origin(origin), Rejection) is not may
+    assert isinstance(check_origin(origin), RequestRejection) is not may
 
 
 def test_response_echoes_allowed_origin():
@@ -73,10 +73,10 @@ def test_request_without_origin_is_allowed():
 
 def test_same_origin_request_is_allowed():
     assert check_origin(b"http://crowd.test:2104", b"Crowd.test:2104") == ((b"Vary", b"Origin"),)
-    assert isinstance(check_origin(b"http://crowd.test:2105", b"crowd.test:2104"), Rejection)
-    assert isinstance(check_origin(b"", b""), Rejection)
+    assert isinstance(check_origin(b"http://crowd.test:2105", b"crowd.test:2104"), RequestRejection)
+    assert isinstance(check_origin(b"", b""), RequestRejection)
     assert isinstance(
-        origins().check_origin([(b"Origin", b"null"), (b"Origin", b"null")]), Rejection
+        origins().check_origin([(b"Origin", b"null"), (b"Origin", b"null")]), RequestRejection
     )
 
 
@@ -94,7 +94,7 @@ def test_same_origin_request_is_allowed():
 )
 def test_same_origin_compares_scheme_host_and_port(origin, host, over_tls, may):
     found = origins().check_origin([(b"Host", host), (b"Origin", origin)], over_tls=over_tls)
-    assert isinstance(found, Rejection) is not may
+    assert isinstance(found, RequestRejection) is not may
 
 
 def asks(*more, **changes):

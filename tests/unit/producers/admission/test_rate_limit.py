@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy, RateLimitPolicy
 from crowd.producers.admission import rate_limit as rates
-from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.admission.rate_limit import ProducerRateLimiter, ipv4_or_ipv6_prefix
-from crowd.producers.admission.verdict import AdmissionRequest, Admitted, RejectionReason
+from crowd.producers.admission.verdict import AdmittedRequest, RejectionReason, RequestToCheck
 
 
 def test_burst_is_allowed_then_rate_applies():
@@ -103,13 +103,13 @@ def test_address_limit_applies_before_authentication_credential_limit_after():
             "/", keys=keys, key_from=("bearer",), rate=RateLimitPolicy(1.0, 1, by)
         )
         admission, request = (
-            RouteAdmission(policy),
-            AdmissionRequest(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0),
+            RouteAdmissionChecker(policy),
+            RequestToCheck(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0),
         )
         assert admission.check_request(request).reason is RejectionReason.NO_CREDENTIAL
         assert admission.check_request(request).reason is second
-    admission = RouteAdmission(AdmissionPolicy("/", rate=RateLimitPolicy(1.0, 1, "address")))
-    assert isinstance(admission.check_request(request), Admitted)
+    admission = RouteAdmissionChecker(AdmissionPolicy("/", rate=RateLimitPolicy(1.0, 1, "address")))
+    assert isinstance(admission.check_request(request), AdmittedRequest)
     assert admission.check_request(request).reason is RejectionReason.RATE
     assert math.isclose(admission._rate._arrival_s[b"192.0.2.7"], 1.0)
 
@@ -120,9 +120,9 @@ def test_guess_rejected_at_head_counts_once_against_address():
     policy = AdmissionPolicy(
         "/", keys=keys, key_from=("bearer",), rate=RateLimitPolicy(1.0, 2, "address")
     )
-    request = AdmissionRequest(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0)
+    request = RequestToCheck(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0)
     for body_bytes, waits in ((10**6, False), (None, False), (1, True)):
-        admission = RouteAdmission(policy)
+        admission = RouteAdmissionChecker(policy)
         found = [
             admission.check_before_body(request, body_bytes, expects_continue=waits).reason
             for _ in range(3)
@@ -132,8 +132,8 @@ def test_guess_rejected_at_head_counts_once_against_address():
             RejectionReason.NO_CREDENTIAL,
             RejectionReason.RATE,
         ]
-    admission = RouteAdmission(AdmissionPolicy("/", rate=RateLimitPolicy(1.0, 1, "address")))
+    admission = RouteAdmissionChecker(AdmissionPolicy("/", rate=RateLimitPolicy(1.0, 1, "address")))
     assert admission.check_before_body(request, None, expects_continue=False) is None
-    assert isinstance(admission.check_request(request), Admitted), (
+    assert isinstance(admission.check_request(request), AdmittedRequest), (
         "what may pass counts when it is here"
     )

@@ -22,13 +22,18 @@ from crowd.config.policy import (
 )
 from crowd.delivery.formats.signing import Secret
 from crowd.model.errors import SecretUnreadableError
-from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.admission.signatures import (
     PUBLIC_SIGNATURES_MAX,
     SIGNATURES_MAX,
     secret_parser_for_scheme,
 )
-from crowd.producers.admission.verdict import AdmissionRequest, Admitted, Rejection, RejectionReason
+from crowd.producers.admission.verdict import (
+    AdmittedRequest,
+    RejectionReason,
+    RequestRejection,
+    RequestToCheck,
+)
 
 GITHUB_SECRET = b"It's a Secret to Everybody"
 SLACK_SECRET, SLACK_TIME = b"8f742231b10e8888abcd99yyyzzz85a5", 1531420618
@@ -99,16 +104,16 @@ class Secrets:
 
 
 def request_for(body, headers, wall_s=0.0):
-    return AdmissionRequest(b"POST", list(headers), body, b"", float(wall_s), 0.0)
+    return RequestToCheck(b"POST", list(headers), body, b"", float(wall_s), 0.0)
 
 
 def admission(form, *secrets, custom=None, tolerance_s=300.0):
     policy = SignaturePolicy("shop", form, ("env:A",), tolerance_s, custom, "https://a.example")
-    return RouteAdmission(AdmissionPolicy("/", signature=policy), Secrets(form, *secrets))
+    return RouteAdmissionChecker(AdmissionPolicy("/", signature=policy), Secrets(form, *secrets))
 
 
 def refused(found, words):
-    assert isinstance(found, Rejection)
+    assert isinstance(found, RequestRejection)
     assert found.reason is RejectionReason.SIGNATURE
     assert words in found.detail
     return True
@@ -118,9 +123,9 @@ def refused(found, words):
 def test_valid_signature_is_accepted_and_forwarded(form):
     """I9: the signature headers are kept so that the consumer can verify them too."""
     secret, body, wall_s, headers = GOOD[form]
-    assert admission(form, secret).check_request(request_for(body, headers, wall_s)) == Admitted(
-        "shop", [*headers, (b"Crowd-Producer", b"shop")]
-    )
+    assert admission(form, secret).check_request(
+        request_for(body, headers, wall_s)
+    ) == AdmittedRequest("shop", [*headers, (b"Crowd-Producer", b"shop")])
 
 
 @pytest.mark.parametrize("form", GOOD)
@@ -157,7 +162,8 @@ def test_both_secrets_are_accepted_during_rotation(form):
     other = b"whsec_" + base64.b64encode(b"x" * 24) if form in {"standard", "svix"} else b"another"
     for secrets in ((other, secret), (secret, other)):
         assert isinstance(
-            admission(form, *secrets).check_request(request_for(body, headers, wall_s)), Admitted
+            admission(form, *secrets).check_request(request_for(body, headers, wall_s)),
+            AdmittedRequest,
         )
 
 
@@ -168,7 +174,7 @@ def test_timestamp_outside_tolerance_is_rejected(form):
     for apart_s in (-300, 300):
         assert isinstance(
             admission(form, secret).check_request(request_for(body, headers, wall_s + apart_s)),
-            Admitted,
+            AdmittedRequest,
         )
     for apart_s in (-301, 301):
         found = admission(form, secret).check_request(request_for(body, headers, wall_s + apart_s))
@@ -248,7 +254,7 @@ def test_standard_webhooks_signed_content_is_unambiguous(ids, stamp, body):
     found = admission("standard", STANDARD_SECRET).check_request(
         request_for(body, headers, STANDARD_TIME)
     )
-    assert isinstance(found, Rejection)
+    assert isinstance(found, RequestRejection)
     assert found.detail.startswith(
         ("Missing or invalid timestamp", "Expected one Webhook-Id header")
     )
@@ -263,7 +269,7 @@ def test_body_is_hashed_once_per_secret(monkeypatch):
     found = admission("stripe", b"other", STRIPE_SECRET).check_request(
         request_for(GOOD["stripe"][1], [(b"Stripe-Signature", several)], STRIPE_TIME)
     )
-    assert isinstance(found, Admitted)
+    assert isinstance(found, AdmittedRequest)
     assert len(hashed) == 2
 
 
@@ -280,7 +286,7 @@ def test_public_key_signatures_per_request_are_limited():
         found = admission("standard", public).check_request(
             request_for(b"{}", headers, STANDARD_TIME)
         )
-        assert isinstance(found, Admitted) is passes
+        assert isinstance(found, AdmittedRequest) is passes
 
 
 def test_any_valid_signature_within_limit_is_accepted():
@@ -290,7 +296,7 @@ def test_any_valid_signature_within_limit_is_accepted():
         several = b" ".join([b"v1,AAAA"] * others + [own])
         changed = [*headers[:-1], (b"webhook-signature", several)]
         found = admission("standard", secret).check_request(request_for(body, changed, wall_s))
-        assert isinstance(found, Admitted) is passes
+        assert isinstance(found, AdmittedRequest) is passes
 
 
 def test_signature_from_reference_library_is_accepted():
@@ -305,7 +311,7 @@ def test_signature_from_reference_library_is_accepted():
         admission("standard", STANDARD_SECRET).check_request(
             request_for(b"{}", headers, now.timestamp())
         ),
-        Admitted,
+        AdmittedRequest,
     )
 
 
@@ -320,7 +326,7 @@ def test_signature_made_by_crowd_is_accepted():
     public = b"whpk_" + base64.b64encode(private.public_key().public_bytes_raw())
     headers = signature_headers([own], b"msg_1", 1_000_000, b"{}")
     keyed = admission("standard", STANDARD_SECRET, public)
-    assert isinstance(keyed.check_request(request_for(b"{}", headers, 1_000_000)), Admitted)
+    assert isinstance(keyed.check_request(request_for(b"{}", headers, 1_000_000)), AdmittedRequest)
     assert refused(
         keyed.check_request(request_for(b"{} ", headers, 1_000_000)), "does not match the body"
     )
@@ -340,7 +346,7 @@ def test_custom_hmac_scheme_is_verified(name, encoding):
     text = digest.hex().upper().encode() if encoding == "hex" else base64.b64encode(digest)
     headers = [(b"x-sign", b"sign:" + text), (b"X-TIME", b"1000")]
     spelled = admission("hmac", b"secret\n", custom=form)
-    assert isinstance(spelled.check_request(request_for(b"{}", headers, 1000)), Admitted)
+    assert isinstance(spelled.check_request(request_for(b"{}", headers, 1000)), AdmittedRequest)
     assert refused(
         spelled.check_request(request_for(b"{}", [(b"x-sign", text), headers[1]], 1000)),
         "does not match",
@@ -364,7 +370,7 @@ def test_prefix_is_case_sensitive_for_base64_but_not_hex():
             found = admission("hmac", b"s", custom=form).check_request(
                 request_for(b"{}", [(b"X-Sign", prefix + text)])
             )
-            assert isinstance(found, Admitted) is passes
+            assert isinstance(found, AdmittedRequest) is passes
 
 
 def test_placeholders_in_body_are_not_expanded():
@@ -373,7 +379,7 @@ def test_placeholders_in_body_are_not_expanded():
     found = admission("hmac", b"s", custom=form).check_request(
         request_for(b"{timestamp}{body}", [(b"x-sign", digest)])
     )
-    assert isinstance(found, Admitted)
+    assert isinstance(found, AdmittedRequest)
 
 
 @pytest.mark.parametrize(
@@ -398,13 +404,13 @@ def test_requests_are_rejected_while_secret_is_unreadable():
     secret, body, wall_s, headers = GOOD["github"]
     secrets = Secrets("github", secret)
     policy = SignaturePolicy("shop", "github", ("env:A",), 300.0, None)
-    closed = RouteAdmission(AdmissionPolicy("/", signature=policy), secrets)
+    closed = RouteAdmissionChecker(AdmissionPolicy("/", signature=policy), secrets)
     secrets.trouble = SecretUnreadableError("env:A", "there is no such variable")
     found = closed.check_request(request_for(body, headers, wall_s))
     assert (found.reason, found.retry_after_s) == (RejectionReason.UNCHECKED, 5)
     assert "env:A" not in found.detail
     secrets.trouble = None
-    assert isinstance(closed.check_request(request_for(body, headers, wall_s)), Admitted)
+    assert isinstance(closed.check_request(request_for(body, headers, wall_s)), AdmittedRequest)
 
 
 def test_secrets_do_not_appear_in_repr():
@@ -423,9 +429,11 @@ def test_all_credentials_are_required_unless_require_is_any():
     shown = (b"Authorization", b"Bearer " + KEY)
     both, signed, keyed = [shown, *headers], headers, [shown]
     named = (b"Crowd-Producer", b"shop-a")
-    every = RouteAdmission(policy, Secrets("github", secret))
-    some = RouteAdmission(msgspec.structs.replace(policy, require="any"), Secrets("github", secret))
-    assert every.check_request(request_for(body, both, wall_s)) == Admitted(
+    every = RouteAdmissionChecker(policy, Secrets("github", secret))
+    some = RouteAdmissionChecker(
+        msgspec.structs.replace(policy, require="any"), Secrets("github", secret)
+    )
+    assert every.check_request(request_for(body, both, wall_s)) == AdmittedRequest(
         "shop-a", [*headers, named]
     )
     assert (
@@ -435,7 +443,9 @@ def test_all_credentials_are_required_unless_require_is_any():
     assert every.check_request(request_for(body, keyed, wall_s)).reason is RejectionReason.SIGNATURE
     assert some.check_request(request_for(body, both, wall_s)).producer_name == "shop-a"
     assert some.check_request(request_for(body, signed, wall_s)).producer_name == "github"
-    assert some.check_request(request_for(body, keyed, wall_s)) == Admitted("shop-a", [named])
+    assert some.check_request(request_for(body, keyed, wall_s)) == AdmittedRequest(
+        "shop-a", [named]
+    )
     assert some.check_request(request_for(body, [], wall_s)).reason is RejectionReason.NO_CREDENTIAL
     assert (
         some.check_before_body(request_for(b"", [], wall_s), 10**6, expects_continue=False) is None
@@ -452,7 +462,7 @@ def test_require_any_reports_error_of_presented_credential():
     policy = AdmissionPolicy(
         "/", require="any", keys=PRODUCERS, key_from=("bearer",), signature=signature
     )
-    some = RouteAdmission(policy, secrets)
+    some = RouteAdmissionChecker(policy, secrets)
     forged = some.check_request(request_for(body + b" ", headers, wall_s))
     assert refused(forged, "does not match the body")
     wrong_key = (b"Authorization", b"Bearer another")
@@ -470,7 +480,7 @@ def test_require_any_reports_error_of_presented_credential():
     )
     assert some.check_request(request_for(body, [], wall_s)).reason is RejectionReason.NO_CREDENTIAL
     keyed = request_for(body, [(b"Authorization", b"Bearer " + KEY), *headers], wall_s)
-    assert isinstance(some.check_request(keyed), Admitted)
+    assert isinstance(some.check_request(keyed), AdmittedRequest)
 
 
 def test_key_headers_are_removed_when_signature_admits_request():
@@ -483,11 +493,11 @@ def test_key_headers_are_removed_when_signature_admits_request():
         "/", require="any", keys=PRODUCERS, key_from=("bearer", "header:x-api-key"),
         signature=signature,
     )  # fmt: skip
-    some = RouteAdmission(policy, Secrets("github", secret))
+    some = RouteAdmissionChecker(policy, Secrets("github", secret))
     bearer, field = (b"Authorization", b"Bearer " + KEY), (b"X-Api-Key", KEY)
     for shown in ([bearer, field], [(b"authorization", b"bearer old")], [(b"x-api-key", b"")]):
         found = some.check_request(request_for(body, [*shown, *headers], wall_s))
-        assert found == Admitted("github", [*headers, (b"Crowd-Producer", b"github")])
+        assert found == AdmittedRequest("github", [*headers, (b"Crowd-Producer", b"github")])
     others = (b"Authorization", b"Digest a")  # not a key scheme, so it is forwarded
     assert some.check_request(request_for(body, [others, *headers], wall_s)).headers[:-1] == [
         others,
@@ -508,7 +518,8 @@ def test_arbitrary_signature_is_rejected_without_raising(form, value, stamp):
     for prefix in (b"", signer.prefix.encode(), b"t=" + stamp + b",v1=", b"ts=" + stamp + b";h1="):
         headers[0] = (headers[0][0], prefix + value)
         assert isinstance(
-            admission(form, secret).check_request(request_for(body, headers, wall_s)), Rejection
+            admission(form, secret).check_request(request_for(body, headers, wall_s)),
+            RequestRejection,
         )
 
 
@@ -529,19 +540,19 @@ def test_status_query_cannot_authenticate_by_signature(require):
         keys=(ApiKeyPolicy("shop", (sha256(b"crowd_one").hexdigest(),)),),
         key_from=("bearer",),
     )
-    shown = AdmissionRequest(
+    shown = RequestToCheck(
         b"GET", [(b"Authorization", b"Bearer crowd_one")], b"", b"192.0.2.7", 0.0, 0.0
     )
-    alone = RouteAdmission(policy, NoSecrets()).check_message_status_query(shown)
-    assert isinstance(alone, Rejection)
+    alone = RouteAdmissionChecker(policy, NoSecrets()).check_message_status_query(shown)
+    assert isinstance(alone, RequestRejection)
     assert alone.reason is RejectionReason.SIGNATURE
     assert isinstance(
-        RouteAdmission(keyed, NoSecrets()).check_message_status_query(shown), Admitted
+        RouteAdmissionChecker(keyed, NoSecrets()).check_message_status_query(shown), AdmittedRequest
     )
-    unknown = RouteAdmission(keyed, NoSecrets()).check_message_status_query(
+    unknown = RouteAdmissionChecker(keyed, NoSecrets()).check_message_status_query(
         msgspec.structs.replace(shown, headers=[])
     )
-    assert isinstance(unknown, Rejection)
+    assert isinstance(unknown, RequestRejection)
     assert unknown.reason is RejectionReason.NO_CREDENTIAL
 
 

@@ -12,10 +12,10 @@ import pytest
 from crowd.config.loader import from_text
 from crowd.delivery.formats.signing import Secret
 from crowd.model.errors import ConfigurationError
-from crowd.producers.admission.checks import RouteAdmission
+from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.admission.signatures import SharedSecret
 from crowd.producers.admission.signed_content import FORM_BYTES_MAX, FORM_FIELDS_MAX
-from crowd.producers.admission.verdict import AdmissionRequest, Admitted, Rejection
+from crowd.producers.admission.verdict import AdmittedRequest, RequestRejection, RequestToCheck
 
 NOW = 1_700_000_000
 ROUTE = "[[route]]\npath = '/myapp.php'\n[route.signature]\nsecrets = ['env:A']\n"
@@ -37,8 +37,8 @@ OF_URL, OF_CALL_SHA256 = (
 def admit(settings, target, body, headers, method=b"POST"):
     (policy,) = from_text(ROUTE + settings, "node.toml").policies
     secrets = SimpleNamespace(current_keys=lambda: [SharedSecret(Secret(b"12345"))])
-    request = AdmissionRequest(method, headers, body, b"", NOW, 0.0, target=target)
-    return RouteAdmission(policy, secrets).check_request(request)
+    request = RequestToCheck(method, headers, body, b"", NOW, 0.0, target=target)
+    return RouteAdmissionChecker(policy, secrets).check_request(request)
 
 
 def twilio(signature, body=CALL, target=TARGET, content_type=FORM, settings=TWILIO):
@@ -68,7 +68,7 @@ def sign(content):
     ],
 )  # fmt: skip
 def test_signature_of_twilios_sdk_is_accepted(arguments):
-    assert isinstance(twilio(*arguments), Admitted)
+    assert isinstance(twilio(*arguments), AdmittedRequest)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_random_forms_are_rejected_without_raising():
         body, query = (
             bytes(rng.choices(b"%&=+a2F\xff\0?", k=rng.randrange(1, 30))) for _ in range(2)
         )
-        assert isinstance(twilio(OF_CALL, body, b"/myapp.php?" + query), Rejection)
+        assert isinstance(twilio(OF_CALL, body, b"/myapp.php?" + query), RequestRejection)
 
 
 def hubspot(stamp, target=b"/myapp.php?a=%3a%2F%40%20", body=b"10", method=b"POST", sent=None):
@@ -110,8 +110,8 @@ def hubspot(stamp, target=b"/myapp.php?a=%3a%2F%40%20", body=b"10", method=b"POS
 
 def test_hubspot_signs_method_decoded_url_body_and_milliseconds():
     now = b"%d000" % NOW
-    assert isinstance(hubspot(now), Admitted)
-    assert isinstance(hubspot(b"%d999" % (NOW - 300)), Admitted)
+    assert isinstance(hubspot(now), AdmittedRequest)
+    assert isinstance(hubspot(b"%d999" % (NOW - 300)), AdmittedRequest)
     assert "more than 300 s" in hubspot(b"%d999" % (NOW - 301)).detail
     assert "more than 300 s" in hubspot(b"%d" % NOW).detail
     assert "does not match" in hubspot(now, method=b"PUT").detail
@@ -131,7 +131,7 @@ def test_timestamp_is_read_from_the_signature_header(settings):
         value = template % (stamp, sign(b"%d:{}" % stamp).hex().encode())
         return admit(settings, TARGET, b"{}", [(b"Paddle-Signature", value)])
 
-    assert isinstance(paddle(b"ts=%d;h1=00;h1=%b"), Admitted)
+    assert isinstance(paddle(b"ts=%d;h1=00;h1=%b"), AdmittedRequest)
     assert "more than 300 s" in paddle(b"ts=%d;h1=%b", NOW - 301).detail
     assert "in ts= of Paddle-Signature" in paddle(b"t=%d;h1=%b").detail
 

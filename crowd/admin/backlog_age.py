@@ -79,5 +79,5 @@ class BacklogAgeCalculator:
         letters = self._engine.ledger.dead_letters
         if not letters.counts_by_state(consumer.id).get("parked"):
             return None
-        due = (letters[n] for n in letters.numbers_to_deliver(consumer.id, 0, LETTERS_MAX))
+        due = (letters[n] for n in letters.dead_letters_to_redeliver(consumer.id, 0, LETTERS_MAX))
         return next((letter.first_us for letter in due if letter.state == "parked"), None)

@@ -97,7 +97,7 @@ class BatchPipeline(DeliveryPipeline):
         return found_any
 
     def _send_batch_if_due(self, sender: MessageSender, now_s: float) -> bool:
-        select_finished = partial(self._deps.ledger.select_settled_positions, self.consumer)
+        select_finished = partial(self._deps.ledger.select_non_pending_positions, self.consumer)
         batch = self.scheduler.next_batch(now_s, select_finished)
         if batch:
             self._send_batch(batch, sender)

@@ -103,7 +103,7 @@ class DeadLetterLoader:
     def _sync_dead_letters_from_ledger(self, now_s: float) -> None:
         """Queue the dead letters to redeliver, and unblock the ordering keys of removed ones."""
         ledger, scheduler, queue = self._ledger, self._scheduler, self._scheduler.queue
-        numbers = ledger.dead_letters.numbers_to_deliver(self._consumer, 0, DEAD_LETTERS_MAX)
+        numbers = ledger.dead_letters.dead_letters_to_redeliver(self._consumer, 0, DEAD_LETTERS_MAX)
         is_complete = True
         if numbers or queue.loaded_dead_letters:
             is_complete = scheduler.sync_dead_letters(

@@ -101,15 +101,15 @@ class BacklogFilterScanner:
         if not self._has_more or len(self._unproposed) >= SETTLE_AT:
             return False
         has_capacity = (
-            self._ledger.consumers[self._consumer].settled_range_count < SETTLED_RANGES_MAX
+            self._ledger.consumers[self._consumer].done_position_range_count < SETTLED_RANGES_MAX
         )
         return has_capacity or self._queued_through >= self._cursor
 
     def _have_left_backlog(self, positions: list[Position]) -> bool:
         # The last one alone proves nothing: an operator may have erased it.
         ledger, consumer = self._ledger, self._consumer
-        return ledger.is_settled(consumer, positions[-1]) and len(positions) == len(
-            ledger.select_settled_positions(consumer, positions)
+        return ledger.is_done_with_message(consumer, positions[-1]) and len(positions) == len(
+            ledger.select_non_pending_positions(consumer, positions)
         )
 
     def _exclude_next_messages(self, now_s: float) -> list[Position]:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.interfaces import RaftLeader
     from crowd.delivery.scheduling.order import OrderingRule
-    from crowd.ledger.position_index import MessageRun
+    from crowd.ledger.position_index import MessageSpanInLogEntry
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.command import Index
     from crowd.model.definition import ConsumerDefinition
@@ -133,7 +133,7 @@ class MessageViewCache:
 
     def _route_of(self, position: Position, path: str) -> str:
         try:
-            route = self._ledger.message_run_containing(position).route
+            route = self._ledger.log_span_containing(position).route
         except LookupError:
             # A dead letter has outlived the log. As in the router, fixed text takes precedence.
             found = [each for each in self._ledger.routes if route_regex(each).fullmatch(path)]
@@ -166,7 +166,7 @@ class MessageReader:
         self._leadership = leadership
         self._cache = cache
         self._order = order
-        self._run: MessageRun | None = None  # log location of the last message read
+        self._run: MessageSpanInLogEntry | None = None  # log location of the last message read
         self.views: MessageViewCache | None = None
         """The shared cache of parsed bodies, if the consumer `inspects_message_content`."""
 
@@ -184,7 +184,7 @@ class MessageReader:
         run = self._run
         is_stale = run is None or run.index <= self._ledger.released_index  # it may be relocated
         if run is None or is_stale or not run.first <= position <= run.last:
-            run = self._run = self._ledger.message_run_containing(position)
+            run = self._run = self._ledger.log_span_containing(position)
         try:
             return self._cache.read_message(run.index, run.offset + position - run.first)
         except CorruptEntryError as error:

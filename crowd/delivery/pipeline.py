@@ -187,7 +187,7 @@ class DeliveryPipeline:
     def _still_needs_delivery(self, retry: RetryState) -> bool:
         ledger, number = self._deps.ledger, dead_letter_number(retry.position)
         if not number:
-            return not ledger.is_settled(self.consumer, retry.position)
+            return not ledger.is_done_with_message(self.consumer, retry.position)
         letter = ledger.dead_letters.get(number)
         return letter is not None and letter.target == self.consumer
 
@@ -268,7 +268,7 @@ class DeliveryPipeline:
             scheduler.set_paused(now_s, paused=paused)
         scheduler.on_entries_applied(
             ledger.watermark(self.consumer),
-            lambda position: ledger.is_settled(self.consumer, position),
+            lambda position: ledger.is_done_with_message(self.consumer, position),
         )
         if state.skipped_positions is not self._skipped:
             self._skipped = state.skipped_positions
@@ -406,9 +406,9 @@ class DeliveryPipeline:
         may_be = (
             has_waited
             or position <= scheduler.queue.watermark
-            or ledger.was_write_rejected(position)
+            or ledger.was_rejected_by_consumer(position)
         )
-        return may_be and ledger.is_settled(self.consumer, position)
+        return may_be and ledger.is_done_with_message(self.consumer, position)
 
     def _start_attempt(
         self, attempt: ScheduledAttempt, sender: MessageSender, now_s: float

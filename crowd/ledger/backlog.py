@@ -26,7 +26,7 @@ def cluster_backlog(ledger: LedgerQueries) -> BacklogSize:
     """Count all pending messages. Takes about 1 ms per group of consumers with the same routes."""
     groups: dict[int, list[Consumer]] = {}
     backlogs = []
-    for consumer in ledger.consumers_without_replays():
+    for consumer in ledger.non_replay_consumers():
         if consumer.watermark < consumer.position_of_last_route_change:
             # It may have messages of earlier routes.
             backlogs.append(_summed_backlog([consumer]))
@@ -45,7 +45,7 @@ def cluster_backlog(ledger: LedgerQueries) -> BacklogSize:
 
 def cluster_backlog_upper_bound(ledger: LedgerQueries) -> BacklogSize:
     """Overestimate `cluster_backlog` cheaply enough to run after every log entry."""
-    return _capped_at_log_size(ledger, _summed_backlog(ledger.consumers_without_replays()))
+    return _capped_at_log_size(ledger, _summed_backlog(ledger.non_replay_consumers()))
 
 
 def _summed_backlog(consumers: Sequence[Consumer]) -> BacklogSize:

@@ -179,13 +179,13 @@ class Consumer:
         return Position(last if last > self.from_position else 0)
 
     @property
-    def routes_known_after_position(self) -> Position:
+    def route_history_start_position(self) -> Position:
         """Message position after which it is still known which routes the consumer received."""
         return Position(self._subscriptions[0].after)
 
     @property
-    def last_settled_position(self) -> Position:
-        return Position(max(self.watermark, self.settled.previous_range_end(INTEGER_MAX) or 0))
+    def highest_done_position(self) -> Position:
+        return Position(max(self.watermark, self.settled.end_of_last_range_below(INTEGER_MAX) or 0))
 
     @property
     def skipped_positions(self) -> SkippedPositions:
@@ -204,7 +204,7 @@ class Consumer:
         return self.total_count - self.settled_count
 
     @property
-    def settled_range_count(self) -> int:
+    def done_position_range_count(self) -> int:
         return len(self.settled)
 
     def add_batch_to_backlog(
@@ -230,7 +230,7 @@ class Consumer:
         if is_skipped:
             self.skip_range(Position(previous_position + 1), self._index.last)
 
-    def skip_through(self, through: Position) -> None:
+    def skip_messages_through(self, through: Position) -> None:
         """Skip all existing messages up to position `through`, at an operator's request."""
         self._skipped_positions = None
         self.skip_range(Position(1), through)
@@ -246,7 +246,7 @@ class Consumer:
                 unsettled.add(first, last)
         if unsettled:
             before = self.settled_count
-            self.settle(unsettled)
+            self.remove_from_backlog(unsettled)
             self.skipped += self.settled_count - before
             if self.settled_count > before:
                 self._skipped_positions = None
@@ -254,10 +254,10 @@ class Consumer:
     def skip_range(self, first: Position, last: Position) -> None:
         """Drop the pending messages from `first` to `last` and count them as skipped."""
         before = self.settled_count
-        self.settle([(first, last)])
+        self.remove_from_backlog([(first, last)])
         self.skipped += self.settled_count - before
 
-    def settle_as_filtered_out(self, ranges: Sequence[tuple[Position, Position]]) -> None:
+    def drop_filtered_out_messages(self, ranges: Sequence[tuple[Position, Position]]) -> None:
         """Remove the inclusive position `ranges` from the backlog as excluded by the filter."""
         for start, end in ranges:
             first, last = max(start, self.watermark + 1), min(end, self._index.last)
@@ -266,9 +266,9 @@ class Consumer:
                 if count:
                     self.filtered.count += count
                     self.filtered.add_range(a, b)
-        self.settle(ranges)
+        self.remove_from_backlog(ranges)
 
-    def settle(self, position_ranges: Iterable[tuple[int, int]]) -> None:
+    def remove_from_backlog(self, position_ranges: Iterable[tuple[int, int]]) -> None:
         """Remove the messages in the inclusive `position_ranges` from the backlog.
 
         Positions that do not exist yet are ignored, since they cannot have been delivered.
@@ -290,7 +290,7 @@ class Consumer:
         """Return the position after the last pending message that precedes `position`."""
         if position - 1 in self.settled:  # fast path for the usual case
             return position
-        below = max(self.watermark, self.settled.previous_range_end(position - 1) or 0)
+        below = max(self.watermark, self.settled.end_of_last_range_below(position - 1) or 0)
         for subscription, until in reversed(self._subscriptions_between(below + 1, position - 1)):
             if subscription.route_mask == ALL_ROUTES:
                 return until + 1
@@ -339,7 +339,7 @@ class Consumer:
             self._scanned_range = (first, self._index.last)
         return found
 
-    def is_settled(self, position: Position) -> bool:
+    def is_done_with_message(self, position: Position) -> bool:
         """Return whether the consumer is done with the message at `position`, or never gets it."""
         return (
             position <= self.watermark
@@ -347,7 +347,7 @@ class Consumer:
             or not self._is_own_position(position)
         )
 
-    def select_settled_positions(self, positions: Collection[Position]) -> list[Position]:
+    def select_non_pending_positions(self, positions: Collection[Position]) -> list[Position]:
         """Return those of `positions` (non-empty, all this consumer's) that are not pending."""
         first, last = min(positions), max(positions)
         if first > self.watermark and not self.settled.overlaps(first, last):

@@ -144,7 +144,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
                 break
             older = table.number_by_position.get(payload.position)
             if older is None:
-                if consumer is None or consumer.is_settled(payload.position):
+                if consumer is None or consumer.is_done_with_message(payload.position):
                     continue
             elif payload.state == "parked" or table.state_and_recipient(older)[1] != target:
                 continue
@@ -170,7 +170,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
                 table.set_state(record.number, "parked", record.consumer)
             self._added.append((record.number, payload.message))
         if consumer is not None:
-            consumer.settle(positions)
+            consumer.remove_from_backlog(positions)
 
     def _remove_entries(self, entries: Iterable[DeadLetterEntry]) -> list[DeadLetterEntry]:
         """Remove dead letters, given in ascending order, and return them."""
@@ -271,7 +271,9 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
     def has_message(self, consumer: ConsumerId, position: Position) -> bool:
         return self.find_dead_letter_number(consumer, position) is not None
 
-    def numbers_to_deliver(self, recipient: ConsumerId, after_number: int, limit: int) -> list[int]:
+    def dead_letters_to_redeliver(
+        self, recipient: ConsumerId, after_number: int, limit: int
+    ) -> list[int]:
         """Return up to `limit` ascending numbers of dead letters to be delivered to `recipient`."""
         found: list[int] = []
         for table in self._by_consumer.values():
@@ -285,7 +287,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         sets = self._by_consumer.get(consumer, _NO_DEAD_LETTERS).numbers_by_state.values()
         return sorted(chain.from_iterable(each.values_after(after, limit) for each in sets))[:limit]
 
-    def dead_letter_numbers_by_position(self, consumers: Collection[ConsumerId]) -> list[int]:
+    def numbers_sorted_by_position(self, consumers: Collection[ConsumerId]) -> list[int]:
         """Sort these consumers' dead-letter numbers by message position. Takes up to 10 ms."""
         tables = (self._by_consumer.get(consumer, _NO_DEAD_LETTERS) for consumer in consumers)
         items = chain.from_iterable(table.number_by_position.items() for table in tables)

@@ -90,7 +90,7 @@ class RoutesAndConsumers:
         """
         if self.file_hashes.get(config.node) == config.file_hash:
             return False
-        routes, consumers = self.count_routes_and_consumers_after_merge(
+        routes, consumers = self.route_and_consumer_counts_with(
             config, compactable_through, members
         )
         routes_max, consumers_max = route_and_consumer_limits(log_format)
@@ -136,7 +136,7 @@ class RoutesAndConsumers:
                 if updated != consumer.definition:
                     consumer.set_definition(updated)
 
-    def count_routes_and_consumers_after_merge(
+    def route_and_consumer_counts_with(
         self, config: ApplyConfig, compactable_through: Position, members: Collection[str]
     ) -> tuple[int, int]:
         """Return the numbers of routes and consumers that the cluster would have with `config`.
@@ -161,7 +161,7 @@ class RoutesAndConsumers:
         """Return the routes that neither `config`, a member's file nor a stored message uses."""
         if not set(members) <= self._route_mask_by_node.keys():
             return set()  # a member's file is not yet known
-        needed = self._index.routes_in_use_after(compactable_through)
+        needed = self._index.route_mask_of_messages_after(compactable_through)
         for member in members:
             needed |= self._route_mask_by_node[member]
         unused = {path for path, route in self.routes.items() if not needed >> route.id & 1}

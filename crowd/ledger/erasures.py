@@ -226,7 +226,7 @@ class ErasureTracker:
         if offsets:
             self._tasks.append(ErasureTask(index, index, frozenset(), {index: offsets}))
 
-    def requeue_erasures_through_index(self, index: Index) -> None:
+    def redo_erasures_in_log_through(self, index: Index) -> None:
         """Queue the erasures up to `index` again: an entry repaired from a peer may lack them."""
         offsets: dict[int, set[int]] = {}
         positions: set[int] = set()

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from crowd.ledger.idempotency_index import IdempotencyKeyIndex
-    from crowd.ledger.snapshot_header import NewestIdempotencyKeysSnapshot
+    from crowd.ledger.snapshot_header import UnfilledKeySegmentSnapshot
 
 SEGMENT_KEYS_MAX: Final = 4_096
 """Maximum keys per segment: 160 KiB, which takes a few hundred microseconds to seal and at most a
@@ -173,7 +173,7 @@ class IdempotencyKeyPartition:
         ]
 
     def restore(
-        self, segments: Sequence[tuple[int, bytes]], open_segment: NewestIdempotencyKeysSnapshot,
+        self, segments: Sequence[tuple[int, bytes]], open_segment: UnfilledKeySegmentSnapshot,
         sections: Iterator[bytes], seen_keys: set[bytes],
     ) -> tuple[int, int]:  # fmt: skip
         """Load the keys from a snapshot; return the newest key's message position and log time.

@@ -27,7 +27,7 @@ import msgspec
 
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
-from crowd.ledger.relocations import RelocatedMessage
+from crowd.ledger.relocations import CompactionCopyLocation
 from crowd.ledger.snapshot_header import (
     DIGEST_EVERY,
     DIGESTS_KEPT,
@@ -193,7 +193,7 @@ class Ledger(LedgerQueries):
         for consumer in self.consumers.values():  # a new consumer may start before erased messages
             consumer.skip_ranges(self.erasures.positions)
             if consumer.id > last_consumer:
-                consumer.settle(self._rejections.ranges_after(consumer.watermark))
+                consumer.remove_from_backlog(self._rejections.ranges_after(consumer.watermark))
                 self.relocations.rewind_pass_to(consumer.watermark)
 
     def _record_rejected_writes(self, command: RecordRejectedWrites) -> None:
@@ -210,12 +210,12 @@ class Ledger(LedgerQueries):
             if command.as_letters:
                 if not self.dead_letters.has_message(rejecter.id, position):
                     continue
-            elif rejecter.is_settled(position):
+            elif rejecter.is_done_with_message(position):
                 continue
             else:
                 for consumer in self.consumers.values():
-                    if not consumer.is_settled(position):
-                        consumer.settle([(position, position)])
+                    if not consumer.is_done_with_message(position):
+                        consumer.remove_from_backlog([(position, position)])
             rejecter.change_count += 1
             self._rejections.add(position)
             self.idempotency.free_key_of_message(position)
@@ -227,9 +227,9 @@ class Ledger(LedgerQueries):
         if consumer is None:
             return
         if isinstance(command, SettleFilteredMessages):
-            consumer.settle_as_filtered_out(command.ranges)
+            consumer.drop_filtered_out_messages(command.ranges)
         elif isinstance(command, SettleMessages):
-            consumer.settle(command.ranges)
+            consumer.remove_from_backlog(command.ranges)
         elif isinstance(command, StoreRetryStates):
             self._retry_states.save(command)
         elif isinstance(command, ReplayDeadLetters):
@@ -241,7 +241,7 @@ class Ledger(LedgerQueries):
             for each in (consumer, *self._replay_consumers_of(consumer.definition.name)):
                 each.paused = command.action == "pause"
         elif isinstance(command, SkipMessages):
-            consumer.skip_through(command.through)
+            consumer.skip_messages_through(command.through)
         elif isinstance(command, RemoveConsumer):
             self._remove_consumer(consumer, command)
 
@@ -340,11 +340,11 @@ class Ledger(LedgerQueries):
         if not self.released_index < log_index <= self.applied_index or not self.consumers:
             return
         through = self.position_index.last_message_position_at_log_index(log_index)
-        if through <= self.lowest_watermark or self.relocations.are_pending_messages_copied_through(
+        if through <= self.lowest_delivery_watermark or self.relocations.allows_compaction_through(
             log_index, through
         ):
             self.released_index, self.released_position = log_index, through
-            self.relocations.forget_copies_through(self.lowest_watermark)
+            self.relocations.forget_copied_messages_through(self.lowest_delivery_watermark)
             self._time_index.discard_through(through)
             self.erasures.forget_erasures_through(through)
             self._rejections.discard_through(through)
@@ -364,7 +364,7 @@ class Ledger(LedgerQueries):
         """
         after, through, positions = command.after, command.through, self.position_index
         count = len(command.positions)
-        if through > positions.last or not self.relocations.can_record_relocation(
+        if through > positions.last or not self.relocations.can_record_copied_messages(
             after, through, count
         ):
             return ()
@@ -382,8 +382,10 @@ class Ledger(LedgerQueries):
                 route, end = positions.locate(position).route, positions.cumulative_bytes(position)
                 size = end - positions.cumulative_bytes(position - 1)
                 time_us = command.accepted_us[offset]
-                records.append(RelocatedMessage(position, index, offset, route, end, size, time_us))
-        self.relocations.record_relocation(index, after, through, records)
+                records.append(
+                    CompactionCopyLocation(position, index, offset, route, end, size, time_us)
+                )
+        self.relocations.record_copied_messages(index, after, through, records)
         return pending
 
     def _accept_batch(self, batch: AcceptMessages) -> None:

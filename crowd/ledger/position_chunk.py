@@ -49,7 +49,7 @@ _ROW_BYTES: Final = 8 + 2 + 2 + 4 + 2
 """Uncompressed size of a sealed run: index delta, message count, route, bytes, gap."""
 
 
-class UncompressedIndexChunk(msgspec.Struct):
+class UncompressedPositionChunk(msgspec.Struct):
     """An uncompressed chunk of the position index, stored as one array per field.
 
     Each row is a run: consecutive messages of one route in one log entry. ``sizes`` is the total
@@ -135,7 +135,7 @@ class UncompressedIndexChunk(msgspec.Struct):
             )
 
 
-class SealedIndexChunk(msgspec.Struct, frozen=True, gc=False):
+class CompressedPositionChunk(msgspec.Struct, frozen=True, gc=False):
     """An immutable, compressed chunk of the position index, with a summary for searches.
 
     The chunk covers positions ``first``-``last`` and entries ``first_index``-``last_index``.
@@ -168,11 +168,11 @@ class SealedIndexChunk(msgspec.Struct, frozen=True, gc=False):
             left ^= bit
         return count, size
 
-    def decompress(self) -> UncompressedIndexChunk:
+    def decompress(self) -> UncompressedPositionChunk:
         stored = _decompress_columns(memoryview(self.section)[self.columns_at :], self.rows)
         indexes = array("Q", accumulate(stored.index_deltas[1:], initial=self.first_index))
         firsts = array("Q", accumulate(stored.counts[:-1], initial=self.first))
-        return UncompressedIndexChunk(
+        return UncompressedPositionChunk(
             self.last, self.bytes_before, self.route_mask, indexes, firsts,
             stored.routes, stored.sizes, stored.gaps, array("Q", accumulate(stored.sizes)),
         )  # fmt: skip
@@ -201,7 +201,7 @@ class _StoredColumns(NamedTuple):
     gaps: array[int]
 
 
-def compress_index_chunk(chunk: UncompressedIndexChunk) -> SealedIndexChunk:
+def compress_position_chunk(chunk: UncompressedPositionChunk) -> CompressedPositionChunk:
     indexes, firsts = chunk.indexes, chunk.firsts
     deltas = array("Q", (0, *map(sub, indexes[1:], indexes)))
     counts = array("H", (*map(sub, firsts[1:], firsts), chunk.last + 1 - firsts[-1]))
@@ -215,7 +215,7 @@ def compress_index_chunk(chunk: UncompressedIndexChunk) -> SealedIndexChunk:
     return _build_sealed_chunk(pack(msgspec.structs.astuple(fields)), fields, stored)
 
 
-def parse_index_chunk(encoded: bytes) -> SealedIndexChunk:
+def parse_position_chunk(encoded: bytes) -> CompressedPositionChunk:
     """Decode and validate a chunk of the position index from a snapshot. Takes 0.5 ms."""
     fields = decode_snapshot_fields(unpack(encoded), _SerializedChunk, "an index chunk")
     stored = _decompress_columns(fields.columns, fields.rows)
@@ -234,8 +234,8 @@ def parse_index_chunk(encoded: bytes) -> SealedIndexChunk:
 
 def _build_sealed_chunk(
     encoded: bytes, fields: _SerializedChunk, stored: _StoredColumns
-) -> SealedIndexChunk:
-    return SealedIndexChunk(
+) -> CompressedPositionChunk:
+    return CompressedPositionChunk(
         fields.first, fields.last, int.from_bytes(fields.routes, "big"), fields.first_index,
         fields.last_index, fields.bytes_before, fields.rows, encoded,
         len(encoded) - len(fields.columns), *_count_and_bytes_by_route(stored),

@@ -25,11 +25,11 @@ import msgspec
 
 from crowd.ledger.position_chunk import (
     CHUNK_ROWS,
-    UncompressedIndexChunk,
-    compress_index_chunk,
-    parse_index_chunk,
+    UncompressedPositionChunk,
+    compress_position_chunk,
+    parse_position_chunk,
 )
-from crowd.ledger.relocations import RelocationIndex
+from crowd.ledger.relocations import CompactionCopyIndex
 from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 from crowd.model.command import Index
 from crowd.model.message import Position, RouteId
@@ -37,7 +37,7 @@ from crowd.model.message import Position, RouteId
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from crowd.ledger.position_chunk import SealedIndexChunk
+    from crowd.ledger.position_chunk import CompressedPositionChunk
     from crowd.ledger.snapshot_header import SnapshotHeader
 
 _DECOMPRESSED_MAX: Final = 8
@@ -54,7 +54,7 @@ class LogLocation(msgspec.Struct, frozen=True, gc=False):
     route: RouteId
 
 
-class MessageRun(msgspec.Struct, frozen=True, gc=False):
+class MessageSpanInLogEntry(msgspec.Struct, frozen=True, gc=False):
     """Consecutive messages of one route in one log entry, from zero-based ``offset`` in it."""
 
     first: Position
@@ -74,10 +74,10 @@ class PositionIndex:
         self.last = Position(0)
         self.bytes_total = 0
         """Bytes of all messages ever appended, including compacted ones."""
-        self.relocations = RelocationIndex()
-        self._chunks: list[SealedIndexChunk] = []
-        self._open = UncompressedIndexChunk(last=0, bytes_before=0)
-        self._decompressed = OrderedDict[int, UncompressedIndexChunk]()  # by first position
+        self.relocations = CompactionCopyIndex()
+        self._chunks: list[CompressedPositionChunk] = []
+        self._open = UncompressedPositionChunk(last=0, bytes_before=0)
+        self._decompressed = OrderedDict[int, UncompressedPositionChunk]()  # by first position
 
     def append_batch(
         self,
@@ -99,8 +99,8 @@ class PositionIndex:
             self._append_mixed_batch(index, routes, sizes, omitted_offsets)
         self._open.last = self.last = Position(self.last + len(routes) - len(omitted_offsets))
         if len(self._open.firsts) >= self._chunk_rows:
-            self._chunks.append(compress_index_chunk(self._open))
-            self._open = UncompressedIndexChunk(self.last, self.bytes_total)
+            self._chunks.append(compress_position_chunk(self._open))
+            self._open = UncompressedPositionChunk(self.last, self.bytes_total)
         return first
 
     def _append_mixed_batch(
@@ -132,10 +132,12 @@ class PositionIndex:
         chunk.through.append(self.bytes_total - chunk.bytes_before)
         chunk.route_mask |= 1 << route
 
-    def _chunk_summary(self, chunk_number: int) -> SealedIndexChunk | UncompressedIndexChunk:
+    def _chunk_summary(
+        self, chunk_number: int
+    ) -> CompressedPositionChunk | UncompressedPositionChunk:
         return self._chunks[chunk_number] if chunk_number < len(self._chunks) else self._open
 
-    def _decompressed_chunk(self, chunk_number: int) -> UncompressedIndexChunk:
+    def _decompressed_chunk(self, chunk_number: int) -> UncompressedPositionChunk:
         """Return the rows of one chunk of the index, through an LRU cache. Numbers start at 0."""
         if chunk_number == len(self._chunks):
             return self._open
@@ -155,7 +157,7 @@ class PositionIndex:
 
     def locate(self, position: Position) -> LogLocation:
         """Return the log location of `position`. Raises LookupError if it is not indexed."""
-        run = self.message_run_containing(position)
+        run = self.log_span_containing(position)
         return LogLocation(run.index, run.offset + position - run.first, run.route)
 
     @property
@@ -163,21 +165,21 @@ class PositionIndex:
         """Index of the oldest log entry whose messages can still be located; 0 if none."""
         return self.locate(self.first).index if self.first <= self.last else Index(0)
 
-    def message_run_containing(self, position: Position) -> MessageRun:
+    def log_span_containing(self, position: Position) -> MessageSpanInLogEntry:
         """Return the consecutive messages of one route and log entry that include `position`.
 
         Runs are immutable. For a compacted message, return its relocated copy.
         Raises LookupError if `position` is not indexed.
         """
         if not self.first <= position <= self.last:
-            if (copy := self.locate_forward_copy(position)) is not None:
+            if (copy := self.locate_compaction_copy(position)) is not None:
                 return copy
             raise LookupError(
                 f"position {position} is outside the indexed range {self.first}-{self.last}"
             )
         chunk = self._decompressed_chunk(self._chunk_number_of(position))
         row = bisect_right(chunk.firsts, position) - 1
-        return MessageRun(
+        return MessageSpanInLogEntry(
             Position(chunk.firsts[row]),
             Position(chunk.last_position_of_row(row)),
             Index(chunk.indexes[row]),
@@ -185,11 +187,11 @@ class PositionIndex:
             RouteId(chunk.routes[row]),
         )
 
-    def locate_forward_copy(self, position: Position) -> MessageRun | None:
+    def locate_compaction_copy(self, position: Position) -> MessageSpanInLogEntry | None:
         """Return where a message was last copied to in the log, or None if it never was."""
         if (copy := self.relocations.get(position)) is None:
             return None
-        return MessageRun(position, position, copy.entry, copy.offset, copy.route)
+        return MessageSpanInLogEntry(position, position, copy.entry, copy.offset, copy.route)
 
     def position_ranges_on_routes(
         self, first: int, last: int, route_mask: int
@@ -233,7 +235,7 @@ class PositionIndex:
         compacted = min(last, self.first - 1)
         return self.relocations.last_position_on_routes(first, compacted, route_mask)
 
-    def routes_in_use_after(self, position: Position) -> int:
+    def route_mask_of_messages_after(self, position: Position) -> int:
         """Return a bit mask of the routes of messages after `position`, or copied forward past it.
 
         `position` must be at least `first` - 1.
@@ -282,7 +284,7 @@ class PositionIndex:
         row = bisect_right(chunk.indexes, index)
         return Position(chunk.firsts[row] - 1) if row < len(chunk.firsts) else self.last
 
-    def first_position_from_log_location(self, index: Index, offset_in_batch: int) -> Position:
+    def first_position_at_or_after(self, index: Index, offset_in_batch: int) -> Position:
         """Return the first position at or after a log location, or `last` + 1 if there is none.
 
         Rejected and deduplicated messages have no position. Costs two binary searches.
@@ -294,9 +296,9 @@ class PositionIndex:
         )
         return Position(first + ahead)
 
-    def is_message_stored_at(self, index: Index, offset_in_batch: int) -> bool:
+    def has_non_duplicate_message_at(self, index: Index, offset_in_batch: int) -> bool:
         """Return whether a message in log entry `index` has a position; duplicates do not."""
-        position = self.first_position_from_log_location(index, offset_in_batch)
+        position = self.first_position_at_or_after(index, offset_in_batch)
         if position > self.last:
             return False
         location = self.locate(position)
@@ -338,7 +340,7 @@ class PositionIndex:
         self.bytes_total = header.accepted.bytes_total
         following, index, bytes_before = int(self.first), 0, 0
         for section in sections:
-            chunk = parse_index_chunk(section)
+            chunk = parse_position_chunk(section)
             if following == self.first > 1:
                 bytes_before = chunk.bytes_before  # bytes of compacted runs cannot be verified
             require_consistent_snapshot(

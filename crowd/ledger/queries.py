@@ -17,9 +17,9 @@ from crowd.ledger.erasures import ErasureTracker
 from crowd.ledger.idempotency import IdempotencyTable
 from crowd.ledger.members import MemberState, MemberTable
 from crowd.ledger.position_chunk import CHUNK_ROWS
-from crowd.ledger.position_index import LogLocation, MessageRun, PositionIndex
-from crowd.ledger.rejections import UpstreamRejections
-from crowd.ledger.request_dedup import AppliedOperatorRequests
+from crowd.ledger.position_index import LogLocation, MessageSpanInLogEntry, PositionIndex
+from crowd.ledger.rejections import ConsumerRejectedMessages
+from crowd.ledger.request_dedup import OperatorRequestDeduplicator
 from crowd.ledger.retry_states import RetryStateTable
 from crowd.ledger.sessions import ProposalSessionTable
 from crowd.ledger.time_index import TimeToPositionIndex
@@ -76,10 +76,10 @@ class LedgerQueries:
         self.dead_letters = DeadLetterTable()
         self._retry_states = RetryStateTable()
         self._time_index = TimeToPositionIndex()
-        self._applied_requests = AppliedOperatorRequests()
+        self._applied_requests = OperatorRequestDeduplicator()
         self.idempotency = IdempotencyTable()
         self.erasures = ErasureTracker(self.position_index)
-        self._rejections = UpstreamRejections()
+        self._rejections = ConsumerRejectedMessages()
         self._batch_hash = bytes(32)  # hash chain over every accepted batch
         self._watermark_bytes = (Position(0), 0)  # cache: a watermark and the bytes up to it
 
@@ -111,11 +111,11 @@ class LedgerQueries:
 
     # --- Routes, consumers and messages -----------------------------------------------------------
 
-    def consumers_without_replays(self) -> list[Consumer]:
+    def non_replay_consumers(self) -> list[Consumer]:
         return [each for each in self.consumers.values() if each.replay_of is None]
 
-    def count_routes_and_consumers_after_merge(self, config: ApplyConfig) -> tuple[int, int]:
-        return self._definitions.count_routes_and_consumers_after_merge(
+    def route_and_consumer_counts_with(self, config: ApplyConfig) -> tuple[int, int]:
+        return self._definitions.route_and_consumer_counts_with(
             config, self.released_position, self.members
         )
 
@@ -134,7 +134,7 @@ class LedgerQueries:
         """Return a message's log location. Raises LookupError if it is not indexed."""
         return self.position_index.locate(position)
 
-    def was_write_rejected(self, position: Position) -> bool:
+    def was_rejected_by_consumer(self, position: Position) -> bool:
         """Return whether the upstream rejected a write while its client waited for the response."""
         return position in self._rejections
 
@@ -154,15 +154,15 @@ class LedgerQueries:
         """
         return self.erasures.is_state_digest_comparable
 
-    def message_run_containing(self, position: Position) -> MessageRun:
+    def log_span_containing(self, position: Position) -> MessageSpanInLogEntry:
         """Return the log entry and offset to read a message from, or raise LookupError.
 
         Unlike `locate_message`, this prefers the copy of an old message at the end of the log. The
         result is valid until its entry may be compacted (`released_index`).
         """
         is_compactable = position <= self.released_position
-        copy = self.position_index.locate_forward_copy(position) if is_compactable else None
-        return copy or self.position_index.message_run_containing(position)
+        copy = self.position_index.locate_compaction_copy(position) if is_compactable else None
+        return copy or self.position_index.log_span_containing(position)
 
     def resolve_start_position(self, from_setting: str) -> Position:
         """Return the position after which a new consumer starts, given its ``from`` setting.
@@ -181,7 +181,7 @@ class LedgerQueries:
     def route_bitmask_for_paths(self, paths: Sequence[str]) -> int:
         return self._definitions.route_bitmask_for_paths(paths)
 
-    def count_retained_messages_through(self, position: Position, route_mask: int) -> int:
+    def count_stored_messages_up_to(self, position: Position, route_mask: int) -> int:
         """Count the messages on these routes up to `position`, except compactable ones."""
         return self.position_index.count_and_bytes(
             self.released_position + 1, position, route_mask
@@ -200,8 +200,8 @@ class LedgerQueries:
         """
         return self.consumers[consumer].pending_positions(after, limit)
 
-    def is_settled(self, consumer: ConsumerId, position: Position) -> bool:
-        return self.consumers[consumer].is_settled(position)
+    def is_done_with_message(self, consumer: ConsumerId, position: Position) -> bool:
+        return self.consumers[consumer].is_done_with_message(position)
 
     def final_outcome(self, consumer: ConsumerId, position: Position) -> FinalOutcome | None:
         """Return a message's final outcome for a consumer; None if pending or not yet applied.
@@ -221,14 +221,14 @@ class LedgerQueries:
         if number is not None:
             return "dead" if self.dead_letters[number].state == "dead" else None
         known = self.consumers[consumer]
-        if position > self.last_position or not known.is_settled(position):
+        if position > self.last_position or not known.is_done_with_message(position):
             return None
         if position in self._rejections:
             return "rejected"
         if position in known.filtered:
             return "filtered"
         known_after = max(
-            known.routes_known_after_position,
+            known.route_history_start_position,
             self._rejections.horizon,
             known.filtered.horizon,
         )
@@ -242,10 +242,10 @@ class LedgerQueries:
         )
         return "delivered" if is_certain else "settled"
 
-    def select_settled_positions(
+    def select_non_pending_positions(
         self, consumer: ConsumerId, positions: Collection[Position]
     ) -> Sequence[Position]:
-        return self.consumers[consumer].select_settled_positions(positions)
+        return self.consumers[consumer].select_non_pending_positions(positions)
 
     def is_recipient_of(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether the consumer subscribes to a message; LookupError if it is compacted."""
@@ -258,17 +258,17 @@ class LedgerQueries:
     def backlog(self, consumer: ConsumerId) -> int:
         return self.consumers[consumer].backlog
 
-    def build_dry_run_consumer(self, definition: ConsumerDefinition) -> Consumer:
+    def build_unregistered_consumer(self, definition: ConsumerDefinition) -> Consumer:
         """Build a consumer without adding it, to report where it would start and its backlog."""
         consumer = self._definitions.build_consumer(
             ConsumerId(0), definition, self.resolve_start_position
         )
         consumer.skip_ranges(self.erasures.positions)
-        consumer.settle(self._rejections.ranges_after(consumer.watermark))
+        consumer.remove_from_backlog(self._rejections.ranges_after(consumer.watermark))
         return consumer
 
     @property
-    def lowest_watermark(self) -> Position:
+    def lowest_delivery_watermark(self) -> Position:
         """Position up to which, inclusive, no consumer has a pending message.
 
         Without consumers it stays at the last compactable message, to keep the rest for a future

@@ -121,7 +121,7 @@ class RangeSet:
         slot = bisect_right(self._bounds, value)
         return self._bounds[slot] - 1 if slot % 2 else None
 
-    def previous_range_end(self, value: int) -> int | None:
+    def end_of_last_range_below(self, value: int) -> int | None:
         """Return the last value of the highest range that ends below `value`, or None."""
         slot = bisect_left(self._bounds, value + 1)
         slot -= slot % 2

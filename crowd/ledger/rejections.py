@@ -27,7 +27,7 @@ DROPPED_AT_ONCE: Final = 64
 """Rejections evicted at a time, since removing from the front of an array moves the rest."""
 
 
-class UpstreamRejections:
+class ConsumerRejectedMessages:
     """Size-limited set of the messages that a consumer rejected while their client waited.
 
     ``horizon`` is the position of the newest one that has been forgotten.
@@ -56,7 +56,9 @@ class UpstreamRejections:
     def discard_through(self, through: Position) -> None:
         """Forget the rejected messages up to position `through`, and note the last in `horizon`."""
         last = (
-            through if through in self._positions else self._positions.previous_range_end(through)
+            through
+            if through in self._positions
+            else self._positions.end_of_last_range_below(through)
         )
         if last is not None:
             self.horizon = Position(last)

@@ -44,12 +44,12 @@ RECORDS_MAX: Final = 2 * RELOCATED_MAX
 """Maximum number of records: those of the current pass, and those of the pass that it replaces."""
 
 _TYPE_CODES: Final = "QQHHQIQ"
-"""The `array` type of each field of `RelocatedMessage`."""
+"""The `array` type of each field of `CompactionCopyLocation`."""
 
 _RECORD_BYTES: Final = sum(array(code).itemsize for code in _TYPE_CODES)
 
 
-class RelocatedMessage(NamedTuple):
+class CompactionCopyLocation(NamedTuple):
     """Location of a pending message that was copied to the end of the log, with its route and size.
 
     ``cumulative_bytes`` is the size of all messages up to this one. It is kept so that byte counts
@@ -65,7 +65,7 @@ class RelocatedMessage(NamedTuple):
     accepted_us: int
 
 
-class RelocationIndex:
+class CompactionCopyIndex:
     """Index of the pending messages that were copied to the end of the log to allow compaction.
 
     It also tracks the copying. Ranges are inclusive. A record may outlive its message's delivery.
@@ -82,13 +82,17 @@ class RelocationIndex:
         self._positions, _, _, self._routes, _, self._sizes, _ = self._columns
         self._digest: bytes | None = None  # cached: hashing all records takes up to 30 ms
 
-    def can_record_relocation(self, after: Position, through: Position, count: int) -> bool:
+    def can_record_copied_messages(self, after: Position, through: Position, count: int) -> bool:
         """Return whether a `RelocateMessages` with `count` messages is in sequence and fits."""
         replaced = len(self._rows_between(after + 1, through))
         return after in {0, self.cursor} and len(self) - replaced + count <= RECORDS_MAX
 
-    def record_relocation(
-        self, index: Index, after: Position, through: Position, records: Sequence[RelocatedMessage]
+    def record_copied_messages(
+        self,
+        index: Index,
+        after: Position,
+        through: Position,
+        records: Sequence[CompactionCopyLocation],
     ) -> None:
         """Record where log entry `index` put the pending messages from `after` + 1 to `through`.
 
@@ -103,11 +107,11 @@ class RelocationIndex:
         """Have the old messages after `position` copied forward again, for a new consumer."""
         self.cursor = min(self.cursor, position)
 
-    def forget_copies_through(self, position: Position) -> None:
+    def forget_copied_messages_through(self, position: Position) -> None:
         """Forget where messages up to `position` were copied to, as no consumer needs them."""
         self._replace_records(self._rows_between(0, position), ())
 
-    def _replace_records(self, slots: range, records: Sequence[RelocatedMessage]) -> None:
+    def _replace_records(self, slots: range, records: Sequence[CompactionCopyLocation]) -> None:
         if slots or records:
             for field, column in enumerate(self._columns):
                 values = array(column.typecode, (record[field] for record in records))
@@ -120,17 +124,19 @@ class RelocationIndex:
     def __contains__(self, position: int) -> bool:
         return bool(self._rows_between(position, position))
 
-    def count_copies_through(self, position: Position) -> int:
+    def count_copied_messages_through(self, position: Position) -> int:
         return bisect_right(self._positions, position)
 
-    def are_pending_messages_copied_through(self, log_index: Index, through: Position) -> bool:
+    def allows_compaction_through(self, log_index: Index, through: Position) -> bool:
         """Return whether each pending message up to `through` is stored again after `log_index`."""
         return through <= self.cursor and log_index < self.started_index
 
-    def get(self, position: int) -> RelocatedMessage | None:
+    def get(self, position: int) -> CompactionCopyLocation | None:
         slots = self._rows_between(position, position)
         return (
-            RelocatedMessage._make(column[slots[0]] for column in self._columns) if slots else None
+            CompactionCopyLocation._make(column[slots[0]] for column in self._columns)
+            if slots
+            else None
         )
 
     def positions_on_routes(

@@ -24,7 +24,7 @@ request for at most a minute, in which its 16 concurrent dead-letter jobs make a
 """
 
 
-class AppliedOperatorRequests:
+class OperatorRequestDeduplicator:
     """Ids of the most recently applied operator requests, oldest first."""
 
     def __init__(self) -> None:

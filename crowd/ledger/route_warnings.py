@@ -53,7 +53,7 @@ def config_warnings(
     ledger: LedgerQueries, routes: Sequence[RouteDefinition]
 ) -> Iterator[ConfigWarning]:
     """Yield the route and consumer mismatches seen by a node configured with `routes`."""
-    consumers = [each.definition for each in ledger.consumers_without_replays()]
+    consumers = [each.definition for each in ledger.non_replay_consumers()]
     if paths := routes_without_consumer(routes, consumers):
         yield _no_consumer_warning(paths)
     served = {route.path for route in routes}
@@ -90,7 +90,7 @@ def _routes_with_recent_unconsumed_messages(
     or consumer removal are ignored, because they may have had a consumer. A finished replay counts
     as a removal, which clears the warning.
     """
-    consumers = ledger.consumers_without_replays()
+    consumers = ledger.non_replay_consumers()
     subscribed = reduce(or_, (consumer.route_mask for consumer in consumers), 0)
     masks = {
         path: 1 << route.id
@@ -103,11 +103,11 @@ def _routes_with_recent_unconsumed_messages(
         ledger.position_before_time(ledger.log_time_us - RECENT_US),
         *(consumer.position_of_last_route_change for consumer in consumers),
         *(
-            Position(ledger.position_index.first_position_from_log_location(removed.index, 0) - 1)
+            Position(ledger.position_index.first_position_at_or_after(removed.index, 0) - 1)
             for removed in ledger.removed_consumers.values()
         ),
     )
-    count = ledger.count_retained_messages_through
+    count = ledger.count_stored_messages_up_to
     return [
         path
         for path, mask in masks.items()
@@ -158,6 +158,6 @@ def count_messages_no_consumer_will_get(
     rest = ledger.route_bitmask_for_paths(definition.routes)
     for other in sorted(ledger.consumers.values(), key=attrgetter("from_position")):
         if other.from_position < start and (covered := rest & other.route_mask):
-            count += ledger.count_retained_messages_through(other.from_position, covered)
+            count += ledger.count_stored_messages_up_to(other.from_position, covered)
             rest ^= covered
-    return count + ledger.count_retained_messages_through(start, rest)
+    return count + ledger.count_stored_messages_up_to(start, rest)

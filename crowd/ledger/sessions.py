@@ -26,7 +26,7 @@ from crowd.model.idempotency import PackedDuplicates, are_valid_duplicate_spans
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
-    from crowd.ledger.snapshot_header import SessionSnapshot, SnapshotHeader
+    from crowd.ledger.snapshot_header import ProposalSessionSnapshot, SnapshotHeader
     from crowd.model.command import SessionId
 
 NONCES_MAX: Final = 8
@@ -67,7 +67,7 @@ class ProposalSession(msgspec.Struct):
         duplicates = sorted(self.duplicates.items())
         return [self.id, self.node, self.nonce, self.is_open, self.low, numbers, duplicates]
 
-    def restore(self, snapshot: SessionSnapshot, last_position: int) -> None:
+    def restore(self, snapshot: ProposalSessionSnapshot, last_position: int) -> None:
         self.is_open, self.low = snapshot.is_open, snapshot.low
         require_consistent_snapshot(len(snapshot.numbers) % 2 == 0, part="accepted proposals")
         numbers = snapshot.numbers[::2]
@@ -163,7 +163,7 @@ class ProposalSessionTable:
         known = self._by_id.get(session)
         return None if known is None else known.accepted.get(number)
 
-    def packed_duplicates_of_proposal(self, session: SessionId, number: int) -> PackedDuplicates:
+    def duplicate_messages_of_proposal(self, session: SessionId, number: int) -> PackedDuplicates:
         """Return the messages with a known idempotency key in the batch proposed as `number`.
 
         Usually empty. Available for as long as `first_position_of_proposal` is.

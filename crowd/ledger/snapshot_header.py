@@ -104,17 +104,17 @@ class MembershipSnapshot(CborStruct, frozen=True):
     members: Annotated[tuple[MemberSnapshot, ...], Meta(max_length=MEMBERS_MAX)]
 
 
-class LastAppliedSnapshot(CborStruct, frozen=True):
+class LastAppliedEntryFields(CborStruct, frozen=True):
     index: _Index
     term: Annotated[Term, _NON_NEGATIVE]
     log_time_us: Amount
 
 
-class AcceptedMessagesSnapshot(CborStruct, frozen=True):
+class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     """Snapshot of the running totals over all accepted message batches.
 
     ``erased`` is a serialized `RangeSet`. ``predecessors`` are the clusters that this one was
-    restored from. ``rejected`` is the state of `UpstreamRejections`, from format 3 on.
+    restored from. ``rejected`` is the state of `ConsumerRejectedMessages`, from format 3 on.
     """
 
     last_position: _Position
@@ -126,10 +126,10 @@ class AcceptedMessagesSnapshot(CborStruct, frozen=True):
     rejected: tuple[_Position, bytes] | None = None
 
 
-class MessageCopyProgressSnapshot(CborStruct, frozen=True):
+class CompactionCopyProgressSnapshot(CborStruct, frozen=True):
     """Snapshot of how far undelivered messages have been copied forward to allow log compaction.
 
-    The fields are those of `RelocationIndex`. ``digest`` hashes the locations of all the copies.
+    The fields are those of `CompactionCopyIndex`. ``digest`` hashes the locations of all the copies.
     """
 
     started_index: _Index
@@ -138,7 +138,7 @@ class MessageCopyProgressSnapshot(CborStruct, frozen=True):
     digest: Bytes32
 
 
-class CompactableLogPrefixSnapshot(CborStruct, frozen=True):
+class LogCompactionLimitSnapshot(CborStruct, frozen=True):
     """The log index and message position up to which every node may delete its log.
 
     ``relocation`` is absent until an undelivered message is first copied forward (log format 3).
@@ -146,10 +146,10 @@ class CompactableLogPrefixSnapshot(CborStruct, frozen=True):
 
     index: _Index
     position: _Position
-    relocation: MessageCopyProgressSnapshot | None = None
+    relocation: CompactionCopyProgressSnapshot | None = None
 
 
-class SessionSnapshot(CborStruct, frozen=True):
+class ProposalSessionSnapshot(CborStruct, frozen=True):
     """Snapshot of one proposal session, which deduplicates a node's retried batches.
 
     ``numbers`` alternates proposal numbers and the first positions of their batches. ``duplicates``
@@ -166,10 +166,10 @@ class SessionSnapshot(CborStruct, frozen=True):
     duplicates: tuple[tuple[Amount, bytes], ...]
 
 
-class SessionTableSnapshot(CborStruct, frozen=True):
+class ProposalSessionTableSnapshot(CborStruct, frozen=True):
     """Snapshot of each node's accepted proposals, and of the random ids of its recent starts."""
 
-    sessions: Annotated[tuple[SessionSnapshot, ...], Meta(max_length=2 * MEMBERS_MAX)]
+    sessions: Annotated[tuple[ProposalSessionSnapshot, ...], Meta(max_length=2 * MEMBERS_MAX)]
     nonces: Annotated[tuple[tuple[Name, tuple[Bytes16, ...]], ...], Meta(max_length=MEMBERS_MAX)]
 
 
@@ -217,7 +217,7 @@ class RemovedConsumer(CborStruct, frozen=True):
     dead_for_us: Amount
 
 
-class RemovedRoutesSnapshot(CborStruct, frozen=True):
+class RouteUsageSnapshot(CborStruct, frozen=True):
     """Snapshot of the state needed to decide which routes are unused, and to remove them.
 
     It has the highest route id, the number of messages accepted on removed routes, and the routes
@@ -237,7 +237,7 @@ class RemovedConsumersSnapshot(CborStruct, frozen=True):
 
     last_consumer: Amount
     consumers: Annotated[tuple[RemovedConsumer, ...], Meta(max_length=REMOVED_CONSUMERS_MAX)]
-    routes: RemovedRoutesSnapshot | None = None
+    routes: RouteUsageSnapshot | None = None
 
 
 class DeadLetterQueueSnapshot(CborStruct, frozen=True):
@@ -268,7 +268,7 @@ class IdempotencyCounters(CborStruct, frozen=True):
     evicted_us: Amount
 
 
-class NewestIdempotencyKeysSnapshot(CborStruct, frozen=True):
+class UnfilledKeySegmentSnapshot(CborStruct, frozen=True):
     """Snapshot of the newest block of idempotency keys, with its first and last keys' log times."""
 
     since_us: Amount
@@ -290,9 +290,9 @@ class IdempotencyTableSnapshot(CborStruct, frozen=True):
     limits: IdempotencyKeyLimits
     counters: IdempotencyCounters
     segments: _Segments
-    open: NewestIdempotencyKeysSnapshot
+    open: UnfilledKeySegmentSnapshot
     partitions: Annotated[
-        tuple[tuple[_ProducerTag, _Segments, NewestIdempotencyKeysSnapshot], ...],
+        tuple[tuple[_ProducerTag, _Segments, UnfilledKeySegmentSnapshot], ...],
         Meta(max_length=KEY_PARTITIONS_MAX),
     ] = ()
 
@@ -304,7 +304,7 @@ class IdempotencyTableSnapshot(CborStruct, frozen=True):
 class PositionIndexSnapshot(CborStruct, frozen=True):
     """Snapshot of the map from message position to log entry, without its compressed chunks.
 
-    ``first`` is the oldest indexed position. Five columns of an `UncompressedIndexChunk` follow.
+    ``first`` is the oldest indexed position. Five columns of an `UncompressedPositionChunk` follow.
     """
 
     first: Annotated[Position, _POSITIVE]
@@ -323,10 +323,10 @@ class SnapshotHeader(CborStruct, frozen=True):
     cluster: Name | None
     tag: ClusterTag | None
     members: MembershipSnapshot
-    applied: LastAppliedSnapshot
-    accepted: AcceptedMessagesSnapshot
-    released: CompactableLogPrefixSnapshot
-    sessions: SessionTableSnapshot
+    applied: LastAppliedEntryFields
+    accepted: AcceptedMessageTotalsSnapshot
+    released: LogCompactionLimitSnapshot
+    sessions: ProposalSessionTableSnapshot
     routes: Annotated[tuple[RouteSnapshot, ...], Meta(max_length=ROUTES_MAX)]
     consumers: Annotated[tuple[ConsumerSnapshot, ...], Meta(max_length=CONSUMERS_MAX)]
     file_hashes: Annotated[tuple[tuple[Name, Bytes32], ...], Meta(max_length=MEMBERS_MAX)]

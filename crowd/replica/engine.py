@@ -349,7 +349,7 @@ class Engine(Service):
     def _on_entry_repaired(self, index: int) -> None:
         """Repeat erasures on a repaired entry, since the peer's copy may still hold erased content."""
         if index <= self.ledger.applied_index:
-            self.ledger.erasures.requeue_erasures_through_index(Index(index))
+            self.ledger.erasures.redo_erasures_in_log_through(Index(index))
             self.eraser.enqueue(self.ledger.erasures.pop_erasure_tasks())
 
     def _on_log_repaired(self) -> None:

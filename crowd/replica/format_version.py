@@ -206,5 +206,5 @@ class LogFormatNegotiator:
         if isinstance(command, OperatorRequest):
             command = command.command
         if isinstance(command, ApplyConfig):
-            return self._ledger.count_routes_and_consumers_after_merge(command)
+            return self._ledger.route_and_consumer_counts_with(command)
         return 0, 0

@@ -218,4 +218,4 @@ def replay_removal_commands(ledger: Ledger, *, is_disk_nearly_full: bool) -> lis
 
 def _has_dead_letters(ledger: Ledger, replay: Consumer) -> bool:
     stored = ledger.dead_letters.consumer_counters(replay.id).queued_message_count
-    return stored > 0 or bool(ledger.dead_letters.numbers_to_deliver(replay.id, 0, 1))
+    return stored > 0 or bool(ledger.dead_letters.dead_letters_to_redeliver(replay.id, 0, 1))

@@ -291,7 +291,7 @@ class Proposer:
                 batch = self._in_flight.pop(number)
                 self._last_batch_size = len(batch.waiters)
                 self._record_ack_latencies(batch)
-                duplicates = sessions.packed_duplicates_of_proposal(self._session, number)
+                duplicates = sessions.duplicate_messages_of_proposal(self._session, number)
                 batch.notify_committed(position, duplicates)
         if self._queue and len(self._in_flight) < IN_FLIGHT_MAX:
             self._schedule_flush()

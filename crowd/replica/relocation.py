@@ -85,7 +85,7 @@ class PendingMessageCopier:
         if compact_to is None or ledger.applied_index < self._in_flight_index:
             return None
         through = Position(compact_to.last_position)
-        if ledger.relocations.are_pending_messages_copied_through(Index(compact_to.index), through):
+        if ledger.relocations.allows_compaction_through(Index(compact_to.index), through):
             return None
         messages, size_bytes = self._max_size_to_copy(through)
         if not self._does_copying_free_enough_space(size_bytes):
@@ -109,7 +109,7 @@ class PendingMessageCopier:
         except CorruptEntryError as error:
             self._replica.repairs.on_corrupt_entry(error)
             return None
-        if not ledger.relocations.can_record_relocation(
+        if not ledger.relocations.can_record_copied_messages(
             command.after, command.through, len(command.positions)
         ):
             self._warn_cannot_compact(
@@ -132,7 +132,7 @@ class PendingMessageCopier:
         if compact_to.index >= relocations.started_index:  # its copies would be released, too
             return Position(0)
         # A new pass drops the records of messages that were delivered since they were copied.
-        is_crowded = relocations.count_copies_through(relocations.cursor) > RELOCATED_MAX
+        is_crowded = relocations.count_copied_messages_through(relocations.cursor) > RELOCATED_MAX
         return Position(0) if is_crowded else relocations.cursor
 
     def _max_size_to_copy(self, last_position: Position) -> BacklogSize:
@@ -142,7 +142,7 @@ class PendingMessageCopier:
     def _does_copying_free_enough_space(self, size_bytes: int) -> bool:
         ledger = self._ledger
         was_relocated = (
-            ledger.lowest_watermark < ledger.released_position
+            ledger.lowest_delivery_watermark < ledger.released_position
             and size_bytes <= ALWAYS_RELOCATE_BYTES
         )
         if GARBAGE_FACTOR * size_bytes > self._log_size_bytes and not (
@@ -182,7 +182,7 @@ class PendingMessageCopier:
         times_us: list[int] = []
         messages: list[bytes] = []
         for position in pending:
-            run = self._ledger.message_run_containing(position)
+            run = self._ledger.log_span_containing(position)
             if run.index not in entries:
                 if read_bytes >= READ_BYTES_MAX:
                     through = Position(position - 1)

@@ -154,7 +154,7 @@ class LogCompactor:
         self._is_forced = (
             is_disk_low
             and bool(ledger.consumers)
-            and (ledger.lowest_watermark >= ledger.last_position or can_relocate)
+            and (ledger.lowest_delivery_watermark >= ledger.last_position or can_relocate)
             and now_s - self._idle_since_s >= IDLE_S
             and (target_index is None or ledger.released_index < target_index)
         )
@@ -193,7 +193,7 @@ class LogCompactor:
         since nothing else would free any.
         """
         ledger = self._ledger
-        lowest = ledger.lowest_watermark
+        lowest = ledger.lowest_delivery_watermark
         for checkpoint in self._checkpoints_eligible_for_compaction():
             if checkpoint.last_position <= lowest and self._is_past_retention(checkpoint):
                 return AllowCompaction(floor=Index(checkpoint.index)) if ledger.consumers else None
@@ -212,7 +212,7 @@ class LogCompactor:
         if (
             oldest is None
             or not ledger.consumers
-            or oldest.last_position <= ledger.lowest_watermark
+            or oldest.last_position <= ledger.lowest_delivery_watermark
         ):
             return None
         return oldest if self._is_past_retention(oldest) else None
@@ -231,7 +231,7 @@ class LogCompactor:
         """
         relocations, newest = self._ledger.relocations, self._store.checkpoints[-1]
         is_recorded = self._is_out_of_space or newest.index >= relocations.last_index
-        return is_recorded and relocations.are_pending_messages_copied_through(
+        return is_recorded and relocations.allows_compaction_through(
             Index(checkpoint.index), Position(checkpoint.last_position)
         )
 

@@ -121,11 +121,11 @@ class _LogErasurePass:
             return set(range(len(batch.messages)))
         own = self._offsets_by_index.get(index, set())
         here, offsets, positions = Index(index), range(len(batch.messages)), ledger.position_index
-        first = positions.first_position_from_log_location(here, 0)
-        if positions.first_position_from_log_location(Index(index + 1), 0) - first == len(offsets):
+        first = positions.first_position_at_or_after(here, 0)
+        if positions.first_position_at_or_after(Index(index + 1), 0) - first == len(offsets):
             return own  # the batch has no duplicates
         duplicates = {
-            offset for offset in offsets if not positions.is_message_stored_at(here, offset)
+            offset for offset in offsets if not positions.has_non_duplicate_message_at(here, offset)
         }
         return own | duplicates
 

@@ -438,7 +438,7 @@ class Cluster:
         ledger = leader.engine.ledger
         return sum(
             consumer.backlog
-            + len(ledger.dead_letters.numbers_to_deliver(consumer.id, 0, 10_000))
+            + len(ledger.dead_letters.dead_letters_to_redeliver(consumer.id, 0, 10_000))
             + consumer.paused
             for consumer in ledger.consumers.values()
         )

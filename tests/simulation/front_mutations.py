@@ -35,7 +35,7 @@ FRONT = (
     ),
     Mutation(
         "a rejected write is replayed", "replays and new consumers skip rejected writes", LEDGER,
-        "consumer.settle(self._rejections.ranges_after(consumer.watermark))", "pass",
+        "consumer.remove_from_backlog(self._rejections.ranges_after(consumer.watermark))", "pass",
         profile="front",
     ),
     Mutation(

@@ -39,7 +39,7 @@ class Batch:
         self.left_out = {
             place + n: position + n if position != MISMATCH else MISMATCH
             for place, count, position in unpack_duplicate_spans(
-                ledger.sessions.packed_duplicates_of_proposal(value.session, value.number)
+                ledger.sessions.duplicate_messages_of_proposal(value.session, value.number)
             )
             for n in range(count)
         }

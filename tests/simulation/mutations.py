@@ -562,7 +562,7 @@ MUTATIONS = (
         "if self._is_past_retention(checkpoint):",
         profile="backlog",
         also=(
-            ("crowd/ledger/ledger.py", "if through <= self.lowest_watermark or", "if True or"),
+            ("crowd/ledger/ledger.py", "if through <= self.lowest_delivery_watermark or", "if True or"),
         ),
     ),
     Mutation(

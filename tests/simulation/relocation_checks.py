@@ -30,7 +30,7 @@ class PendingMessagesStayReadable(Check):
         }
         for position in sorted(pending):
             self.relocated += 1
-            if not self._is_copy(position, ledger.message_run_containing(position), floor):
+            if not self._is_copy(position, ledger.log_span_containing(position), floor):
                 self.fail(f"entries up to {floor} are released; pending {position} has no copy")
                 return
 

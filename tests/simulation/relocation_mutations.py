@@ -21,8 +21,8 @@ RELOCATIONS = (
     ),
     Mutation(
         "read the released original", "a released message is read from its copy",
-        "crowd/ledger/queries.py", "        return copy or self.position_index.message_run_containing(position)\n",
-        "        return self.position_index.message_run_containing(position)\n", profile="backlog", seeds=100,
+        "crowd/ledger/queries.py", "        return copy or self.position_index.log_span_containing(position)\n",
+        "        return self.position_index.log_span_containing(position)\n", profile="backlog", seeds=100,
     ),
     Mutation(
         "cache a released location", "delivery drops a location whose entry was released",

@@ -231,7 +231,7 @@ class Versions:
         routes = tuple(msgspec.structs.replace(named, path=f"{path}{n}") for n in range(4))
         define = ApplyConfig(process.name, NO_FILE_HASH, routes, ())
         process.operator_commands.propose(path, define)
-        return ledger.count_routes_and_consumers_after_merge(define)[0] > ROUTES_BEFORE
+        return ledger.route_and_consumer_counts_with(define)[0] > ROUTES_BEFORE
 
     # --- Recovery phase ---------------------------------------------------------------------------
 

@@ -231,7 +231,7 @@ class DeadLetterAdmin:
         if isinstance(letters, DeadLetterFilter):
             assert letters.consumer is not None, "a dead-letter job's filter must name a consumer"
             consumer_ids = consumer_ids_by_name(self._ledger, letters.consumer)
-            numbers = self._ledger.dead_letters.dead_letter_numbers_by_position(consumer_ids)
+            numbers = self._ledger.dead_letters.numbers_sorted_by_position(consumer_ids)
             # Default to dead letters, so that those still awaiting delivery are left alone.
             criteria = msgspec.structs.replace(letters, state=letters.state or "dead")
         else:

@@ -116,7 +116,7 @@ class ReplayAdmin:
     ) -> Deferred[list[int] | None]:
         """Fire with the replay's positions whose messages contain `text`; None on timeout."""
         ledger, routes = self.engine.ledger, definition.routes
-        after = ledger.build_dry_run_consumer(definition).watermark
+        after = ledger.build_unregistered_consumer(definition).watermark
         last = options.REPLAY_THROUGH.value_in(definition)
         assert last is not None, "a replay has an end"
         done: Deferred[list[int] | None] = Deferred()
@@ -134,7 +134,7 @@ class ReplayAdmin:
                 is_complete = coverage["end"] == "all" and not coverage["unread"]
             elif record["position"] <= last and record["route"] is not None:  # None: dead letter
                 is_on_route = not routes or record["route"] in routes
-                if is_on_route and not ledger.was_write_rejected(record["position"]):
+                if is_on_route and not ledger.was_rejected_by_consumer(record["position"]):
                     matches.append(record["position"])
 
         until_us = self._read_accepted_time_us(last) + 1
@@ -213,7 +213,7 @@ class ReplayAdmin:
             first = self._position_for_id_or_time(request.since)
         # Stop before the pending messages, which are delivered anyway, unless the routes are ones
         # that the consumer does not subscribe to.
-        last = int(ledger.last_position if is_subscribed == {0} else consumer.last_settled_position)
+        last = int(ledger.last_position if is_subscribed == {0} else consumer.highest_done_position)
         if request.until is not None:
             last = min(last, self._position_for_id_or_time(request.until) - 1)
         if last < 1:
@@ -241,7 +241,7 @@ class ReplayAdmin:
         self, request: ReplayRequest, definition: ConsumerDefinition
     ) -> dict[str, Any]:
         ledger = self.engine.ledger
-        replay = ledger.build_dry_run_consumer(definition)
+        replay = ledger.build_unregistered_consumer(definition)
         rate = definition.rate or DEFAULT_RATE
         has_messages = bool(replay.backlog)
         return {
@@ -271,7 +271,7 @@ class ReplayAdmin:
         first = (
             text_match_positions[0]
             if text_match_positions
-            else ledger.build_dry_run_consumer(definition).watermark + 1
+            else ledger.build_unregistered_consumer(definition).watermark + 1
         )
 
         def count_replayed_up_to(position: int) -> int:
@@ -291,7 +291,7 @@ class ReplayAdmin:
         new = replayed - maybe_new if is_foreign else before_it_existed
         own_first = max(first, consumer.from_position + 1)
         had = self._count_replayable_messages(
-            consumer, consumer.definition.routes, own_first, consumer.last_settled_position
+            consumer, consumer.definition.routes, own_first, consumer.highest_done_position
         )
         risks = ReplayRisks(
             new=new,
@@ -319,7 +319,7 @@ class ReplayAdmin:
         replay = build_replay_consumer(
             consumer.definition, "count", routes, DEFAULT_RATE, Position(first), Position(last)
         )
-        return self.engine.ledger.build_dry_run_consumer(replay).backlog
+        return self.engine.ledger.build_unregistered_consumer(replay).backlog
 
     def _predates_replayable_messages(self, since: str | None) -> bool:
         """Return whether `since`, a time or message id, predates the oldest replayable message."""

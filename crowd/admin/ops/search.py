@@ -280,7 +280,7 @@ class MessageSearch:
         ledger, first_index = self._ledger, Index(self._engine.journal.first_index)
         first = Position(ledger.position_index.first)
         if first <= ledger.last_position and ledger.locate_message(first).index < first_index:
-            return ledger.position_index.first_position_from_log_location(first_index, 0)
+            return ledger.position_index.first_position_at_or_after(first_index, 0)
         return first
 
     def _handle_log_compaction(self) -> None:
@@ -294,7 +294,7 @@ class MessageSearch:
     def _load_dead_letter_numbers(self) -> None:
         self._letter_cursor = 0
         if self._criteria.state not in {"delivered", "rejected"}:
-            self._letter_numbers = self._ledger.dead_letters.dead_letter_numbers_by_position(
+            self._letter_numbers = self._ledger.dead_letters.numbers_sorted_by_position(
                 [*self._consumers, *self._removed_consumers]
             )
 
@@ -347,7 +347,7 @@ class MessageSearch:
                     continue  # compacted during the read
                 self._unreadable_count += result.unreadable_count
             for hit in result.hits:
-                position = ledger.position_index.first_position_from_log_location(
+                position = ledger.position_index.first_position_at_or_after(
                     Index(hit.index), hit.offset
                 )
                 if position < first or position > last:
@@ -360,7 +360,7 @@ class MessageSearch:
             index, start_offset = Index(result.index), result.start_offset
             through = min(
                 last,
-                ledger.position_index.first_position_from_log_location(index, start_offset) - 1,
+                ledger.position_index.first_position_at_or_after(index, start_offset) - 1,
             )
             await self._search_messages_outside_log(through + 1)
             self._through, self._through_us = through, result.through_us or self._through_us
@@ -464,7 +464,7 @@ class MessageSearch:
             return True
         current = self._ledger.consumers.keys() & set(self._consumers)
         return state == "waiting" and all(
-            self._ledger.is_settled(consumer, letter.position) for consumer in current
+            self._ledger.is_done_with_message(consumer, letter.position) for consumer in current
         )
 
     def _emit_matching_message(

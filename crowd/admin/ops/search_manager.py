@@ -79,7 +79,7 @@ class SearchManager:
         states = message_states_by_consumer(ledger, position)
         stored: bytes | None = None
         try:
-            run = ledger.message_run_containing(position)
+            run = ledger.log_span_containing(position)
             stored = self.engine.reader.read_message(run.index, run.offset + position - run.first)
         except (LookupError, CorruptEntryError):
             number = next((each for _, _, each in states if each), None)

@@ -149,7 +149,7 @@ class DeliveryStateExplainer:
         engine = self.engine
         if any(each.filtered.count for each in engine.ledger.consumers.values()):
             with suppress(CorruptEntryError, LookupError, MalformedMessageError):
-                run = engine.ledger.message_run_containing(position)
+                run = engine.ledger.log_span_containing(position)
                 stored = engine.reader.read_message(run.index, run.offset + position - run.first)
                 return MessageView.from_message(decode_message(stored), route)
         return None
@@ -261,7 +261,7 @@ class DeliveryStateExplainer:
         engine = self.engine
         stored, node = None, None
         try:
-            run = engine.ledger.message_run_containing(position)
+            run = engine.ledger.log_span_containing(position)
             offset = run.offset + position - run.first
             if position in engine.ledger.relocations:  # a relocated copy has no session
                 stored = engine.reader.read_message(run.index, offset)

@@ -137,15 +137,15 @@ class UncommittedDeliveryResults:
         return min(times_s.values()) + LETTER_RESULT_TIMEOUT_S if times_s else None
 
     def pop_overdue_dead_letters(
-        self, numbers_to_deliver: Collection[int], now_s: float
+        self, dead_letters_to_redeliver: Collection[int], now_s: float
     ) -> list[int]:
         """Pop the dead letters to attempt again, because the last result never took effect.
 
-        These are still among `numbers_to_deliver`, `LETTER_RESULT_TIMEOUT_S` after it was proposed.
+        These are still among `dead_letters_to_redeliver`, `LETTER_RESULT_TIMEOUT_S` after it was proposed.
         """
         if not self._proposed_at_s:
             return []
-        known = set(numbers_to_deliver)
+        known = set(dead_letters_to_redeliver)
         self._proposed_at_s = {n: at_s for n, at_s in self._proposed_at_s.items() if n in known}
         overdue = [
             n for n, at_s in self._proposed_at_s.items() if at_s + LETTER_RESULT_TIMEOUT_S <= now_s

@@ -223,7 +223,7 @@ class _SalvagePlanner:
         """Report the lost messages, and end the log with commands that stop their delivery."""
         ledger = self._ledger
         last_compacted = Position(
-            ledger.position_index.first_position_from_log_location(Index(self._first_index), 0) - 1
+            ledger.position_index.first_position_at_or_after(Index(self._first_index), 0) - 1
         )
         for each in list(ledger.consumers.values()):
             if last_compacted > each.watermark:
@@ -245,7 +245,7 @@ class _SalvagePlanner:
                 each.definition.name
                 for each in ledger.consumers.values()
                 if ledger.is_recipient_of(each.id, position)
-                and not ledger.is_settled(each.id, position)
+                and not ledger.is_done_with_message(each.id, position)
             )
             self.losses.messages.append(
                 LostMessage(position, ledger.ids.id_for_position(position), pending_for)
@@ -284,7 +284,10 @@ class _SalvagePlanner:
         `last_compacted` is the last message before the start of the log.
         """
         ledger = self._ledger
-        if ledger.released_position < last_compacted and ledger.lowest_watermark < last_compacted:
+        if (
+            ledger.released_position < last_compacted
+            and ledger.lowest_delivery_watermark < last_compacted
+        ):
             # The original of this command was lost.
             self._append_command(AllowCompaction(Index(self._first_index - 1)))
         lost = [
@@ -298,7 +301,9 @@ class _SalvagePlanner:
             position
             for position in lost
             if position <= ledger.released_position
-            and not all(ledger.is_settled(consumer, position) for consumer in ledger.consumers)
+            and not all(
+                ledger.is_done_with_message(consumer, position) for consumer in ledger.consumers
+            )
         ]
 
     def _append_and_apply_to_ledger(self, command: bytes) -> None:
@@ -325,7 +330,7 @@ class _SalvagePlanner:
 
     def _message_positions(self, index: int) -> range:
         """Return the positions of an entry's messages, according to the newest checkpoint."""
-        position_from = self._newest.position_index.first_position_from_log_location
+        position_from = self._newest.position_index.first_position_at_or_after
         return range(position_from(Index(index), 0), position_from(Index(index + 1), 0))
 
     def _replace_lost_entry(self, index: int) -> None:

@@ -39,7 +39,7 @@ def test_full_batch_is_sent_immediately_and_partial_batch_after_linger():
     node.pass_s(0.1)
     assert positions(node) == [[1, 2, 3], [4, 5]]
     node.pass_s(0.2)
-    assert cluster.ledger.lowest_watermark == 5
+    assert cluster.ledger.lowest_delivery_watermark == 5
 
 
 def test_only_the_poison_message_of_a_batch_is_dead_lettered():
@@ -51,7 +51,7 @@ def test_only_the_poison_message_of_a_batch_is_dead_lettered():
     cluster.accept(*[b"%d" % n for n in range(1, 501)])
     node.pass_s(5)
     assert dead(cluster) == [7]
-    assert cluster.ledger.lowest_watermark == 500
+    assert cluster.ledger.lowest_delivery_watermark == 500
     assert len(node.batches) <= 2 * 9 + 2
     assert node.fatal == []
 
@@ -77,7 +77,7 @@ def test_retried_messages_are_batched_again():
     assert positions(node) == [[1, 2]]
     node.pass_s(1.5)
     assert sorted(position for batch in positions(node)[1:] for position in batch) == [1, 2]
-    assert cluster.ledger.lowest_watermark == 2
+    assert cluster.ledger.lowest_delivery_watermark == 2
     assert node.batches[-1][1][0].attempt == 2
 
 
@@ -94,7 +94,7 @@ def test_bulk_items_have_separate_outcomes():
     assert dead(cluster) == [2]
     node.pass_s(2)
     assert positions(node) == [[1, 2, 3], [3]]
-    assert cluster.ledger.lowest_watermark == 3
+    assert cluster.ledger.lowest_delivery_watermark == 3
 
 
 def test_concurrency_counts_requests_and_counters_count_messages():
@@ -119,7 +119,7 @@ def test_rate_limit_counts_messages_not_requests():
     node.pass_s(2.95)
     assert [len(batch) for batch in positions(node)] == [5] * 6
     node.pass_s(2.5)
-    assert cluster.ledger.lowest_watermark == 50
+    assert cluster.ledger.lowest_delivery_watermark == 50
 
 
 def test_batch_ends_at_its_byte_limit():
@@ -150,7 +150,7 @@ def test_down_consumer_is_probed_with_single_message_batches():
     assert all(len(probe) == 1 for probe in probes)
     node.answer = lambda *_: OK
     node.pass_s(20)
-    assert cluster.ledger.lowest_watermark == 7
+    assert cluster.ledger.lowest_delivery_watermark == 7
     assert dead(cluster) == []
 
 
@@ -164,7 +164,7 @@ def test_message_causing_500_is_isolated_and_dead_lettered():
     cluster.accept(*[b"%d" % n for n in range(1, 101)])
     node.pass_s(10)
     assert dead(cluster) == [7]
-    assert cluster.ledger.lowest_watermark == 100
+    assert cluster.ledger.lowest_delivery_watermark == 100
 
 
 def test_429_does_not_split_the_batch():
@@ -197,7 +197,7 @@ def test_consumer_rejecting_everything_opens_the_breaker():
     assert len(node.batches) < 30 + 2 * 10, "two probes a second"
     answers[0] = OK
     node.pass_s(120)
-    assert cluster.ledger.lowest_watermark == 500
+    assert cluster.ledger.lowest_delivery_watermark == 500
     assert dead(cluster) == []
 
 
@@ -207,7 +207,7 @@ def test_batch_blocked_by_expired_lease_is_not_counted_as_an_attempt():
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.2)
     assert [[n.attempt for n in batch] for _, batch in node.batches] == [[1, 1, 1]] * 2
-    assert cluster.ledger.lowest_watermark == 3
+    assert cluster.ledger.lowest_delivery_watermark == 3
 
 
 def test_settled_message_is_removed_from_the_open_batch():
@@ -218,7 +218,7 @@ def test_settled_message_is_removed_from_the_open_batch():
     node.pass_s(0.2)
     assert positions(node) == [[1, 3]]
     node.pass_s(0.1)
-    assert cluster.ledger.lowest_watermark == 3
+    assert cluster.ledger.lowest_delivery_watermark == 3
 
 
 def test_message_settled_before_batching_is_not_read():
@@ -291,7 +291,7 @@ def test_exactly_the_poison_messages_become_dead_letters(
     node.pass_s(60, step=0.05)
     assert node.fatal == []
     assert dead(cluster) == sorted(n for n in poison if n <= count)
-    assert cluster.ledger.lowest_watermark == count
+    assert cluster.ledger.lowest_delivery_watermark == count
     for position in dead(cluster):
         last = [batch for batch in positions(node) if position in batch][-1]
         assert last == [position]

@@ -170,7 +170,7 @@ def test_down_consumer_does_not_slow_another():
     assert dead.last_problem == "connect: refused"
     node.answer = lambda *_: OK
     node.pass_s(4)
-    assert cluster.ledger.lowest_watermark == 200
+    assert cluster.ledger.lowest_delivery_watermark == 200
 
 
 def test_rate_limit_covers_attempts_and_retries():
@@ -266,7 +266,7 @@ def test_outcomes_are_settled_in_batches():
     cluster.accept(*[b"x"] * 2_000)
     node.pass_s(2)
     settles = [command for command in cluster.log.values() if isinstance(command, SettleMessages)]
-    assert cluster.ledger.lowest_watermark == 2_000
+    assert cluster.ledger.lowest_delivery_watermark == 2_000
     assert len(settles) <= 2_000 // SETTLE_AT + 1
 
 
@@ -281,7 +281,7 @@ def test_settle_proposals_are_limited_while_nothing_commits():
     assert len(node.attempts) == 10_000
     cluster.commit()
     node.pass_s(3)
-    assert cluster.ledger.lowest_watermark == 10_000
+    assert cluster.ledger.lowest_delivery_watermark == 10_000
     assert len(node.attempts) == 10_000
 
 
@@ -321,7 +321,7 @@ def test_changed_definition_applies_to_new_attempts():
     node.end()
     node.pass_s(1)
     assert sorted(node.bodies("c")) == [b"one", b"three", b"two"]
-    assert cluster.ledger.lowest_watermark == 3
+    assert cluster.ledger.lowest_delivery_watermark == 3
 
 
 def test_invalid_url_is_reported_and_can_be_corrected():
@@ -421,7 +421,7 @@ def test_dead_letters_are_logged_with_payload_and_response():
     assert (letter.state, letter.reason, letter.status) == ("dead", "answer", 422)
     assert (letter.detail, letter.attempts, letter.message) == ("no such shop", 1, stored(b"two"))
     assert letter.first_us <= letter.last_us <= cluster.log_time_us()
-    assert cluster.ledger.lowest_watermark == 3
+    assert cluster.ledger.lowest_delivery_watermark == 3
     assert node.dispatcher.progress_of_consumers()[0].dead == 3
 
 
@@ -1181,7 +1181,7 @@ def test_i3_every_message_is_eventually_settled_despite_failures(data):
             node.dispatcher.start_delivering()
     node.answer = lambda *_: OK
     node.pass_s(700, step=0.5)
-    assert cluster.ledger.lowest_watermark == cluster.ledger.last_position
+    assert cluster.ledger.lowest_delivery_watermark == cluster.ledger.last_position
     assert node.fatal == []
 
 

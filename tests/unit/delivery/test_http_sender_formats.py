@@ -310,7 +310,7 @@ def test_dispatcher_indexes_batches_and_dead_letters_rejected_documents(reactor,
     cluster.accept(*[stored(b'{"name": %d}' % n if n % 10 else b"{}") for n in range(200)])
     dispatcher.start_delivering()
     until = time.monotonic() + 120
-    while cluster.ledger.lowest_watermark < 200:
+    while cluster.ledger.lowest_delivery_watermark < 200:
         assert time.monotonic() < until, "not delivered"
         reactor.iterate(0.02)
     dispatcher.stop_delivering()

@@ -33,7 +33,7 @@ def test_request_that_may_have_been_processed_becomes_a_dead_letter(answer, stat
     front.fail_over()
     front.pass_s(600, step=1)
     assert (front.received, len(front.ledger.dead_letters)) == ([], 1)
-    assert not front.ledger.was_write_rejected(1)
+    assert not front.ledger.was_rejected_by_consumer(1)
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def test_message_waits_with_an_alarm_at_the_cluster_letter_limit():
     node.answer = lambda *_: OK
     node.pass_s(10)
     assert alarms(node) == {"c": False}
-    assert cluster.ledger.lowest_watermark == 4
+    assert cluster.ledger.lowest_delivery_watermark == 4
     assert node.fatal == []
 
 
@@ -53,7 +53,7 @@ def test_two_consumers_competing_for_the_last_letter_slot_lose_nothing():
     cluster.append(PurgeDeadLetters("operator", (1,)))
     node.pass_s(5)
     assert len(cluster.ledger.dead_letters) == 1
-    assert cluster.ledger.lowest_watermark == 1
+    assert cluster.ledger.lowest_delivery_watermark == 1
     assert alarms(node) == {"b": False, "c": False}
 
 
@@ -65,6 +65,6 @@ def test_rest_of_a_partly_applied_dead_letter_proposal_is_retried():
     assert True in alarms(node).values()
     cluster.append(PurgeDeadLetters("operator", (1, 2)))
     node.pass_s(5)
-    assert cluster.ledger.lowest_watermark == 2
+    assert cluster.ledger.lowest_delivery_watermark == 2
     assert [letter.consumer for letter in cluster.ledger.dead_letters.values()] == [2, 2]
     assert alarms(node) == {"b": False, "c": False}

@@ -111,12 +111,12 @@ def test_order_and_limits_hold_and_every_message_is_settled(given_consumers, ste
     def check_attempt(definition, position):
         name = definition.name
         consumer_id = cluster.ledger.consumer_id(name)
-        assert not cluster.ledger.is_settled(consumer_id, position)
+        assert not cluster.ledger.is_done_with_message(consumer_id, position)
         if definition.order != "none" and position not in begun[name]:
             for earlier in range(1, position):
                 if definition.order == "all" or keys[earlier] == keys[position]:
                     ended = earlier in delivered[name]
-                    assert ended or cluster.ledger.is_settled(consumer_id, earlier)
+                    assert ended or cluster.ledger.is_done_with_message(consumer_id, earlier)
         begun[name].add(position)
         starts[name].append(cluster.clock.seconds())
         if definition.rate:
@@ -165,7 +165,7 @@ def test_order_and_limits_hold_and_every_message_is_settled(given_consumers, ste
     troubled = False
     node.pass_s(200, step=0.25)
     assert node.fatal == []
-    assert cluster.ledger.lowest_watermark == cluster.ledger.last_position
+    assert cluster.ledger.lowest_delivery_watermark == cluster.ledger.last_position
     for name in definitions:
         consumer_id = cluster.ledger.consumer_id(name)
         dead = {
@@ -272,7 +272,7 @@ def test_an_outage_makes_no_dead_letters(
     gone = False
     node.pass_s(100, step=0.1)
     assert dict(cluster.ledger.dead_letters) == {}
-    assert cluster.ledger.lowest_watermark == len(messages)
+    assert cluster.ledger.lowest_delivery_watermark == len(messages)
 
 
 @settings(max_examples=40, deadline=None)
@@ -317,4 +317,4 @@ def test_failure_indistinguishable_from_an_outage_makes_no_dead_letters(answer, 
     assert dict(cluster.ledger.dead_letters) == {}
     answers.clear()
     node.pass_s(100, step=1)
-    assert cluster.ledger.lowest_watermark == 1 + behind
+    assert cluster.ledger.lowest_delivery_watermark == 1 + behind

@@ -75,7 +75,7 @@ def test_i3_dead_lettered_message_is_settled_and_kept_with_metadata():
     assert parked.created_us == ledger.log_time_us
     assert ledger.dead_letters.pop_added_and_removed_payloads() == ([(1, b"mmm"), (2, b"four")], [])
     assert ledger.dead_letters.pop_added_and_removed_payloads() == ([], [])
-    assert ledger.dead_letters.numbers_to_deliver(1, 0, 9) == [2]
+    assert ledger.dead_letters.dead_letters_to_redeliver(1, 0, 9) == [2]
     assert ledger.dead_letters.stored_bytes(1) == 7
 
 
@@ -187,12 +187,12 @@ def test_dead_letters_are_replayed_to_any_consumer_and_settled():
     ledger = history.ledger
     history.create_dead_letters(1, 1, 2, dead_letter_payload(3, "parked"))
     history.apply(ReplayDeadLetters(2, (1, 2, 3, 99)))
-    assert ledger.dead_letters.numbers_to_deliver(2, 0, 9) == [1, 2]
-    assert ledger.dead_letters.numbers_to_deliver(1, 0, 9) == [
+    assert ledger.dead_letters.dead_letters_to_redeliver(2, 0, 9) == [1, 2]
+    assert ledger.dead_letters.dead_letters_to_redeliver(1, 0, 9) == [
         3
     ]  # a parked letter is already being retried
     history.apply(ReplayDeadLetters(1, (2,)))
-    assert ledger.dead_letters.numbers_to_deliver(1, 0, 9) == [2, 3]
+    assert ledger.dead_letters.dead_letters_to_redeliver(1, 0, 9) == [2, 3]
     assert ledger.dead_letters.counts_by_state(1) == {"dead": 0, "parked": 1, "replay": 2}
     history.apply(SettleDeadLetters(2, (1, 3, 99)))
     history.apply(SettleDeadLetters(1, (1, 3, 99)))
@@ -213,7 +213,7 @@ def test_previous_target_cannot_settle_a_retargeted_letter():
         CreateDeadLetters(1, (dead_letter_payload(2),)),
         CreateDeadLetters(1, (dead_letter_payload(2),), 9),
     )
-    assert history.ledger.dead_letters.numbers_to_deliver(2, 0, 9) == [1, 2]
+    assert history.ledger.dead_letters.dead_letters_to_redeliver(2, 0, 9) == [1, 2]
     history.apply(SettleDeadLetters(2, (1,)))
     history.apply(CreateDeadLetters(1, (dead_letter_payload(2),), 2))
     assert {number: known.state for number, known in history.ledger.dead_letters.items()} == {
@@ -305,11 +305,11 @@ def test_repeated_file_does_not_restore_a_removed_consumer():
 def test_i3_removed_consumers_backlog_does_not_block_release():
     history, _ = with_messages()
     history.settle(2, (1, 8))
-    assert history.ledger.lowest_watermark == 0
+    assert history.ledger.lowest_delivery_watermark == 0
     history.apply(RemoveConsumer(1, "drop"))
-    assert history.ledger.lowest_watermark == 8
+    assert history.ledger.lowest_delivery_watermark == 8
     history.apply(RemoveConsumer(2, "drop"))
-    assert history.ledger.lowest_watermark == history.ledger.released_position == 0
+    assert history.ledger.lowest_delivery_watermark == history.ledger.released_position == 0
 
 
 def test_removed_consumers_letters_remain_and_pending_ones_become_dead():
@@ -324,7 +324,7 @@ def test_removed_consumers_letters_remain_and_pending_ones_become_dead():
     assert ledger.dead_letters.stored_bytes(1) == 6
     assert ledger.saved_retry_states(1) is None
     history.apply(ReplayDeadLetters(2, (2, 3)))
-    assert ledger.dead_letters.numbers_to_deliver(2, 0, 9) == [2, 3]
+    assert ledger.dead_letters.dead_letters_to_redeliver(2, 0, 9) == [2, 3]
     old = ledger.log_time_us + 30 * 86_400_000_000
     assert ledger.expired_dead_letters(old, 9) == [1]
 

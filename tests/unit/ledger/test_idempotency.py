@@ -226,9 +226,9 @@ def test_deduplication_results_are_dropped_with_their_proposals():
     for _ in range(5):
         number = history.accept_keyed(session, (1, "k", "r"), (1, "k", "s"))
         assert (1, 1, 0) in unpack_duplicate_spans(
-            history.ledger.sessions.packed_duplicates_of_proposal(session, number)
+            history.ledger.sessions.duplicate_messages_of_proposal(session, number)
         )
-        assert history.ledger.sessions.packed_duplicates_of_proposal(session, number - 1) == b""
+        assert history.ledger.sessions.duplicate_messages_of_proposal(session, number - 1) == b""
 
 
 # --- Key index ---
@@ -384,7 +384,7 @@ def test_group_with_a_known_key_takes_no_position():
     number = history.accept_keyed(session, (1, "new", "r", 2), (1, "k", "r", 3), (1, "late", "r"))
     assert list(
         unpack_duplicate_spans(
-            history.ledger.sessions.packed_duplicates_of_proposal(session, number)
+            history.ledger.sessions.duplicate_messages_of_proposal(session, number)
         )
     ) == [(2, 3, 2)]
     assert history.ledger.last_position == 8
@@ -392,7 +392,7 @@ def test_group_with_a_known_key_takes_no_position():
     number = history.accept_keyed(session, (1, "late", "r"), (1, "k", "s", 3))
     assert list(
         unpack_duplicate_spans(
-            history.ledger.sessions.packed_duplicates_of_proposal(session, number)
+            history.ledger.sessions.duplicate_messages_of_proposal(session, number)
         )
     ) == [
         (0, 1, 8),

@@ -8,7 +8,7 @@ from crowd.ledger import Ledger
 from crowd.ledger.definitions import route_and_consumer_limits
 from crowd.ledger.members import MemberState
 from crowd.ledger.position_index import LogLocation
-from crowd.ledger.request_dedup import APPLIED_REQUESTS_MAX, AppliedOperatorRequests
+from crowd.ledger.request_dedup import APPLIED_REQUESTS_MAX, OperatorRequestDeduplicator
 from crowd.ledger.snapshot_header import TIME_SAMPLES_MAX
 from crowd.ledger.time_index import TimeToPositionIndex
 from crowd.model.command import (
@@ -336,14 +336,14 @@ def test_operator_request_is_applied_at_most_once():
 
 
 def test_i7_remembered_request_ids_are_limited():
-    requests = AppliedOperatorRequests()
+    requests = OperatorRequestDeduplicator()
     for number in range(APPLIED_REQUESTS_MAX + 1):
         assert requests.record_request_if_new(
             OperatorRequest(number.to_bytes(16, "big"), PauseOrResumeConsumer(1, "pause"))
         )
     assert bytes(16) not in requests
     assert len(requests.snapshot_state()) == 16 * APPLIED_REQUESTS_MAX
-    again = AppliedOperatorRequests()
+    again = OperatorRequestDeduplicator()
     again.restore(requests.snapshot_state())
     assert again.snapshot_state() == requests.snapshot_state()
     with pytest.raises(MalformedError):
@@ -422,7 +422,7 @@ def test_i3_the_watermark_stops_at_the_first_unsettled_message():
     assert ledger.pending_positions(1, 0, 9) == [1, 5, 8, 9, 10]
     assert ledger.pending_positions(1, 5, 2) == [8, 9]
     assert ledger.backlog(1) == 5
-    assert [p for p in range(1, 11) if ledger.is_settled(1, p)] == [2, 3, 4, 6, 7]
+    assert [p for p in range(1, 11) if ledger.is_done_with_message(1, p)] == [2, 3, 4, 6, 7]
     history.settle(1, (1, 1))
     assert ledger.watermark(1) == 4
     changes_nothing(history, SettleMessages(1, ((1, 4),)), SettleMessages(9, ((1, 9),)))
@@ -441,17 +441,17 @@ def test_i3_slowest_consumer_determines_retention():
     history, session = ready()
     ledger = history.ledger
     history.accept(session, 1, size=100)
-    assert (ledger.lowest_watermark, ledger.backlog_bytes) == (0, 100)
+    assert (ledger.lowest_delivery_watermark, ledger.backlog_bytes) == (0, 100)
     history.define(consumer("fast"), consumer("slow"))
-    assert (ledger.lowest_watermark, ledger.backlog_bytes) == (1, 0)
+    assert (ledger.lowest_delivery_watermark, ledger.backlog_bytes) == (1, 0)
     history.accept(session, 1, size=10)
     history.accept(session, 1, size=5)
     history.settle(1, (2, 3))
-    assert (ledger.lowest_watermark, ledger.backlog_bytes) == (1, 15)
+    assert (ledger.lowest_delivery_watermark, ledger.backlog_bytes) == (1, 15)
     history.settle(2, (2, 2))
-    assert (ledger.lowest_watermark, ledger.backlog_bytes) == (2, 5)
+    assert (ledger.lowest_delivery_watermark, ledger.backlog_bytes) == (2, 5)
     history.settle(2, (3, 3))
-    assert (ledger.lowest_watermark, ledger.backlog_bytes) == (3, 0)
+    assert (ledger.lowest_delivery_watermark, ledger.backlog_bytes) == (3, 0)
 
 
 def test_skipped_messages_are_settled_and_counted():

@@ -399,7 +399,7 @@ def play_keyed(history, model, session, index, messages, repeats):
     number = history.accept_keyed(session, *messages)
     again = history.commands[-1]
     for _ in range(repeats + 1):
-        packed = history.ledger.sessions.packed_duplicates_of_proposal(session, number)
+        packed = history.ledger.sessions.duplicate_messages_of_proposal(session, number)
         assert spread(unpack_duplicate_spans(packed)) == left_out
         assert (
             history.ledger.sessions.first_position_of_proposal(session, number)
@@ -494,16 +494,18 @@ def check(ledger: Ledger, model: Model) -> None:
         assert ledger.pending_positions(consumer_id, 0, tip + 1) == left
         assert ledger.backlog(consumer_id) == len(left)
         assert ledger.watermark(consumer_id) == model.watermark(name)
-        assert [p for p in range(1, tip + 1) if not ledger.is_settled(consumer_id, p)] == left
+        assert [
+            p for p in range(1, tip + 1) if not ledger.is_done_with_message(consumer_id, p)
+        ] == left
         own = sorted(model.total_count[name])
         for some in filter(None, (own, own[::3], own[-2:])):
-            assert ledger.select_settled_positions(consumer_id, some) == [
+            assert ledger.select_non_pending_positions(consumer_id, some) == [
                 p for p in some if p not in left
             ]
         check_ranges(ledger, consumer_id, left)
         check_bounds(ledger, model, name)
     lowest = min(map(model.watermark, model.total_count), default=model.beginning)
-    assert ledger.lowest_watermark == lowest
+    assert ledger.lowest_delivery_watermark == lowest
     assert ledger.backlog_bytes == sum(model.sizes[lowest:])
     assert ledger.backlog_messages == len(model.sizes[lowest:])
     assert ledger.bytes_drained_from_backlog == sum(model.sizes[:lowest])
@@ -544,9 +546,9 @@ def check_letters(ledger, model):
             len(known[4]) for known in letters.values()
         )
         due = sorted(n for n, letter in model.letters.items() if letter[3] == consumer_id)
-        assert ledger.dead_letters.numbers_to_deliver(consumer_id, 0, 999) == due
+        assert ledger.dead_letters.dead_letters_to_redeliver(consumer_id, 0, 999) == due
         assert (
-            ledger.dead_letters.numbers_to_deliver(consumer_id, 2, 2)
+            ledger.dead_letters.dead_letters_to_redeliver(consumer_id, 2, 2)
             == [n for n in due if n > 2][:2]
         )
         counters = ledger.dead_letters.consumer_counters(consumer_id)

@@ -54,9 +54,9 @@ def test_every_position_maps_to_its_log_location(batches):
     assert rows.last == len(model)
     for position, (index, offset, route, _) in enumerate(model, 1):
         assert rows.locate(position) == LogLocation(index, offset, route)
-        run = rows.message_run_containing(position)
+        run = rows.log_span_containing(position)
         assert run.first <= position <= run.last
-        assert {rows.message_run_containing(p) for p in range(run.first, run.last + 1)} == {run}
+        assert {rows.log_span_containing(p) for p in range(run.first, run.last + 1)} == {run}
     for beyond in (0, len(model) + 1):
         with pytest.raises(LookupError):
             rows.locate(beyond)

@@ -88,7 +88,7 @@ def test_neighbours_of_a_value(steps, value):
     assert ranges.end_of_containing_range(value) == next(
         (b for a, b in stored if a <= value <= b), None
     )
-    assert ranges.previous_range_end(value) == next(
+    assert ranges.end_of_last_range_below(value) == next(
         (b for _, b in reversed(stored) if b < value), None
     )
 

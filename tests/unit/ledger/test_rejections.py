@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.ledger import Ledger
-from crowd.ledger.rejections import UpstreamRejections
+from crowd.ledger.rejections import ConsumerRejectedMessages
 from crowd.model.command import (
     AcceptMessages,
     AllowCompaction,
@@ -95,7 +95,7 @@ def test_released_rejection_is_not_reported_as_delivered(cluster):
 
 
 def test_replays_cannot_start_before_rejections_that_were_dropped(cluster):
-    cluster.ledger._rejections = UpstreamRejections(ranges_max=100)
+    cluster.ledger._rejections = ConsumerRejectedMessages(ranges_max=100)
     cluster.accept(*[b"x"] * 202)
     cluster.append(RecordRejectedWrites(1, tuple(range(1, 202, 2)), False))
     assert cluster.ledger.last_position_too_old_to_replay == 127

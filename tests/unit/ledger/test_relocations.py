@@ -68,7 +68,7 @@ def test_relocated_messages_stay_pending_after_their_entries_are_released(histor
     ledger.compact_position_index(history.floor)
     assert ledger.position_index.first == 11
     assert ledger.pending_positions(MAILER, 0, 10) == [1, 6]
-    assert (ledger.message_run_containing(6).index, ledger.message_run_containing(6).offset) == (
+    assert (ledger.log_span_containing(6).index, ledger.log_span_containing(6).offset) == (
         index,
         1,
     )
@@ -100,7 +100,7 @@ def test_copies_are_copied_again_before_their_entry_is_released(history):
     assert not releases(history, first)
     second = history.apply(copies(0, 10, 1, 6))
     assert releases(history, first)
-    assert history.ledger.message_run_containing(1).index == second
+    assert history.ledger.log_span_containing(1).index == second
 
 
 def test_a_new_consumer_rewinds_the_pass(history):
@@ -228,8 +228,7 @@ class Pair:
         floor = max(1, self.full.applied_index - self.rng.randrange(10))
         pinned = SimpleNamespace(
             index=floor,
-            last_position=self.full.position_index.first_position_from_log_location(floor + 1, 0)
-            - 1,
+            last_position=self.full.position_index.first_position_at_or_after(floor + 1, 0) - 1,
         )
         if floor > self.full.released_index:
             while command := self.relocator.next_command(pinned):
@@ -249,7 +248,7 @@ class Pair:
         distinct = set().union(*self.pending.values())
         for position in distinct:
             run, copy = (
-                self.compacted.message_run_containing(position),
+                self.compacted.log_span_containing(position),
                 self.compacted.relocations.get(position),
             )
             time_us, messages = self.read_timestamp_us_and_messages(run.index)
@@ -275,5 +274,7 @@ def test_any_history_keeps_pending_messages_readable_and_nodes_identical(seed):
         step()
         pair.sync()
         pair.check()
-        without_rows += pair.compacted.lowest_watermark + 1 < pair.compacted.position_index.first
+        without_rows += (
+            pair.compacted.lowest_delivery_watermark + 1 < pair.compacted.position_index.first
+        )
     assert without_rows

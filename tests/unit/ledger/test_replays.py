@@ -65,7 +65,7 @@ def test_replay_range_is_clamped_to_the_log(history, first, last, taken):
 def test_preview_matches_the_initial_backlog(history):
     history.apply(EraseMessages((5,)))
     definition = build_replay_consumer(CRM, "crm.replay-1", ("/x",), "50/s", 2, 8)
-    foreseen = history.ledger.build_dry_run_consumer(definition)
+    foreseen = history.ledger.build_unregistered_consumer(definition)
     before = history.ledger.state_digest()
     assert (foreseen.backlog, foreseen.backlog_bytes) == (2, 6)
     assert history.ledger.state_digest() == before
@@ -113,7 +113,11 @@ def test_replay_retains_messages_without_causing_backpressure(history):
     """The backlog limits count only messages that await their first delivery."""
     replay = begin(history, 3, 8)
     ledger = history.ledger
-    assert (ledger.lowest_watermark, ledger.backlog_messages, ledger.backlog_bytes) == (2, 0, 0)
+    assert (ledger.lowest_delivery_watermark, ledger.backlog_messages, ledger.backlog_bytes) == (
+        2,
+        0,
+        0,
+    )
     history.apply(PauseOrResumeConsumer(replay.id, "pause"))
     history.accept(history.session, 1)
     assert (ledger.backlog_messages, ledger.backlog_bytes, ledger.bytes_drained_from_backlog) == (
@@ -143,7 +147,7 @@ def test_replay_survives_a_restore(history):
 
 def test_last_settled_is_the_highest_settled_position(history):
     known = history.ledger.consumers[1]
-    assert known.last_settled_position == 10
+    assert known.highest_done_position == 10
     history.accept(history.session, 1, 1, 1, 1)
     history.settle(1, (13, 13))
-    assert (known.watermark, known.last_settled_position) == (10, 13)
+    assert (known.watermark, known.highest_done_position) == (10, 13)

@@ -53,7 +53,7 @@ def test_route_referenced_by_one_file_is_kept(history):
     change(history, 1)
     change(history, 2, "ab")
     changed = ApplyConfig("a", b"3" * 32, tuple(map(route, paths(3))), ())
-    assert history.ledger.count_routes_and_consumers_after_merge(changed) == (3 * MANY, 1)
+    assert history.ledger.route_and_consumer_counts_with(changed) == (3 * MANY, 1)
     assert change(history, 3, "a") == 2 * MANY
     history.apply(RemoveMember("c", history.ledger.last_membership_change_index))
     assert change(history, 3, "a") == 2 * MANY

@@ -31,9 +31,9 @@ def query_results(ledger: Ledger) -> list[object]:
                 ledger.backlog(consumer_id),
                 known.paused,
                 ledger.pending_positions(consumer_id, 0, ledger.last_position + 1),
-                [ledger.is_settled(consumer_id, position) for position in positions],
+                [ledger.is_done_with_message(consumer_id, position) for position in positions],
                 (known.backlog_bytes, known.skipped, known.is_backlog_full),
-                ledger.dead_letters.numbers_to_deliver(consumer_id, 0, 999),
+                ledger.dead_letters.dead_letters_to_redeliver(consumer_id, 0, 999),
                 ledger.saved_retry_states(consumer_id),
                 [
                     ledger.dead_letters.find_dead_letter_number(consumer_id, position)
@@ -48,7 +48,7 @@ def query_results(ledger: Ledger) -> list[object]:
                 [
                     (
                         ledger.sessions.first_position_of_proposal(session, n),
-                        ledger.sessions.packed_duplicates_of_proposal(session, n),
+                        ledger.sessions.duplicate_messages_of_proposal(session, n),
                     )
                     for n in range(90)
                 ],
@@ -76,7 +76,12 @@ def query_results(ledger: Ledger) -> list[object]:
             ledger.released_position,
             row_count(ledger.position_index),
         ),
-        (ledger.lowest_watermark, ledger.backlog_bytes, ledger.last_position, ledger.refused),
+        (
+            ledger.lowest_delivery_watermark,
+            ledger.backlog_bytes,
+            ledger.last_position,
+            ledger.refused,
+        ),
         (ledger.idempotency.key_count, ledger.idempotency.limits, ledger.idempotency.counters),
         (ledger.cluster, ledger.tag, ledger.format, ledger.log_time_us),
         (ledger.applied_index, ledger.applied_term, ledger.snapshot_state(), ledger.state_digest()),

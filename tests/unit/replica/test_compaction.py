@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from crowd.ledger.relocations import RelocationIndex
+from crowd.ledger.relocations import CompactionCopyIndex
 from crowd.model.command import AllowCompaction
 from crowd.replica.dependencies import DiskSpace
 from crowd.storage.checkpoints import Checkpoint
@@ -53,10 +53,10 @@ class State:
     """Fake ledger."""
 
     def __init__(self):
-        self.applied_index, self.released_index, self.lowest_watermark = 100, 0, 0
+        self.applied_index, self.released_index, self.lowest_delivery_watermark = 100, 0, 0
         self.log_time_us, self.consumers, self.last_position = 1_000_000, {1: None}, 100
         self.released_position, self.can_compare_state_digest = 0, True
-        self.relocations = RelocationIndex()
+        self.relocations = CompactionCopyIndex()
         self.position_index = self
 
     def take_snapshot(self):
@@ -143,7 +143,7 @@ def test_i3_messages_needed_by_consumer_are_not_released():
         checkpoint(90, last_position=95),
     )
     for watermark, floor in ((0, None), (19, None), (20, 10), (39, 10), (40, 30), (95, 30)):
-        made._ledger.lowest_watermark = watermark
+        made._ledger.lowest_delivery_watermark = watermark
         assert made.next_compaction_command() == (floor and AllowCompaction(floor=floor))
 
 
@@ -152,7 +152,7 @@ def test_i3_nothing_is_released_within_retention_period():
         checkpoint(10, log_time_us=100), checkpoint(30, log_time_us=200), checkpoint(90),
         retention_us=1000,
     )  # fmt: skip
-    made._ledger.lowest_watermark = 100
+    made._ledger.lowest_delivery_watermark = 100
     for now_us, floor in ((1099, None), (1100, 10), (1199, 10), (1200, 30)):
         made._ledger.log_time_us = now_us
         assert made.next_compaction_command() == (floor and AllowCompaction(floor=floor))
@@ -168,17 +168,17 @@ def test_retention_is_also_limited_by_bytes():
     )
     made.retention_bytes = 700
     made._ledger.position_index.bytes_after = lambda position: 10 * (100 - position)
-    made._ledger.lowest_watermark = 100
+    made._ledger.lowest_delivery_watermark = 100
     assert made.next_compaction_command() == AllowCompaction(floor=10)
     made.retention_bytes = 600
     assert made.next_compaction_command() == AllowCompaction(floor=30)
-    made._ledger.lowest_watermark = 19
+    made._ledger.lowest_delivery_watermark = 19
     assert made.next_compaction_command() is None
 
 
 def test_released_index_is_not_proposed_again():
     made = compaction(checkpoint(10), checkpoint(30), checkpoint(90))
-    made._ledger.lowest_watermark = 100
+    made._ledger.lowest_delivery_watermark = 100
     made._ledger.released_index = 30
     assert made.next_compaction_command() is None
 
@@ -186,14 +186,14 @@ def test_released_index_is_not_proposed_again():
 def test_i3_without_a_consumer_everything_is_kept():
     made = compaction(checkpoint(10), checkpoint(90))
     made._ledger.consumers = {}
-    made._ledger.lowest_watermark = 100
+    made._ledger.lowest_delivery_watermark = 100
     assert made.next_compaction_command() is None
 
 
 def test_newest_checkpoint_is_not_released():
     """If it is corrupt, an older checkpoint and the log can rebuild the same ledger."""
     made = compaction(checkpoint(10))
-    made._ledger.lowest_watermark = 100
+    made._ledger.lowest_delivery_watermark = 100
     assert made.next_compaction_command() is None
 
 
@@ -293,7 +293,7 @@ def test_low_disk_forces_checkpoints_until_every_node_can_compact():
     """The leader's first release may precede a follower's checkpoint in index or in time."""
     made = compaction(checkpoint(90, last_position=100), checkpoint(95, last_position=100))
     ledger, store = made._ledger, made._store
-    ledger.lowest_watermark = ledger.last_position
+    ledger.lowest_delivery_watermark = ledger.last_position
 
     def is_owed(now_s, *, is_disk_low=True):
         made.force_compaction_if_disk_low(now_s, is_disk_low=is_disk_low)

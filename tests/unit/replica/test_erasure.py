@@ -80,9 +80,9 @@ def test_erased_message_is_settled_and_removed_from_every_disk():
         == 3
     )
     for engine in cluster.engines.values():
-        assert engine.ledger.is_settled(1, position)
+        assert engine.ledger.is_done_with_message(1, position)
         assert engine.ledger.erasures.is_erased(position)
-        assert not engine.ledger.is_settled(1, position + 1)
+        assert not engine.ledger.is_done_with_message(1, position + 1)
     cluster.converge()
 
 
@@ -279,8 +279,8 @@ def test_duplicates_are_erased_when_original_entry_was_compacted():
     batch = AcceptMessages(1, 1, 1, (1, 1, 1), (SECRET,) * 3, b"")
     entry = REGULAR + encode_log_time(1) + encode_command(batch), 9, 1
     positions = SimpleNamespace(
-        first_position_from_log_location=lambda index, _: index - 1,
-        is_message_stored_at=lambda _, place: place == 2,
+        first_position_at_or_after=lambda index, _: index - 1,
+        has_non_duplicate_message_at=lambda _, place: place == 2,
     )
     ledger = SimpleNamespace(position_index=positions)
     blank = _LogErasurePass([ErasureTask(2, 9, frozenset({7}), {}, 5)], 5).redact_entry(

@@ -49,7 +49,7 @@ class FakeLedger:
     def first_position_of_proposal(self, session, number):
         return self.accepted.get((session, number))
 
-    def packed_duplicates_of_proposal(self, session, number):
+    def duplicate_messages_of_proposal(self, session, number):
         return pack_duplicate_spans(self.without.get((session, number), []))
 
     def find_duplicates(self, keys, messages):

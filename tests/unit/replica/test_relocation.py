@@ -38,7 +38,7 @@ def traffic(cluster, rounds):
 
 
 def pending(engine):
-    runs = map(engine.ledger.message_run_containing, engine.ledger.pending_positions(1, 0, 10))
+    runs = map(engine.ledger.log_span_containing, engine.ledger.pending_positions(1, 0, 10))
     return [engine.reader.read_message(run.index, run.offset) for run in runs]
 
 

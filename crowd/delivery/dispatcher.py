@@ -451,7 +451,10 @@ class Dispatcher(Service):
         )
 
     def _consumer_progress(self, consumer: ConsumerId) -> DeliveryProgress:
-        state, watermark = self._ledger.consumers[consumer], self._ledger.watermark(consumer)
+        state, watermark = (
+            self._ledger.consumers[consumer],
+            self._ledger.delivery_watermark(consumer),
+        )
         idle = DeliveryProgress(
             consumer=consumer,
             name=state.definition.name,

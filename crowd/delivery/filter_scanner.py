@@ -55,7 +55,7 @@ class BacklogFilterScanner:
         self._reader = reader
         self._waiters = waiters
         self._wait_mark = (wait_for_consumer_header(consumer),)
-        self._cursor = ledger.watermark(consumer)  # the last position examined
+        self._cursor = ledger.delivery_watermark(consumer)  # the last position examined
         self._queued_through = self._cursor  # the queue needs no position up to here
         self._last_unreadable = 0
         self._has_more = True

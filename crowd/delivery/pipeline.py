@@ -148,7 +148,9 @@ class DeliveryPipeline:
         if saved is not None:
             # The state of a finished message would never be dequeued.
             saved = replace(saved, retries=tuple(filter(self._still_needs_delivery, saved.retries)))
-        scheduler = self._scheduler_type(settings, ledger.watermark(consumer), None, now_s, saved)
+        scheduler = self._scheduler_type(
+            settings, ledger.delivery_watermark(consumer), None, now_s, saved
+        )
         self.scheduler = scheduler
         self._has_more = False  # whether the ledger may have more messages to load
         self._load_from_s = -math.inf
@@ -267,7 +269,7 @@ class DeliveryPipeline:
         if paused != scheduler.paused:
             scheduler.set_paused(now_s, paused=paused)
         scheduler.on_entries_applied(
-            ledger.watermark(self.consumer),
+            ledger.delivery_watermark(self.consumer),
             lambda position: ledger.is_done_with_message(self.consumer, position),
         )
         if state.skipped_positions is not self._skipped:

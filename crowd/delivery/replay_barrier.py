@@ -77,7 +77,7 @@ class ReplayOrderingBarrier:
     ) -> bool:
         """Read the keys of more messages that `replay` must send; return whether to go on now."""
         if keys.count >= POSITIONS_MAX:
-            if self._ledger.watermark(replay) < keys.cursor:
+            if self._ledger.delivery_watermark(replay) < keys.cursor:
                 return False
             keys.positions, keys.count = {}, 0
         pending = self._ledger.pending_positions(replay, keys.cursor, READ_MAX)

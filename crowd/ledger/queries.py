@@ -251,11 +251,11 @@ class LedgerQueries:
         """Return whether the consumer subscribes to a message; LookupError if it is compacted."""
         return self.consumers[consumer].is_recipient_of(position)
 
-    def watermark(self, consumer: ConsumerId) -> Position:
+    def delivery_watermark(self, consumer: ConsumerId) -> Position:
         """Return the position up to which, inclusive, the consumer has no pending message."""
         return self.consumers[consumer].watermark
 
-    def backlog(self, consumer: ConsumerId) -> int:
+    def pending_message_count(self, consumer: ConsumerId) -> int:
         return self.consumers[consumer].backlog
 
     def build_unregistered_consumer(self, definition: ConsumerDefinition) -> Consumer:

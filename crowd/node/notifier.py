@@ -205,7 +205,7 @@ class WebhookNotifier:
         ledger = self._engine.ledger
         for pipeline in self._dispatcher.pipelines():
             if pipeline.definition.name == condition.name:
-                return bool(pipeline.stats.counts.delivered) or not ledger.backlog(
+                return bool(pipeline.stats.counts.delivered) or not ledger.pending_message_count(
                     pipeline.consumer
                 )
         return True

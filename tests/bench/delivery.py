@@ -199,7 +199,7 @@ class Log:
     def commit(self, command):
         self.append(command)
         self.dispatcher.on_entries_applied()
-        if self.ledger.watermark(ConsumerId(1)) >= self.deliveries // ENTRY * ENTRY:
+        if self.ledger.delivery_watermark(ConsumerId(1)) >= self.deliveries // ENTRY * ENTRY:
             self.dispatcher.stop_delivering()
             self.done.callback(None)
 

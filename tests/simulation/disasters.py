@@ -274,7 +274,7 @@ class Scenario:
         ledger = leader.engine.ledger
         if (consumer := ledger.consumer_id("consumer-0")) is None:
             return False
-        until = ledger.watermark(consumer)  # pending messages are not replayed
+        until = ledger.delivery_watermark(consumer)  # pending messages are not replayed
         since = (
             self.chance.randint(ledger.released_position, max(ledger.released_position, until)) + 1
         )
@@ -288,7 +288,7 @@ class Scenario:
         self.periods[begun["name"]] = set()
         self.cluster.pause(0.1)
         if (number := ledger.consumer_id(begun["name"])) is not None:
-            first = ledger.watermark(number) + 1
+            first = ledger.delivery_watermark(number) + 1
             self.periods[begun["name"]] = {
                 token
                 for token, each in self.live.owed.items()

@@ -82,7 +82,7 @@ def test_token_outage_uses_up_neither_attempts_nor_retry_time(batch):
     node.answer = lambda *_: OK
     node.pass_s(15, step=0.1)
     assert node.bodies("c").count(b"later") == 20
-    assert cluster.ledger.watermark(cluster.ledger.consumer_id("c")) == 21
+    assert cluster.ledger.delivery_watermark(cluster.ledger.consumer_id("c")) == 21
     assert not list(cluster.ledger.dead_letters.values())
 
 

@@ -63,7 +63,7 @@ def test_accepted_messages_reach_the_consumer_and_are_settled():
         message_id("0123abcd", Position(n)) for n in (1, 2, 3)
     ]
     assert cluster.settled("c") == [(1, 3)]
-    assert cluster.ledger.backlog(cluster.ledger.consumer_id("c")) == 0
+    assert cluster.ledger.pending_message_count(cluster.ledger.consumer_id("c")) == 0
 
 
 def test_only_the_leader_delivers():
@@ -150,7 +150,7 @@ def test_i4_leader_change_repeats_only_unsettled_messages():
     assert second.bodies("c") == [b"3", b"4", b"5", b"6"]
     ids = {metadata.position: metadata.id for _, _, metadata in first.attempts}
     assert all(ids.get(n.position, n.id) == n.id for _, _, n in second.attempts)
-    assert cluster.ledger.backlog(cluster.ledger.consumer_id("c")) == 0
+    assert cluster.ledger.pending_message_count(cluster.ledger.consumer_id("c")) == 0
 
 
 def test_down_consumer_does_not_slow_another():
@@ -513,7 +513,7 @@ def test_replay_frees_capacity_in_a_full_dead_letter_queue(batch, breaker):
     node.pass_s(5)
     assert not node.dispatcher.progress_of_consumers()[0].alarm
     assert not dict(cluster.ledger.dead_letters)
-    assert cluster.ledger.watermark(order.consumer) == 4
+    assert cluster.ledger.delivery_watermark(order.consumer) == 4
 
 
 def test_retry_state_is_proposed_once_a_second_and_only_on_change():
@@ -832,7 +832,7 @@ def test_i7_skipped_messages_are_dropped_from_memory(order, batch):
     cluster.accept(b"next")
     node.pass_s(90)
     assert node.bodies("c")[-1] == b"next"
-    assert cluster.ledger.watermark(cluster.ledger.consumer_id("c")) == 201
+    assert cluster.ledger.delivery_watermark(cluster.ledger.consumer_id("c")) == 201
 
 
 def test_skipping_an_overflow_message_clears_the_alarm():

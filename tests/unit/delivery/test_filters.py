@@ -153,7 +153,7 @@ def test_wrong_filter_is_corrected_and_the_period_replayed(text, replayed):
     stage.cluster.define(build_replay_consumer(crm(), "crm.replay-1", (), "100/s", 1, 4, text))
     stage.node.pass_s(3)
     assert (stage.positions(), stage.positions("crm.replay-1")) == ([], replayed)
-    assert stage.ledger.backlog(2) == 0
+    assert stage.ledger.pending_message_count(2) == 0
 
 
 @pytest.mark.parametrize("fails_over", [False, True])

@@ -64,7 +64,7 @@ class Stage:
 
     @property
     def backlog(self):
-        return self.ledger.backlog(self.id)
+        return self.ledger.pending_message_count(self.id)
 
     def lead(self):
         node = Node(self.cluster, answer=lambda *_: self.says)
@@ -221,7 +221,7 @@ def test_undecodable_message_is_dead_lettered_if_its_bytes_match():
     stage.node.pass_s(2)
     number = stage.ledger.consumer_id("crm.replay-2")
     dead = [each.position for each in stage.ledger.dead_letters.values() if each.consumer == number]
-    assert (dead, stage.ledger.backlog(number)) == ([2], 0)
+    assert (dead, stage.ledger.pending_message_count(number)) == ([2], 0)
 
 
 # --- Work per iteration ---

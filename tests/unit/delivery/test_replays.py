@@ -22,7 +22,7 @@ def test_new_messages_have_priority_over_a_replay():
     node.dispatcher.start_delivering()
     cluster.accept(*[b"old"] * 1_000)
     node.pass_s(2)
-    assert not cluster.ledger.backlog(1)
+    assert not cluster.ledger.pending_message_count(1)
     node.attempts.clear()
 
     def begin():

@@ -57,7 +57,7 @@ def test_response_returned_to_the_producer_settles_the_message(answer, late_s):
     node.pass_s(3600, step=10)
     assert len(node.attempts) == 1
     assert not node.cluster.ledger.dead_letters
-    assert node.cluster.ledger.watermark(FIRST) == 1
+    assert node.cluster.ledger.delivery_watermark(FIRST) == 1
 
 
 @pytest.mark.parametrize("answer", [MADE, REFUSED])
@@ -91,7 +91,7 @@ def test_rejection_without_a_waiter_is_retried():
     node = started(lambda: REFUSED)
     node.cluster.accept(posted())
     node.pass_s(REGISTER_WAIT_S / 2)
-    assert node.cluster.ledger.watermark(FIRST) == 0
+    assert node.cluster.ledger.delivery_watermark(FIRST) == 0
     node.pass_s(5)
     assert len(node.attempts) > 1
     assert not node.cluster.ledger.dead_letters
@@ -104,7 +104,7 @@ def test_rejection_at_the_deadline_is_not_returned():
     notified = ask(node, within_s=2.0)
     node.pass_s(2.1)
     assert notified == [UNKNOWN]
-    assert node.cluster.ledger.watermark(FIRST) == 0
+    assert node.cluster.ledger.delivery_watermark(FIRST) == 0
 
 
 def test_rejection_of_an_old_message_does_not_wait_for_a_waiter():
@@ -233,7 +233,7 @@ def test_producer_does_not_wait_behind_a_backlog():
     node.cluster.accept(posted())
     assert ask(node, 35) == [UNKNOWN]
     node.pass_s(12)
-    assert node.cluster.ledger.watermark(FIRST) == 35
+    assert node.cluster.ledger.delivery_watermark(FIRST) == 35
     node.cluster.accept(posted())
     notified = ask(node, 36)
     node.pass_s(1)

@@ -100,9 +100,9 @@ def test_only_the_consumers_unsettled_messages_can_be_dead_lettered():
 def test_watermark_passes_parked_messages():
     history, _ = with_messages()
     history.settle(1, (2, 10))
-    assert history.ledger.watermark(1) == 0
+    assert history.ledger.delivery_watermark(1) == 0
     history.create_dead_letters(1, dead_letter_payload(1, "parked"))
-    assert history.ledger.watermark(1) == 10
+    assert history.ledger.delivery_watermark(1) == 10
 
 
 def test_pending_letter_that_fails_gets_a_new_number():

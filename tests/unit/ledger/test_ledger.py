@@ -287,8 +287,8 @@ def test_a_consumer_starts_now_or_at_the_beginning():
     assert history.ledger.pending_positions(1, 0, 9) == [4]
     assert history.ledger.pending_positions(2, 0, 9) == [1, 2, 3, 4]
     assert history.ledger.pending_positions(3, 0, 9) == [1, 3]
-    assert [history.ledger.backlog(c) for c in (1, 2, 3)] == [1, 4, 2]
-    assert [history.ledger.watermark(c) for c in (1, 2, 3)] == [3, 0, 0]
+    assert [history.ledger.pending_message_count(c) for c in (1, 2, 3)] == [1, 4, 2]
+    assert [history.ledger.delivery_watermark(c) for c in (1, 2, 3)] == [3, 0, 0]
     assert history.ledger.consumers[1].from_position == 3
 
 
@@ -304,7 +304,7 @@ def test_start_position_is_clamped_to_the_retained_range():
     history.define(consumer("ys", "/y", from_="position:5"))
     pending = [history.ledger.pending_positions(number, 0, 9) for number in (2, 3, 4, 5)]
     assert pending == [[4, 5, 6, 7], [6, 7], [], [6]]
-    assert [history.ledger.backlog(number) for number in (2, 3, 4, 5)] == [4, 2, 0, 1]
+    assert [history.ledger.pending_message_count(number) for number in (2, 3, 4, 5)] == [4, 2, 0, 1]
 
 
 def test_start_time_is_resolved_by_log_time():
@@ -372,9 +372,9 @@ def test_changed_routes_apply_only_to_later_messages():
     history.accept(session, 1, 2)
     assert history.ledger.pending_positions(1, 0, 9) == [1, 4, 5, 6]
     history.settle(1, (4, 6))
-    assert history.ledger.watermark(1) == 0
+    assert history.ledger.delivery_watermark(1) == 0
     history.settle(1, (1, 1))
-    assert history.ledger.watermark(1) == 6
+    assert history.ledger.delivery_watermark(1) == 6
 
 
 def test_i7_route_history_is_dropped_once_all_is_settled():
@@ -387,7 +387,7 @@ def test_i7_route_history_is_dropped_once_all_is_settled():
     history.define(consumer("c"))
     *_, epochs = history.ledger.consumers[1].snapshot_state()
     assert epochs == [[40, "-1"]]
-    assert history.ledger.watermark(1) == 40
+    assert history.ledger.delivery_watermark(1) == 40
 
 
 def test_consumer_receives_a_route_that_is_defined_later():
@@ -418,13 +418,13 @@ def test_i3_the_watermark_stops_at_the_first_unsettled_message():
     history.accept(session, *[1] * 10)
     history.settle(1, (2, 4), (6, 7))
     ledger = history.ledger
-    assert ledger.watermark(1) == 0
+    assert ledger.delivery_watermark(1) == 0
     assert ledger.pending_positions(1, 0, 9) == [1, 5, 8, 9, 10]
     assert ledger.pending_positions(1, 5, 2) == [8, 9]
-    assert ledger.backlog(1) == 5
+    assert ledger.pending_message_count(1) == 5
     assert [p for p in range(1, 11) if ledger.is_done_with_message(1, p)] == [2, 3, 4, 6, 7]
     history.settle(1, (1, 1))
-    assert ledger.watermark(1) == 4
+    assert ledger.delivery_watermark(1) == 4
     changes_nothing(history, SettleMessages(1, ((1, 4),)), SettleMessages(9, ((1, 9),)))
 
 
@@ -488,7 +488,7 @@ def test_i7_full_consumer_with_skip_misses_messages_until_it_has_capacity():
     assert ledger.pending_positions(1, 0, 9) == [3, 7, 8, 9]
     history.accept(session, 2)
     history.settle(1, (1, 99))
-    assert (known.backlog_bytes, known.backlog, ledger.watermark(1)) == (0, 0, 10)
+    assert (known.backlog_bytes, known.backlog, ledger.delivery_watermark(1)) == (0, 0, 10)
 
 
 def test_i7_full_consumer_with_refuse_marks_its_routes_full():
@@ -510,12 +510,12 @@ def test_watermark_passes_messages_of_other_routes():
     history.define(consumer("xs", "/x"))
     for _ in range(20):
         history.accept(session, 2)
-    assert history.ledger.watermark(1) == 20
+    assert history.ledger.delivery_watermark(1) == 20
     history.accept(session, 1, 2, 2)
     history.accept(session, 2)
-    assert history.ledger.watermark(1) == 20
+    assert history.ledger.delivery_watermark(1) == 20
     history.settle(1, (21, 21))
-    assert history.ledger.watermark(1) == 24
+    assert history.ledger.delivery_watermark(1) == 24
 
 
 def test_i7_settled_ranges_merge_across_other_routes():
@@ -529,9 +529,9 @@ def test_i7_settled_ranges_merge_across_other_routes():
     for position in range(5, 1000, 4):
         history.settle(1, (position, position))
     assert len(history.ledger.consumers[1].settled) == 1
-    assert history.ledger.backlog(1) == 1
+    assert history.ledger.pending_message_count(1) == 1
     history.settle(1, (1, 1))
-    assert history.ledger.watermark(1) == 1000
+    assert history.ledger.delivery_watermark(1) == 1000
 
 
 # --- Release and compaction ---
@@ -575,7 +575,7 @@ def test_from_beginning_starts_after_the_released_entries():
     history.define(consumer("all", from_="beginning"), consumer("ys", "/y", from_="beginning"))
     assert history.ledger.pending_positions(2, 0, 9) == [4, 5, 6, 7]
     assert history.ledger.pending_positions(3, 0, 9) == [4, 6, 7]
-    assert [history.ledger.backlog(c) for c in (2, 3)] == [4, 3]
+    assert [history.ledger.pending_message_count(c) for c in (2, 3)] == [4, 3]
     assert [history.ledger.consumers[c].from_position for c in (2, 3)] == [3, 3]
 
 

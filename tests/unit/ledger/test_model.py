@@ -492,8 +492,8 @@ def check(ledger: Ledger, model: Model) -> None:
             == [p for p in left if p > tip // 2][:2]
         )
         assert ledger.pending_positions(consumer_id, 0, tip + 1) == left
-        assert ledger.backlog(consumer_id) == len(left)
-        assert ledger.watermark(consumer_id) == model.watermark(name)
+        assert ledger.pending_message_count(consumer_id) == len(left)
+        assert ledger.delivery_watermark(consumer_id) == model.watermark(name)
         assert [
             p for p in range(1, tip + 1) if not ledger.is_done_with_message(consumer_id, p)
         ] == left
@@ -574,7 +574,7 @@ def check_letters(ledger, model):
 def check_ranges(ledger, consumer_id, left):
     """Check that each settled range is above the watermark and follows an unsettled message."""
     for first, last in ledger.consumers[consumer_id].settled:
-        assert ledger.watermark(consumer_id) < first <= last <= ledger.last_position
+        assert ledger.delivery_watermark(consumer_id) < first <= last <= ledger.last_position
         assert first - 1 in left
 
 

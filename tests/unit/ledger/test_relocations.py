@@ -74,9 +74,9 @@ def test_relocated_messages_stay_pending_after_their_entries_are_released(histor
     )
     assert cluster_backlog(ledger) == (2, 6)
     history.settle(MAILER, (1, 1))
-    assert (ledger.watermark(MAILER), cluster_backlog(ledger)) == (5, (1, 3))
+    assert (ledger.delivery_watermark(MAILER), cluster_backlog(ledger)) == (5, (1, 3))
     history.settle(MAILER, (6, 6))
-    assert (ledger.watermark(MAILER), cluster_backlog(ledger)) == (10, (0, 0))
+    assert (ledger.delivery_watermark(MAILER), cluster_backlog(ledger)) == (10, (0, 0))
     assert releases(history, ledger.applied_index)
     assert not ledger.relocations
 
@@ -243,7 +243,7 @@ class Pair:
         assert self.compacted.state_digest() == self.full.state_digest()
         for number, pending in self.pending.items():
             assert self.compacted.pending_positions(number, 0, 10_000) == sorted(pending)
-            assert self.compacted.backlog(number) == len(pending)
+            assert self.compacted.pending_message_count(number) == len(pending)
             assert pending or not self.compacted.consumers[number].backlog_bytes
         distinct = set().union(*self.pending.values())
         for position in distinct:

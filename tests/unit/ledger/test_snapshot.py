@@ -27,8 +27,8 @@ def query_results(ledger: Ledger) -> list[object]:
             (
                 known.definition,
                 ledger.consumer_id(known.definition.name),
-                ledger.watermark(consumer_id),
-                ledger.backlog(consumer_id),
+                ledger.delivery_watermark(consumer_id),
+                ledger.pending_message_count(consumer_id),
                 known.paused,
                 ledger.pending_positions(consumer_id, 0, ledger.last_position + 1),
                 [ledger.is_done_with_message(consumer_id, position) for position in positions],

@@ -336,12 +336,12 @@ class Cluster:
     def settle(self, *, wait=True):
         """Settle all messages for the consumer; with `wait`, until every member applies that."""
         ledger = self.engines[self.leader].ledger
-        first, last = ledger.watermark(1) + 1, ledger.last_position
+        first, last = ledger.delivery_watermark(1) + 1, ledger.last_position
         if first <= last:
             self.engines[self.leader].propose(SettleMessages(consumer=1, ranges=((first, last),)))
         if wait:
             self.run_until(
-                lambda: all(e.ledger.watermark(1) >= last for e in self.engines.values())
+                lambda: all(e.ledger.delivery_watermark(1) >= last for e in self.engines.values())
             )
         return self
 

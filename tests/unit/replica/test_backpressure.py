@@ -43,7 +43,7 @@ class Rig:
         self.backpressure.sample_drain_rates()
         for _ in range(seconds):
             self.clock.advance(1.0)
-            first = self.history.ledger.watermark(who) + 1
+            first = self.history.ledger.delivery_watermark(who) + 1
             if rate:
                 self.history.settle(who, (first, first + rate - 1))
             self.backpressure.sample_drain_rates()

@@ -387,7 +387,7 @@ def test_single_node_persists_final_proposals_before_stopping():
     del cluster.engines[name], cluster.writers[name]
     cluster.disks[name].crash(cluster.chance)
     cluster.start(name).run(2)
-    assert cluster.engines[name].ledger.watermark(1) == 3
+    assert cluster.engines[name].ledger.delivery_watermark(1) == 3
 
 
 def test_stopping_leader_does_not_campaign_again(cluster):

@@ -165,5 +165,5 @@ def test_repair_keeps_relocated_messages():
 def test_repair_reports_the_messages_of_a_corrupt_copy():
     cluster = relocated_alone()
     assert [each.position for each in salvage(cluster, FIRST).undelivered_messages] == [1, 2]
-    assert cluster.start().run(3).engines["a"].ledger.watermark(1) > 2
+    assert cluster.start().run(3).engines["a"].ledger.delivery_watermark(1) > 2
     assert not cluster.fatal

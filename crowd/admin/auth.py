@@ -95,7 +95,10 @@ class AdminAuth:
 
 
 def _redact_consumer(consumer: dict[str, Any]) -> dict[str, Any]:
-    """Reduce the URL to its origin, and hide the path, the user name and a replay's text filter."""
+    """Return a consumer's JSON description without the settings that may hold secrets.
+
+    The URL is reduced to its origin; ``path``, ``auth.user`` and ``replay.text`` are replaced.
+    """
     redacted = dict(consumer)
     if "url" in redacted:
         redacted["url"] = url_origin(redacted["url"])

@@ -98,7 +98,7 @@ class StatusQueryClient:
         return waiter
 
     def delivery_progress(self) -> tuple[DeliveryProgress, ...]:
-        """Return each consumer's delivery progress from the leader's last report, and its age."""
+        """Return each consumer's delivery progress, as the leader reported it ``age_s`` ago."""
         own, node = tuple(self._local_progress()), self._engine.member.node
         if self._engine.raft.is_leader:
             return tuple(replace(each, leader=node, age_s=0.0) for each in own)
@@ -154,7 +154,7 @@ class StatusQueryClient:
         return LeaderUnavailableReason("leader_silent", why, do)
 
     async def fetch_delivery_explanation(self, position: Position) -> dict[str, Any] | None:
-        """Return the leader's explanation of a message, or None if it gives none in time."""
+        """Ask the leader why a message is or is not delivered; None if it does not reply."""
         leader = self._engine.raft.leader
         reply = b"" if leader is None else await self._query_peer(leader, position)
         explanation: dict[str, Any] | None = _decode_reply(reply, dict[str, Any])
@@ -243,10 +243,10 @@ class StatusQueryResponder:
         return document
 
 
-def _decode_reply(document: bytes, kind: Any) -> Any:
+def _decode_reply(reply_json: bytes, reply_type: Any) -> Any:
     """Decode the leader's reply; None if it is empty or from an incompatible version."""
     try:
-        return msgspec.json.decode(document, type=kind) if document else None
+        return msgspec.json.decode(reply_json, type=reply_type) if reply_json else None
     except msgspec.MsgspecError as error:
         _log.warn("cannot decode the leader's status reply: {error}", error=str(error))
         return None

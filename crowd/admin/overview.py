@@ -133,11 +133,11 @@ class ClusterOverview:
         }
 
     def _describe_consumers(
-        self, rates: dict[Any, tuple[float, float]]
+        self, in_and_out_per_s: dict[Any, tuple[float, float]]
     ) -> tuple[list[dict[str, Any]], list[Alert]]:
         """Return a description of each consumer, and the consumers' alerts."""
         ledger, ages_s = self.engine.ledger, self._backlog_ages.backlog_age_s_by_consumer()
-        reasons = self._reasons.by_consumer()
+        reasons = self._reasons.reason_counts_by_consumer()
         by_consumer = {each.consumer: each for each in self.queries.delivery_progress()}
         found: list[dict[str, Any]] = []
         open_breakers = {
@@ -151,7 +151,7 @@ class ClusterOverview:
             alerts += consumer_alerts(
                 progress, dead_letter_count=letters["dead"], backlog_age_s=oldest_s or 0.0
             )
-            in_per_s, out_per_s = rates.get(consumer.id, (0.0, 0.0))
+            in_per_s, out_per_s = in_and_out_per_s.get(consumer.id, (0.0, 0.0))
             found.append({
                 "name": name,
                 "url": consumer.definition.url,

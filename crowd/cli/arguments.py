@@ -18,6 +18,8 @@ from crowd.model.units import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from crowd.cli.terminal import ExitStatus
+
 
 WATCH_INTERVAL_S: Final = 2.0
 """Default refresh interval of `--watch`, the same as that of watch(1)."""
@@ -37,7 +39,7 @@ COMPLETION_TIMEOUT_S: Final = 0.5
 class CommandParser(argparse.ArgumentParser):
     """Argument parser of one command or subcommand, with methods that add the shared options."""
 
-    def describe(self, description: str, *examples: str) -> None:
+    def set_help_text(self, description: str, *examples: str) -> None:
         """Set the description and the example command lines that `--help` prints."""
         self.description = description
         self.epilog = "\n".join(["examples:", *(f"  {example}" for example in examples)])
@@ -48,26 +50,26 @@ class CommandParser(argparse.ArgumentParser):
         return self.add_subparsers(title="subcommands", required=True, metavar="SUBCOMMAND")
 
     def add_subcommand(
-        self, name: str, summary: str, run: Callable[[argparse.Namespace], int], example_args: str
+        self, name: str, summary: str, run: Callable[[argparse.Namespace], ExitStatus], example_args: str
     ) -> CommandParser:
         """Add a subcommand, such as the ``list`` of `crowd dead list`, with connection options."""
         subcommand: CommandParser = self._subcommands.add_parser(name, help=summary)
         example = f"{subcommand.prog} {example_args}"
-        subcommand.describe(f"{summary[0].upper()}{summary[1:]}.", example)
+        subcommand.set_help_text(f"{summary[0].upper()}{summary[1:]}.", example)
         subcommand.add_connection_options()
         subcommand.set_defaults(run=run)
         return subcommand
 
     def add_name_argument(
         self,
-        flag: str,
-        names_of: Literal["consumers", "members"],
+        name_or_flag: str,
+        complete_with: Literal["consumers", "members"],
         metavar: str = "NAME",
-        **more: Any,
+        **argparse_options: Any,
     ) -> None:
         """Add an argument that the shell completes with consumer or member names from a node."""
-        argument: Any = self.add_argument(flag, metavar=metavar, **more)
-        argument.completer = partial(_fetch_names, names_of)  # argcomplete's convention
+        argument: Any = self.add_argument(name_or_flag, metavar=metavar, **argparse_options)
+        argument.completer = partial(_fetch_names, complete_with)  # argcomplete's convention
 
     def add_connection_options(self, *, multiple_urls: bool = False) -> None:
         """Add the options that select nodes. With `multiple_urls`, `--admin` takes several."""
@@ -121,10 +123,10 @@ class CommandParser(argparse.ArgumentParser):
         )
         self.add_json_option("one JSON object per change")
 
-    def add_time_range_options(self, help_verb: str) -> None:
-        """Add `--since` and `--until`. Their help begins "only messages `help_verb` ..."."""
+    def add_time_range_options(self, time_meaning: Literal["accepted", "dead-lettered"]) -> None:
+        """Add `--since` and `--until`, which select messages by when they were accepted or failed."""
         for name, relation in (("--since", "at or after"), ("--until", "before")):
-            text = f"only messages {help_verb} {relation} this time: 10:03, RFC 3339, '2h ago' or a message ID"
+            text = f"only messages {time_meaning} {relation} this time: 10:03, RFC 3339, '2h ago' or a message ID"
             self.add_argument(name, type=parse_time_or_message_id, metavar="TIME", help=text)
 
     def add_paging_options(self) -> None:

@@ -45,9 +45,11 @@ decode_frame: Final = msgspec.msgpack.Decoder().decode
 
 
 class BackupHeader(msgspec.Struct, frozen=True):
-    """A backup file's first frame. Nodes of release 0.2.0 do not send the last three fields.
+    """A backup file's first frame, which says where, when and from which log index it was taken.
 
-    ``tag`` is the cluster's ID. ``current`` means that the backup has every acknowledged message.
+    ``cluster`` is the cluster's name and ``tag`` its random ID. ``current`` means that the backup
+    has every acknowledged message. Nodes of release 0.2.0 do not send ``current``, ``floor_index``
+    (their base checkpoint's log index) or ``ancestors``.
     """
 
     cluster: str

@@ -89,7 +89,7 @@ class BackupFolder:
     def add_verified_file(self, file: BackupFile) -> None:
         self.files.append(file)
         self._intact.add(file.path)
-        vars(self).pop("latest_cluster_ids", None)
+        vars(self).pop("unsuperseded_cluster_ids", None)
 
     def files_of_cluster(self, cluster_id: str) -> list[BackupFile]:
         """Return a cluster's backup files by last log index; on a tie, full ones last."""
@@ -128,11 +128,11 @@ class BackupFolder:
         return f"{cluster_id} ({messages} accepted, last backup {format_time(header.taken_us)})"
 
     def require_same_or_restored_cluster(
-        self, cluster_id: str, ancestors: ClusterAncestors
+        self, cluster_id: str, restored_from: ClusterAncestors
     ) -> None:
         """Raise CrowdError unless a cluster made this folder's backups, or was restored from them."""
         newest = self.latest_cluster_ids
-        if not newest or {cluster_id, *ancestors} & set(newest):
+        if not newest or {cluster_id, *restored_from} & set(newest):
             return
         owners = " and ".join(map(self.describe_cluster, newest))
         raise CrowdError(
@@ -160,18 +160,18 @@ class BackupFolder:
 
     def expired_backup_files(
         self,
-        chain: Sequence[BackupFile],
-        ancestors: ClusterAncestors,
+        newest_chain: Sequence[BackupFile],
+        restored_from: ClusterAncestors,
         retention: BackupRetentionPolicy,
         now_us: int,
     ) -> list[Path]:
-        """Return the files of a cluster and its `ancestors` that `retention` no longer keeps.
+        """Return the files of a cluster and its predecessors that `retention` no longer keeps.
 
-        `chain`, the newest full backup and its incremental ones, is always kept.
+        `newest_chain`, the newest full backup and its incremental ones, is always kept.
         """
-        lineage = [*sorted(ancestors, key=ancestors.__getitem__), chain[0].header.tag]
+        lineage = [*sorted(restored_from, key=restored_from.__getitem__), newest_chain[0].header.tag]
         groups: list[list[BackupFile]] = [[]]  # older chains, oldest first
-        protected = {file.path for file in chain}
+        protected = {file.path for file in newest_chain}
         for file in (file for cluster_id in lineage for file in self.files_of_cluster(cluster_id)):
             if file.path not in protected:
                 if file.is_full:
@@ -181,7 +181,7 @@ class BackupFolder:
         if retention.count:
             usable = [g for g in groups if g[0].is_full and g[0].path not in self.corrupt]
             kept = usable[::-1][: retention.count - 1]
-            cutoff_us = min(group[0].header.taken_us for group in (*kept, chain))
+            cutoff_us = min(group[0].header.taken_us for group in (*kept, newest_chain))
         else:
             cutoff_us = now_us - retention.age_us
             kept = [g for g in groups if any(file.header.taken_us >= cutoff_us for file in g)]

@@ -45,8 +45,8 @@ class ClusterChangePoller(msgspec.Struct, frozen=True):
         """Print a progress message: to standard output, or with `--json` to standard error."""
         (print_error if self.as_json else print_line)(text)
 
-    def print_result(self, text: str, action: str, **json_fields: object) -> None:
-        """Print `text`, or with `--json` an object of `json_fields` with `action` as ``change``."""
+    def print_result(self, text: str, json_action: str, **json_fields: object) -> None:
+        """Print `text`, or with `--json` an object of `json_fields` with `json_action` as ``change``."""
         if self.as_json:
-            text = msgspec.json.encode({"change": action, **json_fields}).decode()
+            text = msgspec.json.encode({"change": json_action, **json_fields}).decode()
         print_line(text)

@@ -72,9 +72,10 @@ def detect_staleness_and_warn(endpoint: AdminEndpoint) -> bool:
 
 
 def fetch_peer_status_reports(endpoint: AdminEndpoint) -> dict[str, JsonObject]:
-    """Return each member's last status report to this node, by name; ``said`` is None if outdated.
+    """Return the ``nodes`` of ``/api/cluster`` by name: this node's view of every member.
 
-    Empty for a node of release 0.1, which has no ``/api/cluster``.
+    A member's own report, under the key ``said``, is set to None if it is outdated. The result is
+    empty for a node of release 0.1, which lacks that endpoint.
     """
     try:
         nodes = endpoint.request("GET", "/api/cluster")["nodes"]

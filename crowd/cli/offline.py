@@ -13,7 +13,7 @@ import secrets
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from crowd.model.errors import DataDirectoryError
 from crowd.model.units import format_count
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.storage.journal.interfaces import Lock
+
+ClusterId = str
 
 NODE_FILE: Final = re.compile(
     rf"memory|{re.escape(LETTERS)}|[0-9]+\.(segment|index|checkpoint|floor|install)"
@@ -108,7 +110,7 @@ def new_cluster_members(
 
 def bootstrap_cluster_with_new_id(
     node: OfflineNode, state: ReplayedLogState, members: Mapping[str, str]
-) -> str:
+) -> ClusterId:
     """Make a stopped node the first member of a new cluster; return the new cluster's ID."""
     tag = secrets.token_hex(4)
     node.force_new_cluster(state, members, tag, time.time_ns() // 1_000)
@@ -157,6 +159,6 @@ def print_startup_instructions(
         )
 
 
-def add_members_option(command: argparse.ArgumentParser, data_description: str) -> None:
-    text = f"source of the member list: 'data' (the default) reads {data_description}; 'file' reads cluster.peers in FILE"
+def add_members_option(command: argparse.ArgumentParser, default_source: Literal["the backup", "the node's log"]) -> None:
+    text = f"source of the member list: 'data' (the default) reads {default_source}; 'file' reads cluster.peers in FILE"
     command.add_argument("--members", choices=("data", "file"), default="data", help=text)

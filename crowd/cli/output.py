@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from crowd.cli.admin_client import AdminResponseError
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import (
     CLEAR_LINE,
     SeverityColor,
@@ -36,12 +37,12 @@ class CommandOutput(msgspec.Struct, frozen=True):
 
 def fetch_and_print(
     options: argparse.Namespace, fetch: Callable[[], Any], format_lines: Callable[[Any], list[str]]
-) -> int:
+) -> ExitStatus:
     """Print the value from `fetch` as JSON, or as text using `format_lines`; honors `--watch`."""
     return print_output(options, lambda: CommandOutput(value := fetch(), format_lines(value)))
 
 
-def print_output(options: argparse.Namespace, get_output: Callable[[], CommandOutput]) -> int:
+def print_output(options: argparse.Namespace, get_output: Callable[[], CommandOutput]) -> ExitStatus:
     """Print a command's result, honoring `--json` and `--watch`; return its exit status."""
     if getattr(options, "watch", None) is not None:
         return _print_until_interrupted(options, get_output)
@@ -65,7 +66,7 @@ def _render_output(output: CommandOutput, *, as_json: bool) -> str:
 
 def _print_until_interrupted(
     options: argparse.Namespace, get_output: Callable[[], CommandOutput]
-) -> int:
+) -> ExitStatus:
     """Repeat the output until Ctrl-C, continuing while nodes are unreachable.
 
     Text on a terminal is redrawn in place. Otherwise results are appended, with a blank line after

@@ -9,12 +9,14 @@ import os
 import re
 import sys
 from enum import Enum
-from typing import TYPE_CHECKING, Final, Self, TextIO
+from typing import TYPE_CHECKING, Final, Self, TextIO, TypeAlias
 
 from crowd.model.errors import CrowdError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+ExitStatus: TypeAlias = int
 
 CLEAR_LINE: Final = "\r\x1b[K"
 

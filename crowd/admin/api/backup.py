@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 from twisted.internet.defer import Deferred, DeferredLock
@@ -42,6 +42,9 @@ if TYPE_CHECKING:
 FORMAT: Final = 1
 CHUNK_BYTES: Final = 256 << 10
 """Bytes of backup data read per reactor iteration, which takes about a millisecond."""
+
+BackupFrame: TypeAlias = list[Any]
+PayloadNotReady: TypeAlias = None
 
 _pack = msgspec.msgpack.Encoder().encode
 _END: Final[Any] = object()
@@ -103,9 +106,11 @@ class BackupFrameGenerator:
     def __init__(
         self, engine: Engine, after_index: int, after_term: int, *, taken_us: int, is_current: bool
     ) -> None:
-        """Start an incremental backup if the log has the given entry, or else a full one.
+        """Start an incremental backup if the log has entry `after_index`, or else a full one.
 
-        Raises BackupUnavailableError if this node cannot serve one.
+        The header records the start time `taken_us`, and `is_current`: whether the node has
+        confirmed that it has every acknowledged write. Raises BackupUnavailableError if this node
+        cannot serve a backup.
         """
         if engine.ledger.tag is None:
             raise BackupUnavailableError(
@@ -142,7 +147,7 @@ class BackupFrameGenerator:
         if pinned is not None:
             self._engine.store.unpin(pinned)
 
-    def frames(self) -> Iterator[list[Any] | None]:
+    def generate_frames(self) -> Iterator[BackupFrame | PayloadNotReady]:
         """Yield the frames to send, or None while waiting for a dead letter's payload."""
         engine, ledger = self._engine, self._engine.ledger
         tag = ledger.tag
@@ -198,7 +203,7 @@ class BackupStream:
     ) -> None:
         self.done: Deferred[None] = Deferred()
         self._request, self._source, self._engine, self._clock = request, source, engine, clock
-        self._frames = source.frames()
+        self._frames = source.generate_frames()
         self._waiting_since_s: float | None = None
         self._idle_timer: Timer | None = None
 
@@ -295,22 +300,20 @@ class BackupApi:
         query = QueryParams(request.args)
         after_index = query.get_int("after", 0, 0, INTEGER_MAX)
         after_term = query.get_int("term", 0, 0, INTEGER_MAX)
-        must_be_current = query.get_choice("stale", ("allow",)) is None
+        allow_stale = query.get_choice("stale", ("allow",)) is not None
         query.reject_unknown_keys()
-        stream = self._stream_backup(
-            request, after_index, after_term, must_be_current=must_be_current
-        )
+        stream = self._stream_backup(request, after_index, after_term, allow_stale=allow_stale)
         return Deferred.fromCoroutine(stream)
 
     async def _stream_backup(
-        self, request: Any, after_index: int, after_term: int, *, must_be_current: bool
+        self, request: Any, after_index: int, after_term: int, *, allow_stale: bool
     ) -> Reply | None:
         taken_us = self.wall_us()
         try:
-            if must_be_current:
+            if not allow_stale:
                 await wait_until_up_to_date(self.clock, self.engine)
             source = BackupFrameGenerator(
-                self.engine, after_index, after_term, taken_us=taken_us, is_current=must_be_current
+                self.engine, after_index, after_term, taken_us=taken_us, is_current=not allow_stale
             )
         except BackupUnavailableError as error:
             return problem_reply(NO_BACKUP, str(error))

@@ -53,7 +53,7 @@ _NDJSON_HEADERS: Final = (
 
 @implementer(IPushProducer)
 class _SearchResponseStream:
-    """A streaming response that pauses its search while the client reads slowly."""
+    """HTTP response that streams `crowd find` results. A slow client pauses the search."""
 
     def __init__(self, request: Any) -> None:
         self.done: Deferred[None] = Deferred(lambda _: self.stopProducing())

@@ -1,4 +1,7 @@
-"""Handlers for ``/api/replays``. A 202 response means proposed, not yet committed."""
+"""Handlers for ``/api/replays``, which redeliver past messages from the log to one consumer.
+
+A 202 response means that the change was proposed to Raft, and may not be committed yet.
+"""
 
 from __future__ import annotations
 

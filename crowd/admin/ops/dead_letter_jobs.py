@@ -37,7 +37,7 @@ JOBS_MAX: Final = 16
 POLL_INTERVAL_S: Final = 0.1
 """Interval between checks whether a job's batch has been applied, which takes about one commit."""
 
-JobCommand: TypeAlias = ReplayDeadLetters | PurgeDeadLetters
+ReplayOrPurge: TypeAlias = ReplayDeadLetters | PurgeDeadLetters
 
 
 @dataclass(eq=False)
@@ -57,7 +57,7 @@ class DeadLetterJob:
     target_consumer: ConsumerId | None = None
 
     job_number: int = 0
-    unproposed: deque[JobCommand] = field(default_factory=deque)
+    unproposed: deque[ReplayOrPurge] = field(default_factory=deque)
     examined_count: int = 0
     done_count: int = 0
     orphaned_count: int = 0  # not replayed because their consumer was removed
@@ -89,10 +89,11 @@ class DeadLetterJob:
         for target, numbers in by_target.items():
             self.unproposed.append(ReplayDeadLetters(target, tuple(sorted(numbers))))
 
-    def has_taken_effect(self, command: JobCommand) -> bool:
-        """Return whether each of a command's dead letters is gone or queued for its replay.
+    def has_taken_effect(self, command: ReplayOrPurge) -> bool:
+        """Return whether the replicated state shows that a replay or purge was applied.
 
-        A replayed one is gone once it was delivered, or failed again and got a new number.
+        It was if each of its dead letters is queued for redelivery or no longer exists, because it
+        was purged, was delivered, or failed again and became a new dead letter.
         """
         return all(
             isinstance(command, ReplayDeadLetters)
@@ -174,7 +175,7 @@ class DeadLetterJobRunner:
         else:
             self._finish_job(job, None)
 
-    def _propose_job_command(self, job: DeadLetterJob, command: JobCommand) -> None:
+    def _propose_job_command(self, job: DeadLetterJob, command: ReplayOrPurge) -> None:
         name = f"order {job.job_number}"
         try:
             self._commands.propose(
@@ -186,7 +187,7 @@ class DeadLetterJobRunner:
         self._poll_until_applied(job, command, self._clock.seconds())
 
     def _poll_until_applied(
-        self, job: DeadLetterJob, command: JobCommand, proposed_s: float
+        self, job: DeadLetterJob, command: ReplayOrPurge, proposed_s: float
     ) -> None:
         """Poll until a batch's `command` is applied, then continue the job at its rate limit."""
         waited_s = self._clock.seconds() - proposed_s

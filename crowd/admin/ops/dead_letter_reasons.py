@@ -24,7 +24,7 @@ class DeadLetterReasonCache:
         self._ledger = ledger
         self._cache: dict[ConsumerId, tuple[Any, list[dict[str, Any]]]] = {}
 
-    def by_consumer(self) -> dict[ConsumerId, list[dict[str, Any]]]:
+    def reason_counts_by_consumer(self) -> dict[ConsumerId, list[dict[str, Any]]]:
         """Return each consumer's failure reasons, with a `count` and `answers` by HTTP status.
 
         A consumer's dead letters are sampled again only after their totals have changed.

@@ -209,14 +209,14 @@ class DeadLetterAdmin:
         require_cluster_bootstrapped(self._ledger)
         return self._start_job("purge", letters, rate, None)
 
-    def _require_replayable(self, letter: DeadLetterEntry, target: ConsumerId | None) -> None:
-        if letter.state == "parked":
+    def _require_replayable(self, dead_letter: DeadLetterEntry, redirect_to: ConsumerId | None) -> None:
+        if dead_letter.state == "parked":
             raise ChangeRefusedError(
-                f"cannot replay number {letter.number}: it is parked, not dead, so crowd is still retrying its delivery"
+                f"cannot replay number {dead_letter.number}: it is parked, not dead, so crowd is still retrying its delivery"
             )
-        if target is None and letter.consumer not in self._ledger.consumers:
+        if redirect_to is None and dead_letter.consumer not in self._ledger.consumers:
             raise ChangeRefusedError(
-                f"cannot replay dead letter {letter.number}: its consumer, {self._consumer_name(letter.consumer)}, "
+                f"cannot replay dead letter {dead_letter.number}: its consumer, {self._consumer_name(dead_letter.consumer)}, "
                 'was removed; choose another one with --to ("to" in the API)'
             )
 
@@ -225,9 +225,13 @@ class DeadLetterAdmin:
         kind: Literal["replay", "purge"],
         letters: DeadLetterSelection,
         rate_per_s: float | None,
-        target: ConsumerId | None,
+        redirect_to: ConsumerId | None,
     ) -> int:
-        """Start a job on dead letters in message order, so that redelivery keeps that order."""
+        """Start replaying or purging `letters` in the background; return the job's number.
+
+        They are processed in message order, which redelivery thus keeps. A replay goes to the
+        consumer `redirect_to`, or else to each dead letter's own.
+        """
         if isinstance(letters, DeadLetterFilter):
             assert letters.consumer is not None, "a dead-letter job's filter must name a consumer"
             consumer_ids = consumer_ids_by_name(self._ledger, letters.consumer)
@@ -238,5 +242,5 @@ class DeadLetterAdmin:
             numbers = sorted(letters, key=lambda n: (self._get_dead_letter_or_raise(n).position, n))
             criteria = DeadLetterFilter()
         matches = self._build_filter_predicate(criteria)
-        job = DeadLetterJob(kind, self._ledger, numbers, matches, rate_per_s, target)
+        job = DeadLetterJob(kind, self._ledger, numbers, matches, rate_per_s, redirect_to)
         return self._jobs.start_job(job)

@@ -7,7 +7,7 @@ change the state again a moment later.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from crowd.ledger.request_dedup import REQUEST_ID_BYTES
 from crowd.model.command import OperatorRequest, decode_command, encode_command
@@ -26,6 +26,8 @@ PROPOSAL_TIMEOUT_S: Final = 60.0
 """How long a command is retried. An election takes a few seconds. After a minute the operator has
 retried or given up, and a change applied hours later would be a surprise.
 """
+
+RequestId: TypeAlias = bytes
 
 
 def require_cluster_bootstrapped(ledger: Ledger) -> None:
@@ -55,7 +57,7 @@ class OperatorCommandProposer:
         proposal_name: str,
         command: OperatorCommand,
         is_redundant: Callable[[], bool] = lambda: False,
-    ) -> bytes:
+    ) -> RequestId:
         """Propose `command` until it is applied, `is_redundant` is true or it times out.
 
         Returns the request ID, for `Ledger.has_applied_request`. Replaces any pending proposal with

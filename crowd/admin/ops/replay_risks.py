@@ -25,7 +25,7 @@ class ReplayRisks(msgspec.Struct, frozen=True):
     has_filter: bool = False
     """Whether the consumer's configuration filters its messages."""
 
-    def warnings(self, consumer: str) -> list[str]:
+    def format_warnings(self, consumer_name: str) -> list[str]:
         found = []
         if self.is_truncated:
             found.append(
@@ -33,16 +33,16 @@ class ReplayRisks(msgspec.Struct, frozen=True):
             )
         if self.has_filter:
             found.append(
-                f"The current filter of {consumer} applies, so fewer messages may be sent. Those that it has already received are sent again."
+                f"The current filter of {consumer_name} applies, so fewer messages may be sent. Those that it has already received are sent again."
             )
         if self.new:
             found.append(
-                f"{consumer} will receive {'up to ' if self.is_estimate else ''}{format_count(self.new, 'message')} "
+                f"{consumer_name} will receive {'up to ' if self.is_estimate else ''}{format_count(self.new, 'message')} "
                 "for the first time: they predate the consumer, or are on a route that it does not subscribe to."
             )
         if self.maybe_new:
             found.append(
-                f"{consumer} may receive up to {format_count(self.maybe_new, 'more message' if self.new else 'message')} "
+                f"{consumer_name} may receive up to {format_count(self.maybe_new, 'more message' if self.new else 'message')} "
                 "for the first time: its routes changed after they were accepted."
             )
         if self.later or self.is_estimate:
@@ -51,10 +51,10 @@ class ReplayRisks(msgspec.Struct, frozen=True):
             )
             found.append(
                 f"This can overwrite newer state or recreate deleted resources: the replay leaves out {left_out} "
-                f"that {consumer} has already received. To avoid that, replay all of its messages up to now."
+                f"that {consumer_name} has already received. To avoid that, replay all of its messages up to now."
             )
         if not self.is_ordered:
             found.append(
-                f"{consumer} has no `order` setting, so a replayed message can arrive after a newer one and overwrite it."
+                f"{consumer_name} has no `order` setting, so a replayed message can arrive after a newer one and overwrite it."
             )
         return found

@@ -145,7 +145,7 @@ class ReplayAdmin:
         return done if search else succeed(None)
 
     def start(self, request: ReplayRequest) -> dict[str, Any]:
-        """Propose a replay; return its name and its preview."""
+        """Propose redelivering past messages; return the new replay's name, size and warnings."""
         definition = self._build_replay_definition(request)
         if self.engine.backpressure.is_disk_nearly_full:
             raise ChangeRefusedError(
@@ -264,7 +264,11 @@ class ReplayAdmin:
         definition: ConsumerDefinition,
         text_match_positions: list[int] | None = None,
     ) -> dict[str, Any]:
-        """Return, as JSON, a replay's counts of first-time and omitted messages, with warnings."""
+        """Return JSON counts and warnings for the ways in which a replay can surprise an operator.
+
+        It may send messages that the consumer never received before, and overwrite the effect of
+        later messages that it leaves out.
+        """
         ledger = self.engine.ledger
         consumer = ledger.consumers[get_consumer_id_or_raise(ledger, request.consumer)]
         last = options.REPLAY_THROUGH.value_in(definition) or 0
@@ -307,7 +311,7 @@ class ReplayAdmin:
             "maybe_new": risks.maybe_new,
             "later": risks.later,
             "truncated": risks.is_truncated,
-            "warnings": risks.warnings(request.consumer) if replayed else [],
+            "warnings": risks.format_warnings(request.consumer) if replayed else [],
         }
 
     def _count_replayable_messages(
@@ -321,16 +325,16 @@ class ReplayAdmin:
         )
         return self.engine.ledger.build_unregistered_consumer(replay).backlog
 
-    def _predates_replayable_messages(self, since: str | None) -> bool:
-        """Return whether `since`, a time or message id, predates the oldest replayable message."""
+    def _predates_replayable_messages(self, time_or_message_id: str | None) -> bool:
+        """Return whether a time or message is older than every message that can be replayed."""
         ledger = self.engine.ledger
-        if since is None or not ledger.last_position_too_old_to_replay:
+        if time_or_message_id is None or not ledger.last_position_too_old_to_replay:
             return False
         try:
-            position = ledger.ids.position_for_id(since) or 0
-        except ValueError:  # `since` is a time, not an id
+            position = ledger.ids.position_for_id(time_or_message_id) or 0
+        except ValueError:  # it is a time
             oldest_us = self._oldest_replayable_time_us or ledger.log_time_us
-            return parse_iso_time_us(since) < oldest_us
+            return parse_iso_time_us(time_or_message_id) < oldest_us
         return position <= ledger.last_position_too_old_to_replay
 
     @property

@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -66,6 +66,8 @@ _LETTER_STATES: Final = frozenset({"dead", "parked", "replay"})
 ConsumerState: TypeAlias = tuple[str, str, int | None]
 """A consumer's name, a message's state for that consumer, and its dead-letter number if any."""
 
+
+_IsPastTimeRange: TypeAlias = bool
 
 LineWriter: TypeAlias = "Callable[[bytes | None], None]"
 """Receives each JSON line of a search's output, and finally None."""
@@ -167,10 +169,10 @@ class MessageSearch:
 
         return running.addBoth(on_finished)
 
-    def end_search_early(self, reason: str, problem: str = "") -> None:
+    def end_search_early(self, reason: Literal["time", "limit", "broken"], error_text: str = "") -> None:
         """Stop the search. `reason` is ``time`` (timeout), ``limit`` (results) or ``broken``."""
         if self._ending is None:
-            self._ending = reason, problem
+            self._ending = reason, error_text
             self._resume_search_coroutine(None)
 
     def cancel(self) -> None:
@@ -187,7 +189,7 @@ class MessageSearch:
             self._resume_search_coroutine(None)
 
     async def _suspend_until_callback(self, start_operation: Callable[[], object]) -> Any:
-        """Call `start_operation`, suspend the search, and return the value that resumes it.
+        """Start an operation, and return the result that it passes to `_resume_search_coroutine`.
 
         Raises _SearchEndedError if the search has ended.
         """
@@ -284,7 +286,10 @@ class MessageSearch:
         return first
 
     def _handle_log_compaction(self) -> None:
-        """If the log was compacted during the search, search the lost range in the dead letters."""
+        """Move the scan past the messages that log compaction deleted during the search.
+
+        Their dead letters, if any, are searched instead.
+        """
         first = self._first_readable_position()
         if first > self._log_start:
             self._log_start = first
@@ -325,14 +330,14 @@ class MessageSearch:
             last = position
         return positions[0], last
 
-    async def _scan_log_until_past_time_range(self, first: int, last: int) -> bool:
-        """Search messages `first` to `last`; return True if later ones are past the time range."""
+    async def _scan_log_until_past_time_range(self, first_position: int, last_position: int) -> _IsPastTimeRange:
+        """Search a range of messages; return True if later ones are past the time range."""
         ledger, journal = self._ledger, self._engine.journal
         self._handle_log_compaction()
-        first = max(first, self._log_start)
-        if first > last:
+        first_position = max(first_position, self._log_start)
+        if first_position > last_position:
             return False
-        begin, end = ledger.locate_message(Position(first)), ledger.locate_message(Position(last))
+        begin, end = ledger.locate_message(Position(first_position)), ledger.locate_message(Position(last_position))
         index, start_offset = begin.index, begin.offset
         while index <= end.index:
             await self._wait_until_durable(index)
@@ -350,7 +355,7 @@ class MessageSearch:
                 position = ledger.position_index.first_position_at_or_after(
                     Index(hit.index), hit.offset
                 )
-                if position < first or position > last:
+                if position < first_position or position > last_position:
                     continue
                 location = ledger.locate_message(position)
                 if (location.index, location.offset) == (hit.index, hit.offset):
@@ -359,7 +364,7 @@ class MessageSearch:
                     self._emit_matching_message(position, hit.accepted_us, hit.route, hit.summary)
             index, start_offset = Index(result.index), result.start_offset
             through = min(
-                last,
+                last_position,
                 ledger.position_index.first_position_at_or_after(index, start_offset) - 1,
             )
             await self._search_messages_outside_log(through + 1)
@@ -369,14 +374,14 @@ class MessageSearch:
         return False
 
     async def _search_log_entries(
-        self, index: int, start_offset: int, last_index: int
+        self, first_index: int, messages_to_skip: int, last_index: int
     ) -> SearchResult:
         try:
-            extent = self._engine.journal.locate_entries(index, last_index, EXTENT_BYTES)
+            extent = self._engine.journal.locate_entries(first_index, last_index, EXTENT_BYTES)
         except (CorruptEntryError, StorageFailedError) as error:
             raise self._end_search_with_error(str(error)) from error
         return await self._send_to_search_process(
-            SearchRequest(self._criteria, extent, start_offset)
+            SearchRequest(self._criteria, extent, messages_to_skip)
         )
 
     async def _send_to_search_process(self, request: SearchRequest) -> SearchResult:
@@ -394,7 +399,7 @@ class MessageSearch:
         return _SearchEndedError()
 
     async def _search_messages_outside_log(self, before_position: int) -> None:
-        """Search the dead letters and pending messages that the log scan does not cover."""
+        """Search the dead letters and compacted pending messages below `before_position`."""
         letters = self._ledger.dead_letters
         while self._letter_cursor < len(self._letter_numbers):
             number = self._letter_numbers[self._letter_cursor]
@@ -411,9 +416,8 @@ class MessageSearch:
                 or not self._is_dead_letter_outside_log_scan(letter)
             ):
                 continue
-            self._outside_log_through = (
-                letter.position
-            )  # several dead letters may share one message
+            # Several dead letters may share one message.
+            self._outside_log_through = letter.position
             stored = await self._suspend_until_callback(
                 partial(self._fetch_dead_letter_payload, number)
             )
@@ -427,7 +431,10 @@ class MessageSearch:
         await self._search_pending_message_copies(before_position)
 
     async def _search_pending_message_copies(self, before_position: int) -> None:
-        """Search the undelivered messages that log compaction copied to the end of the log."""
+        """Search the undelivered messages below `before_position` whose entries were compacted.
+
+        They are read from the copies that were appended to the log before compaction.
+        """
         relocations, criteria = self._ledger.relocations, self._criteria
         last = min(before_position, self._log_start) - 1
         while self._scans_log:
@@ -503,13 +510,13 @@ class MessageSearch:
             self._emit_search_result(result)
 
     def _is_message_on_route(
-        self, position: Position, route_id: int | None, request_target: str
+        self, position: Position, route_id: int | None, path_and_query: str
     ) -> bool:
         if route_id is None:
             try:
                 route_id = self._ledger.locate_message(position).route
             except LookupError:  # only its dead letter is left, which does not record the route
-                return request_target.startswith(self._criteria.route.partition("<")[0])
+                return path_and_query.startswith(self._criteria.route.partition("<")[0])
         return self._ledger.route_path(RouteId(route_id)) == self._criteria.route
 
     def _emit_search_result(self, result: dict[str, Any]) -> None:

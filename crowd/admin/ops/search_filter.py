@@ -43,9 +43,12 @@ TARGET_MAX: Final = 200
 _KEY: Final = b"idempotency-key"
 
 
-def dead_letter_has_state(letter_state: str, wanted: State | None) -> bool:
-    """Return whether a dead letter matches a state filter. Unless it is dead, it is also waiting."""
-    return wanted in {None, letter_state, "dead" if letter_state == "dead" else "waiting"}
+def dead_letter_has_state(dead_letter_state: str, state_filter: State | None) -> bool:
+    """Return whether a dead letter passes a ``--state`` filter; None passes all.
+
+    ``waiting`` matches those that are still retried (parked) or queued for redelivery (replay).
+    """
+    return state_filter in {None, dead_letter_state, "dead" if dead_letter_state == "dead" else "waiting"}
 
 
 class SearchCriteria(msgspec.Struct, frozen=True, array_like=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred
 
@@ -27,6 +27,11 @@ if TYPE_CHECKING:
 
 SEARCHES_MAX: Final = 2
 """Maximum concurrent searches per node. Each needs a 40 MB process; two people may be on call."""
+
+
+class FetchedMessage(NamedTuple):
+    summary: dict[str, Any]  # its ID and delivery states
+    encoded: bytes
 
 
 @dataclass(eq=False)
@@ -70,11 +75,11 @@ class SearchManager:
         for search in list(self._running):
             search.end_search_early("broken", "the node is shutting down")
 
-    def fetch_message(self, position: Position) -> Deferred[tuple[dict[str, Any], bytes] | None]:
+    def fetch_message(self, position: Position) -> Deferred[FetchedMessage | None]:
         """Fire with a message's id and delivery states, and its bytes; None if not on this node."""
         return Deferred.fromCoroutine(self._fetch_message(position))
 
-    async def _fetch_message(self, position: Position) -> tuple[dict[str, Any], bytes] | None:
+    async def _fetch_message(self, position: Position) -> FetchedMessage | None:
         ledger = self.engine.ledger
         states = message_states_by_consumer(ledger, position)
         stored: bytes | None = None
@@ -91,4 +96,4 @@ class SearchManager:
             "id": ledger.ids.id_for_position(position),
             "consumers": delivery_states_to_json(states),
         }
-        return summary, stored
+        return FetchedMessage(summary, stored)

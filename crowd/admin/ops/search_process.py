@@ -32,9 +32,10 @@ _ACCEPT: Final = 3
 
 
 class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request to the search process to scan some `entries` of a log file, or one `message`.
+    """Request to the search process to match stored messages against `criteria`.
 
-    In the first entry the scan begins at message `start_offset`; earlier ones were searched before.
+    It scans the range `entries` of a log file, skipping the first `start_offset` messages, which
+    were searched before. If `entries` is None, it tests the single encoded `message`.
     """
 
     criteria: SearchCriteria
@@ -137,12 +138,15 @@ def _search_log_file_range(
     return result
 
 
-def _read_accepted_time_us(data: bytes, start: int) -> int:
-    """Return an entry's log time, or 0 if it has no messages. The checksum is not verified."""
-    if data[start : start + 1] != REGULAR:
+def _read_accepted_time_us(data: bytes, entry_offset: int) -> int:
+    """Return the timestamp of the Raft log entry at `entry_offset`, or 0 if it has no messages.
+
+    The checksum is not verified.
+    """
+    if data[entry_offset : entry_offset + 1] != REGULAR:
         return 0
     try:
-        time_us, ahead = split_time_and_command(data[start : start + 16], len(REGULAR))
+        time_us, ahead = split_time_and_command(data[entry_offset : entry_offset + 16], len(REGULAR))
     except MalformedError:
         return 0
     return time_us if ahead[1:2] == bytes((_ACCEPT,)) else 0

@@ -116,8 +116,8 @@ class DeliveryStateExplainer:
             route = ledger.route_path(ledger.locate_message(position).route)
         except LookupError:  # compacted, but its dead letters may remain
             route = None
-        view = self._read_message_for_filter_check(position, route) if route is not None else None
-        per_consumer = await self._explain_for_all_consumers(position, view)
+        message = self._read_message_for_filter_check(position, route) if route is not None else None
+        per_consumer = await self._explain_for_all_consumers(position, message)
         if route is None and not per_consumer:
             detail = "this message is no longer pending for any consumer, and has been removed from the log"
             do = "Search the consumers' logs for the message ID, which crowd sends in the `Crowd-Message-Id` header"
@@ -155,7 +155,7 @@ class DeliveryStateExplainer:
         return None
 
     async def _explain_for_all_consumers(
-        self, position: Position, view: MessageView | None
+        self, position: Position, message: MessageView | None
     ) -> list[dict[str, Any]]:
         """Explain a message for each consumer, yielding to the reactor every `TIME_SLICE_S`."""
         ledger, clock = self.engine.ledger, self.clock
@@ -169,7 +169,7 @@ class DeliveryStateExplainer:
                 until_s = clock.seconds() + TIME_SLICE_S
             if status := self._message_state(consumer, position):
                 own = attempts.get(consumer, ())
-                found.append(self._explain_for_consumer(consumer, position, status, own, view))
+                found.append(self._explain_for_consumer(consumer, position, status, own, message))
         return found
 
     def _message_state(self, consumer: ConsumerId, position: Position) -> PerConsumerStatus | None:
@@ -192,7 +192,7 @@ class DeliveryStateExplainer:
         position: Position,
         status: PerConsumerStatus,
         attempts: Sequence[AttemptRecord],
-        view: MessageView | None,
+        message: MessageView | None,
     ) -> dict[str, Any]:
         ledger, now_s = self.engine.ledger, self.clock.seconds()
         log_us = self.engine.log_time_us()
@@ -202,7 +202,7 @@ class DeliveryStateExplainer:
         state = "delivered" if is_done else status.state
         reason = _explain_final_outcome(status.name, state, letter, attempts)
         if state in {"filtered", "settled"}:
-            filtered = _explain_filtered_message(ledger.consumers[consumer], position, state, view)
+            filtered = _explain_filtered_message(ledger.consumers[consumer], position, state, message)
             reason = filtered or reason
         if reason is not None and letter is not None and self._failed_without_retry(letter):
             reason = _explain_non_idempotent_failure(status.name, letter)
@@ -255,7 +255,7 @@ class DeliveryStateExplainer:
         return explain_why_pending(pipeline, known, queried, ledger.ids, self.clock.seconds())
 
     def _describe_message_arrival(
-        self, position: Position, per_consumer: Sequence[dict[str, Any]]
+        self, position: Position, consumer_explanations: Sequence[dict[str, Any]]
     ) -> dict[str, Any] | None:
         """Return a message's arrival time, node and client; None if it is not readable here."""
         engine = self.engine
@@ -272,7 +272,7 @@ class DeliveryStateExplainer:
         except CorruptEntryError as error:
             engine.repairs.on_corrupt_entry(error)
         except LookupError:  # the entry was compacted
-            letters = (each["letter"] for each in per_consumer if each["letter"] is not None)
+            letters = (each["letter"] for each in consumer_explanations if each["letter"] is not None)
             stored = next(filter(None, map(engine.letters.get_or_load_payload, letters)), None)
         if stored is None:
             return None
@@ -340,50 +340,51 @@ def _explain_final_outcome(
 
 
 def _explain_filtered_message(
-    consumer: Consumer, position: Position, state: str, view: MessageView | None
+    consumer: Consumer, position: Position, state: str, message: MessageView | None
 ) -> WaitReason | None:
-    """Explain a message that was, or may have been, filtered.
+    """Return why a consumer's filter excluded a message; None if nothing shows that it did.
 
-    The log does not record the condition, so the current filter is evaluated again.
+    `state` is ``filtered``, or ``settled`` if the outcome is no longer recorded. The log does not
+    record the failed condition, so the current filter is evaluated again.
     """
     if state != "filtered" and position > consumer.filtered.horizon:
         return None
     name, message_filter = consumer.definition.name, options.message_filter_of(consumer.definition)
     condition = ""
-    if view is not None and message_filter is not None:
+    if message is not None and message_filter is not None:
         with suppress(UnreadableBodyError):
-            condition = message_filter.describe_exclusion(view)
+            condition = message_filter.describe_exclusion(message)
     replay = f"`crowd replay {consumer.replay_of or name} --since TIME`"
     do = f"If {name} needs this message, correct its filter, then run {replay}"
     if state != "filtered":
         why = f"no longer pending for {name}, and probably filtered: {condition}"
         return WaitReason("settled", why, do) if condition else None
-    if view is not None and not condition:
+    if message is not None and not condition:
         why = f"an earlier filter of {name} excluded it; the filter has changed since"
         return WaitReason("filtered", why, f"To deliver it, run {replay}")
     why = f"the filter of {name} excluded it" + (condition and f": {condition}")
     return WaitReason("filtered", why, do)
 
 
-def _explain_non_idempotent_failure(name: str, letter: DeadLetterEntry) -> WaitReason:
+def _explain_non_idempotent_failure(consumer_name: str, letter: DeadLetterEntry) -> WaitReason:
     failure = f"HTTP {letter.status}" if letter.status else letter.detail[:DETAIL_LENGTH_MAX]
     why = (
-        f"{name} may have processed the message ({failure}) and has `idempotent = false`, so the message is not "
+        f"{consumer_name} may have processed the message ({failure}) and has `idempotent = false`, so the message is not "
         f"retried. It is dead letter {letter.number}"
     )
-    do = f"Check whether {name} processed the message. If so, run `crowd dead purge {letter.number}`; if not, `crowd dead replay {letter.number}`"
+    do = f"Check whether {consumer_name} processed the message. If so, run `crowd dead purge {letter.number}`; if not, `crowd dead replay {letter.number}`"
     return WaitReason("dead", why, do)
 
 
-def _explain_dead_letter(name: str, letter: DeadLetterEntry) -> WaitReason:
+def _explain_dead_letter(consumer_name: str, letter: DeadLetterEntry) -> WaitReason:
     # The error of a queue or table is not shortened: its cause is often at the end.
     answer = f"HTTP {letter.status}" if letter.status else letter.detail
     why = {
-        "undeliverable": f"the message cannot be delivered to {name}: {answer}",
+        "undeliverable": f"the message cannot be delivered to {consumer_name}: {answer}",
         "operator": "an operator moved the message to the dead-letter queue",
-        "attempts": f"delivery to {name} failed on every attempt that `retry` allows; last error: {answer}",
-        "age": f"delivery to {name} did not succeed within the time that `retry` allows; last error: {answer}",
-    }.get(letter.reason, f"{name} rejected it: {answer}")
+        "attempts": f"delivery to {consumer_name} failed on every attempt that `retry` allows; last error: {answer}",
+        "age": f"delivery to {consumer_name} did not succeed within the time that `retry` allows; last error: {answer}",
+    }.get(letter.reason, f"{consumer_name} rejected it: {answer}")
     do = (
         f"Inspect the message and the response with `crowd dead show {letter.number}`, fix the cause, then run "
         f"`crowd dead replay {letter.number}`"

@@ -40,6 +40,7 @@ from crowd.cli.backup_folder import BackupFolder, BackupRetentionPolicy, parse_r
 from crowd.cli.cluster_status import fetch_statuses
 from crowd.cli.formatting import format_time
 from crowd.cli.output import CommandOutput, print_output
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import ProgressLine, print_error
 from crowd.model.errors import CrowdError
 from crowd.sockets.frames import FrameDecoder, encode_frame
@@ -57,7 +58,7 @@ _END_FRAME_BYTES_MAX: Final = 64
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Back up a cluster to a folder. The backup is incremental if the folder already has one.",
         "crowd backup /srv/crowd-backup --keep 7d",
     )
@@ -74,7 +75,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_backup)
 
 
-def run_backup(options: argparse.Namespace) -> int:
+def run_backup(options: argparse.Namespace) -> ExitStatus:
     keep = None if options.keep is None else parse_retention(options.keep)
     sources = backup_sources_followers_first(endpoints_from_options(options))
     folder = Path(options.folder)
@@ -151,7 +152,10 @@ class AdminApiBackupSource:
         yield from self.endpoint.stream_bytes(f"/api/backup?{query_string}", token=token)
 
     def guess_if_backup_is_current(self, last_index: int) -> bool:
-        """Return whether the node was a connected voter and sent all of its committed entries."""
+        """Return whether a backup up to `last_index` probably has every acknowledged message.
+
+        It does if the node was a connected voter and sent all of its committed entries.
+        """
         status = self.status
         is_connected = status.get("leader") is not None and status.get("standing") == "voter"
         return is_connected and last_index >= min(status["commit_index"], status["durable_index"])
@@ -313,7 +317,10 @@ class _BackupRun:
     def _is_offered_backup_acceptable(
         self, header: BackupHeader, chain: Sequence[BackupFile]
     ) -> bool:
-        """Return False if this backup is an incremental one but a new full backup is needed."""
+        """Return whether to finish the download that `header` starts, given the existing `chain`.
+
+        An incremental backup is declined if a new full one is needed.
+        """
         if header.is_full:
             return True
         full = chain[0]
@@ -340,16 +347,16 @@ class _BackupRun:
         return read_cluster_ancestors(chain[0].path, chain[0].header)
 
     def _warnings_about_other_clusters(
-        self, cluster_id: str, ancestors: ClusterAncestors
+        self, cluster_id: str, restored_from: ClusterAncestors
     ) -> list[str]:
         folder, warnings = self.folder, []
         for other in folder.latest_cluster_ids:
-            if other != cluster_id and other not in ancestors:
+            if other != cluster_id and other not in restored_from:
                 warnings.append(
                     f"{folder.path} also holds backups of the unrelated cluster {folder.describe_cluster(other)}. "
                     "They are never pruned, and `crowd restore` needs --tag; consider a new folder"
                 )
-            elif other != cluster_id and folder.last_log_index(other) >= ancestors[other] - 1:
+            elif other != cluster_id and folder.last_log_index(other) >= restored_from[other] - 1:
                 warnings.append(
                     f"{folder.path} holds entries of the previous cluster {other} that are missing from this cluster; "
                     f"to save them, run `crowd restore --tag {other}` elsewhere before they expire"

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from crowd.cli.node_configs import print_config_warnings
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import SeverityColor, colorize, print_error, print_line
 from crowd.config.loader import load_with_settings_report
 from crowd.config.table_reader import REQUIRED
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Validate configuration files and print their effective settings, including defaults.",
         "crowd check /etc/crowd/node.toml",
     )
@@ -29,7 +30,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_check)
 
 
-def run_check(options: argparse.Namespace) -> int:
+def run_check(options: argparse.Namespace) -> ExitStatus:
     all_problems: list[str] = []
     for file in options.files:
         problems: tuple[str, ...] = ()

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import argcomplete
 
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import print_line
 
 if TYPE_CHECKING:
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Print a shell completion script for commands, options, and consumer and member names.",
         'eval "$(crowd completion bash)"         # in ~/.bashrc',
         'eval "$(crowd completion zsh)"          # in ~/.zshrc, after compinit',
@@ -25,7 +26,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_completion)
 
 
-def run_completion(options: argparse.Namespace) -> int:
+def run_completion(options: argparse.Namespace) -> ExitStatus:
     print_line(argcomplete.shellcode(["crowd"], shell=options.shell))
     return 0
 

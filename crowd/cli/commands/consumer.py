@@ -18,6 +18,7 @@ from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.commands.find import add_search_output_options, search_messages
 from crowd.cli.output import fetch_and_print
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import (
     SeverityColor,
     colorize,
@@ -41,7 +42,7 @@ _CONDITION_LABELS: Final = {
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Manage consumers.", "crowd consumer list --watch", "crowd consumer pause audit"
     )
     add = command.add_subcommand
@@ -89,25 +90,25 @@ def add_arguments(command: CommandParser) -> None:
         subcommand.add_wait_options()
 
 
-def _run_list(options: argparse.Namespace) -> int:
+def _run_list(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     return fetch_and_print(options, lambda: fetch_consumers(endpoints), format_consumer_table)
 
 
-def _run_show(options: argparse.Namespace) -> int:
+def _run_show(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     return fetch_and_print(
         options, lambda: fetch_consumer(endpoints, options.name), format_as_dotted_key_lines
     )
 
 
-def _run_list_pending(options: argparse.Namespace) -> int:
+def _run_list_pending(options: argparse.Namespace) -> ExitStatus:
     query = {"consumer": options.name, "state": "waiting"}
     query |= {"limit": options.limit, "after": options.after}
     return search_messages(endpoints_from_options(options), query, as_json=options.json)
 
 
-def _run_pause_or_resume(options: argparse.Namespace) -> int:
+def _run_pause_or_resume(options: argparse.Namespace) -> ExitStatus:
     name, action = options.name, options.action
     poller = ClusterChangePoller(options.wait, options.json)
     _change_consumer_and_wait(endpoints_from_options(options), poller, name, action)
@@ -115,7 +116,7 @@ def _run_pause_or_resume(options: argparse.Namespace) -> int:
     return 0
 
 
-def _run_skip_messages(options: argparse.Namespace) -> int:
+def _run_skip_messages(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     poller = ClusterChangePoller(options.wait, options.json)
     name, through = options.name, options.through
@@ -134,7 +135,7 @@ def _run_skip_messages(options: argparse.Namespace) -> int:
     return 0
 
 
-def _run_remove(options: argparse.Namespace) -> int:
+def _run_remove(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     poller = ClusterChangePoller(options.wait, options.json)
     name, drop = options.name, options.backlog == "drop"
@@ -151,7 +152,7 @@ def _run_remove(options: argparse.Namespace) -> int:
     return 0
 
 
-def _run_apply_consumer_file(options: argparse.Namespace) -> int:
+def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     """Create or update the consumers in a TOML file. The whole file is validated first."""
     # Imported here because configuration parsing takes longer to load than other subcommands run.
     from crowd.admin.ops.consumers import definition_to_json  # noqa: PLC0415

@@ -24,6 +24,7 @@ from crowd.cli.freshness import (
     require_node_up_to_date,
 )
 from crowd.cli.output import CommandOutput, fetch_and_print, print_output, text_printer
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import (
     ProgressLine,
     SeverityColor,
@@ -61,7 +62,7 @@ class DeadLetterFilters(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Manage the dead-letter queue.",
         "crowd dead list --consumer audit",
         "crowd dead replay --consumer audit --all",
@@ -115,7 +116,7 @@ def _filters_from_options(options: argparse.Namespace) -> DeadLetterFilters:
     )
 
 
-def _run_list(options: argparse.Namespace) -> int:
+def _run_list(options: argparse.Namespace) -> ExitStatus:
     endpoints, filters = endpoints_from_options(options), _filters_from_options(options)
     limit = options.limit or (sys.maxsize if options.json else LIMIT_DEFAULT)
     after = options.after or 0
@@ -133,7 +134,7 @@ def _run_list(options: argparse.Namespace) -> int:
     return print_output(options, fetch)
 
 
-def _run_show(options: argparse.Namespace) -> int:
+def _run_show(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
 
     def fetch() -> CommandOutput:
@@ -143,7 +144,7 @@ def _run_show(options: argparse.Namespace) -> int:
     return print_output(options, fetch)
 
 
-def _run_list_jobs(options: argparse.Namespace) -> int:
+def _run_list_jobs(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     return fetch_and_print(options, lambda: fetch_jobs_from_all_nodes(endpoints), format_job_table)
 
@@ -161,14 +162,14 @@ def _build_job_request(options: argparse.Namespace) -> JsonObject:
     )
 
 
-def _run_replay(options: argparse.Namespace) -> int:
+def _run_replay(options: argparse.Namespace) -> ExitStatus:
     selection = _build_job_request(options)
     if options.to is not None:
         selection["to"] = options.to
     return _run_job(options, "replay", selection)
 
 
-def _run_purge(options: argparse.Namespace) -> int:
+def _run_purge(options: argparse.Namespace) -> ExitStatus:
     selection = _build_job_request(options)
     if not options.yes:
         scope = (
@@ -282,7 +283,7 @@ def _fetch_dead_letter_jobs(endpoint: AdminEndpoint, token: str) -> list[JsonObj
 
 def _run_job(
     options: argparse.Namespace, action: Literal["replay", "purge"], request_body: JsonObject
-) -> int:
+) -> ExitStatus:
     """Start a job that replays or purges dead letters, and wait for it; return the exit status.
 
     Raises CrowdError if the job is rejected, stops early or times out. It outlives a timeout.

@@ -26,6 +26,7 @@ from crowd.cli.admin_client import (
 from crowd.cli.cluster_status import fetch_statuses, select_leader_or_freshest_node
 from crowd.cli.freshness import MEMBER_STATES, fetch_peer_status_reports, require_node_up_to_date
 from crowd.cli.output import text_printer
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import print_error, print_line, require_confirmation
 from crowd.model.command import ERASE_BATCH_MAX
 from crowd.model.errors import CrowdError, UsageError
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from crowd.cli.arguments import CommandParser
+
+EraseRequestId = str
 
 ResultPrinter = Callable[[str, JsonObject], None]
 """Prints one result, given both as a line of text and as the object for `--json`."""
@@ -55,7 +58,7 @@ UNREACHABLE_S: Final = 5.0
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Permanently erase the content of messages on every node.",
         "crowd erase 5f0c21aa-00000000000004d2",
         "crowd find ana@example.com --json | crowd erase - --yes",
@@ -72,7 +75,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_erase)
 
 
-def run_erase(options: argparse.Namespace) -> int:
+def run_erase(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     ids, is_complete = options.ids, True
     if ids == ["-"]:
@@ -119,7 +122,7 @@ def _parse_input_lines(lines: Iterable[str]) -> list[_FindCommandOutputLine]:
 
 def erase_messages(
     endpoints: Sequence[AdminEndpoint], ids: Sequence[str], *, as_json: bool = False
-) -> int:
+) -> ExitStatus:
     """Erase messages and print each node's result; return 0 if all finished. Raises CrowdError."""
 
     def report(text: str, fields: JsonObject) -> None:
@@ -160,7 +163,7 @@ def _warn_about_unerased_copies(endpoint: AdminEndpoint) -> None:
 
 def _commit_erase_batch(
     endpoint: AdminEndpoint, token: str, ids: Sequence[str], report: ResultPrinter
-) -> str:
+) -> EraseRequestId:
     """Submit one batch of message IDs and wait until it is applied; return the request ID."""
     response = endpoint.request("POST", "/api/erase", {"messages": list(ids)}, token=token)
     request_id: str = response["order"]

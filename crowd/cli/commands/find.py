@@ -21,6 +21,7 @@ from crowd.cli.formatting import (
     format_time,
 )
 from crowd.cli.freshness import detect_staleness_and_warn, get_json_with_node_failover
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import ProgressLine, print_error, print_line
 from crowd.model.errors import UsageError
 from crowd.model.units import format_count
@@ -36,7 +37,7 @@ _FILTERS: Final = ("text", "header", "path", "key", "since", "until", "state", "
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Search messages by content and delivery state.",
         "crowd find anna@example.com --since 10:00",
         "crowd find --consumer audit --state dead",
@@ -81,7 +82,7 @@ def add_search_output_options(command: CommandParser) -> None:
     command.add_json_option("one JSON object per line")
 
 
-def run_find(options: argparse.Namespace) -> int:
+def run_find(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     query = {name: getattr(options, name) for name in (*_FILTERS, "after", "limit", "within")}
     if options.id is None:
@@ -101,7 +102,7 @@ def run_find(options: argparse.Namespace) -> int:
 
 def search_messages(
     endpoints: Sequence[AdminEndpoint], criteria: JsonObject, *, as_json: bool
-) -> int:
+) -> ExitStatus:
     """Print the messages that a node finds, and how far it searched.
 
     `criteria` is the query of ``/api/find``; None values are omitted. Returns 0 if the node is current
@@ -139,10 +140,10 @@ def search_messages(
 
 
 class _ResultPrinter:
-    """Prints results. The last JSON line of a partial result gets ``"incomplete": true``.
+    """Prints search results. The last JSON line of a partial result gets ``"incomplete": true``.
 
-    A pipeline's exit status is that of its last command, so this is how `crowd erase -` learns of it.
-    Each JSON line is therefore buffered until the next one arrives.
+    A pipeline's exit status is that of its last command, so this is how `crowd erase -` learns of
+    it. Each JSON line is therefore buffered until the next one arrives.
     """
 
     def __init__(self, *, as_json: bool) -> None:

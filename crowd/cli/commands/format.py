@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from crowd.cli.admin_client import endpoints_from_options
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import require_confirmation
 
 if TYPE_CHECKING:
@@ -16,14 +17,14 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe("Manage the log format version.", "crowd format raise")
+    command.set_help_text("Manage the log format version.", "crowd format raise")
     summary = "upgrade the log to the newest format; this prevents a downgrade"
     upgrade = command.add_subcommand("raise", summary, upgrade_log_format, "--yes")
     upgrade.add_yes_option()
     upgrade.add_wait_options()
 
 
-def upgrade_log_format(options: argparse.Namespace) -> int:
+def upgrade_log_format(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
     if not options.yes:
         poller.print_progress(

@@ -22,6 +22,7 @@ import msgspec
 from crowd.cli.arguments import CommandParser, parse_port
 from crowd.cli.node_configs import print_config_warnings
 from crowd.cli.output import CommandOutput, print_output
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import print_error
 from crowd.cli.toml_text import format_toml
 from crowd.config.encoding import decode_text_file
@@ -71,7 +72,7 @@ class NewNodeAddress(msgspec.Struct, frozen=True):
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Generate configuration files and certificates for a new cluster, or for an additional node.",
         "crowd init cluster --nodes 3 --upstream http://127.0.0.1:8080",
         "crowd init cluster --add node4",
@@ -103,7 +104,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_init)
 
 
-def run_init(options: argparse.Namespace) -> int:
+def run_init(options: argparse.Namespace) -> ExitStatus:
     paths = [str(path) for path in _generate_cluster_or_node_files(options)]
     return print_output(options, lambda: CommandOutput({"files": paths}, paths))
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import print_line
 from crowd.storage.journal import dump_journal
 
@@ -16,13 +17,13 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe("Print a stopped node's log as text.", "crowd journal crowd-data")
+    command.set_help_text("Print a stopped node's log as text.", "crowd journal crowd-data")
     command.add_argument("directory", metavar="DIR", help="the node's data directory")
     command.add_json_option("one JSON object per line")
     command.set_defaults(run=run_journal)
 
 
-def run_journal(options: argparse.Namespace) -> int:
+def run_journal(options: argparse.Namespace) -> ExitStatus:
     for line in dump_journal(options.directory):
         if options.json:
             is_last = line.startswith(("good", "damaged"))

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.cli.output import CommandOutput, print_output
 from crowd.config import value_types
-from crowd.config.table_reader import format_for_error
+from crowd.config.table_reader import format_for_error, format_toml
 
 if TYPE_CHECKING:
+    from crowd.cli.terminal import ExitStatus
     import argparse
 
     from crowd.cli.arguments import CommandParser
@@ -26,7 +27,7 @@ KEY_BYTES: Final = 32
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Generate an API key for a producer, and the table to add to each node's configuration file.",
         "crowd key shop",
     )
@@ -35,7 +36,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_key)
 
 
-def run_key(options: argparse.Namespace) -> int:
+def run_key(options: argparse.Namespace) -> ExitStatus:
     key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
     lines = format_key_and_config(options.name, key)
     value = {"name": options.name, "key": key, "table": "\n".join(lines[2:]) + "\n"}
@@ -57,6 +58,6 @@ def format_key_and_config(name: str, key: str) -> list[str]:
         key,
         "",
         "[[route.key]]",
-        f"name = {format_for_error(name)}",
-        f"sha256 = [{format_for_error(sha256(key.encode('ascii')).hexdigest())}]",
+        f"name = {format_toml(name)}",
+        f"sha256 = [{format_toml(sha256(key.encode('ascii')).hexdigest())}]",
     ]

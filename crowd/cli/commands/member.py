@@ -26,6 +26,7 @@ from crowd.cli.cluster_status import (
     most_up_to_date_node,
 )
 from crowd.cli.output import fetch_and_print
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import SeverityColor, colorize
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ class MemberChange(msgspec.Struct, frozen=True):
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe("Manage cluster membership.", "crowd member list")
+    command.set_help_text("Manage cluster membership.", "crowd member list")
     summary = "list members with their role and replication progress"
     listing = command.add_subcommand("list", summary, _run_list, "--watch")
     listing.add_output_options("a JSON array")
@@ -59,14 +60,14 @@ def add_arguments(command: CommandParser) -> None:
     remove.add_wait_options()
 
 
-def _run_list(options: argparse.Namespace) -> int:
+def _run_list(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     return fetch_and_print(
         options, lambda: list_members(fetch_cluster_status(endpoints)), format_members
     )
 
 
-def _run_add_or_remove(options: argparse.Namespace) -> int:
+def _run_add_or_remove(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
     change = MemberChange(options.name, options.address)
     change_membership(endpoints_from_options(options), change, poller)

@@ -17,6 +17,7 @@ from crowd.cli.offline import (
     summarize_restored_state,
 )
 from crowd.cli.output import print_json, text_printer
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import print_error, prompt_confirmation
 from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Create a new cluster from one surviving node, after a permanent loss of quorum.",
         "crowd recover --show /etc/crowd/node.toml",
         "crowd recover /etc/crowd/node.toml",
@@ -54,7 +55,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_recover)
 
 
-def run_recover(options: argparse.Namespace) -> int:
+def run_recover(options: argparse.Namespace) -> ExitStatus:
     def is_confirmed() -> bool:
         question = "Create a new cluster from this node's data? Type yes: "
         return options.yes or prompt_confirmation(question)

@@ -27,6 +27,7 @@ import msgspec
 from crowd.admin.token import FILE_NAME as TOKEN
 from crowd.cli.offline import NODE_FILE, chown_files_if_root
 from crowd.cli.output import print_json, text_printer
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import ProgressLine, print_error, prompt_confirmation, require_confirmation
 from crowd.config.loader import load_file
 from crowd.model.errors import CorruptDataError, CrowdError, DataDirectoryError, MalformedError
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from crowd.cli.arguments import CommandParser
+
+_NodeNameAndVoters = tuple[str, frozenset[str]]
 
 QUARANTINE_FOLDER: Final = re.compile(r"damaged-\d{8}T\d{6}Z")
 
@@ -86,7 +89,7 @@ class CorruptionReport(msgspec.Struct):
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Repair a stopped node whose data is corrupt. The data is quarantined, and the node copies it again from its "
         "peers. A single-node cluster keeps its data and drops only the corrupt messages, after confirmation.",
         "crowd repair --config /etc/crowd/node.toml",
@@ -111,7 +114,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_repair)
 
 
-def run_repair(options: argparse.Namespace) -> int:
+def run_repair(options: argparse.Namespace) -> ExitStatus:
     target = NodeDirectory(options.directory)
     if options.config is not None:
         target = load_node_directory(options.config)
@@ -125,7 +128,7 @@ def run_repair(options: argparse.Namespace) -> int:
 
 def _quarantine_or_drop_corrupt_data(
     options: argparse.Namespace, repair: DataDirectoryRepairer, progress: ProgressLine
-) -> int:
+) -> ExitStatus:
     """Scan the data, and repair it if the operator confirms; return the exit status."""
 
     def report(lines: Iterable[str]) -> None:
@@ -459,7 +462,7 @@ class DataDirectoryRepairer:
             )
         return checkpoint
 
-    def _read_node_name_and_voters(self) -> tuple[str, frozenset[str]]:
+    def _read_node_name_and_voters(self) -> _NodeNameAndVoters:
         """Return this node's name and the voters, from its metadata or its configuration.
 
         After an interrupted repair without a configuration, they come from the metadata in the
@@ -479,7 +482,7 @@ class DataDirectoryRepairer:
             )
         return membership
 
-    def _read_voters_from_metadata(self, directory: str) -> tuple[str, frozenset[str]] | None:
+    def _read_voters_from_metadata(self, directory: str) -> _NodeNameAndVoters | None:
         try:
             metadata = self._read_metadata(directory)
             raft_config = decode_raft_config(metadata.cluster, metadata.encoded_raft_config)

@@ -25,6 +25,7 @@ from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import format_log_start_time, format_time
 from crowd.cli.freshness import detect_staleness_and_warn, require_node_up_to_date
 from crowd.cli.output import CommandOutput, print_output
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import (
     CLEAR_LINE,
     can_redraw,
@@ -55,7 +56,7 @@ _OLDER_NODE: Final = (
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Redeliver the messages of a time range to one consumer.",
         "crowd replay crm --since 10:00 --until 12:00 --route /leads --rate 50/s",
         "crowd replay crm --since 10:00 --text anna@example.com",
@@ -81,7 +82,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_replay)
 
 
-def run_replay(options: argparse.Namespace) -> int:
+def run_replay(options: argparse.Namespace) -> ExitStatus:
     is_action = options.target in ACTIONS
     if is_action and options.replay is None:
         raise UsageError(f"missing argument: expected the name of the replay to {options.target}")
@@ -112,7 +113,7 @@ def run_replay(options: argparse.Namespace) -> int:
 
 def start_replay(
     endpoints: Sequence[AdminEndpoint], request: JsonObject, *, confirm: bool, watch: bool
-) -> int:
+) -> ExitStatus:
     """Preview a replay, prompt if `confirm`, start it, and show its progress if `watch`."""
     endpoint = select_leader_or_freshest_node(endpoints)
     token = endpoint.read_token()
@@ -184,7 +185,7 @@ def format_duration(duration_s: float) -> str:
     return f"{minutes} min" if minutes < 90 else f"{minutes // 60} h {minutes % 60} min"
 
 
-def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str) -> int:
+def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str) -> ExitStatus:
     """Show a replay's progress across leader changes; return 0 if all of it was delivered."""
     can_overwrite, printed_s, seen_s = can_redraw(sys.stderr), 0.0, time.monotonic()
     endpoint: AdminEndpoint | None = None
@@ -221,7 +222,7 @@ def _find_replay(replays: Sequence[JsonObject], name: str) -> JsonObject | None:
     return next((replay for replay in replays if replay["name"] == name), None)
 
 
-def _report_replay_result(name: str, *, pending: int = 0, dead_letters: int = 0) -> int:
+def _report_replay_result(name: str, *, pending: int = 0, dead_letters: int = 0) -> ExitStatus:
     """Print how a replay ended; return the exit status."""
     if can_redraw(sys.stderr):
         print_error("")  # end the progress line
@@ -269,7 +270,7 @@ def format_replay_table(listing: JsonObject) -> list[str]:
 
 def pause_resume_or_cancel_replay(
     endpoints: Sequence[AdminEndpoint], name: str, action: str
-) -> int:
+) -> ExitStatus:
     """Pause, resume or cancel a replay. After a cancel, print the command that continues it."""
     endpoint = select_leader_or_freshest_node(endpoints)
     require_node_up_to_date(endpoint)

@@ -31,6 +31,7 @@ from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
 from crowd.storage.journal.opening import LOCK_NAME
 
 if TYPE_CHECKING:
+    from crowd.cli.terminal import ExitStatus
     import argparse
     from collections.abc import Callable, Iterator, Sequence
 
@@ -52,7 +53,7 @@ class _BackupBatch(NamedTuple):
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Create the first node of a new cluster from a backup.",
         "crowd restore /srv/crowd-backup /etc/crowd/node.toml",
     )
@@ -70,7 +71,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_restore)
 
 
-def run_restore(options: argparse.Namespace) -> int:
+def run_restore(options: argparse.Namespace) -> ExitStatus:
     summary = restore_from_backup(
         options.folder,
         options.file,

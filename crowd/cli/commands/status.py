@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from crowd.cli.admin_client import JsonObject, endpoints_from_options
 from crowd.cli.cluster_status import fetch_cluster_status, most_up_to_date_node
 from crowd.cli.output import CommandOutput, print_output
+from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import SeverityColor, colorize
 from crowd.model.units import format_count
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Show the cluster's leader, each node's readiness, consumer backlogs and active alerts.",
         "crowd status --watch",
         "crowd status --admin https://ops.example.com --json",
@@ -34,7 +35,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_status)
 
 
-def run_status(options: argparse.Namespace) -> int:
+def run_status(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
 
     def fetch() -> CommandOutput:

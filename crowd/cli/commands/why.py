@@ -12,6 +12,7 @@ from crowd.cli.output import fetch_and_print
 from crowd.delivery.scheduling.outcome import to_printable_line
 
 if TYPE_CHECKING:
+    from crowd.cli.terminal import ExitStatus
     import argparse
     from collections.abc import Sequence
 
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Explain why a message has not been delivered, and how to fix it.",
         "crowd why 5f3a9c01-000000000000002a",
     )
@@ -29,7 +30,7 @@ def add_arguments(command: CommandParser) -> None:
     command.set_defaults(run=run_why)
 
 
-def run_why(options: argparse.Namespace) -> int:
+def run_why(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     return fetch_and_print(
         options, lambda: fetch_explanation(endpoints, options.id), format_explanation

@@ -74,7 +74,7 @@ class RequestTemplate(NamedTuple):
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Generate HTTP load, and measure throughput and latency.",
         "crowd load --url http://127.0.0.1:2104/leads --rate 200 --seconds 10",
     )

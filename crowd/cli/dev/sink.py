@@ -56,7 +56,7 @@ class RecordedRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 def add_arguments(command: CommandParser) -> None:
-    command.describe(
+    command.set_help_text(
         "Run a test consumer that responds to every request and records it.",
         "crowd sink --port 8080 --fail 0.1 --log sink.jsonl",
     )

@@ -48,7 +48,7 @@ class NodeStatusCallbacks(NamedTuple):
 
 
 @dataclass(eq=False)
-class NodeStatusView:
+class NodeStatusReporter:
     """Source of the data for ``/api/status``, ``/readyz`` and ``/metrics``. Reactor thread only.
 
     The node is reported as unready after `quorum_timeout_s` without a leader.
@@ -105,7 +105,7 @@ class NodeStatusView:
             *self.ingress.readiness_checks(),
             ("draining", not self.ingress.draining, "yes" if self.ingress.draining else "no"),
             *self._check_certificates(),
-            ("accepting", True, self._describe_backpressure()),
+            ("accepting", True, self._describe_whether_accepting()),
             ("consumers", True, self._describe_consumer_health()),
             ("configuration", True, self.sources.config_drift()),
             ("format", True, self._describe_raft_log_format()),
@@ -128,7 +128,7 @@ class NodeStatusView:
         detail = f"{missing} of {len(paths)} not committed yet" if missing else "all committed"
         return "routes", not missing or missing < len(paths), detail
 
-    def _describe_backpressure(self) -> str:
+    def _describe_whether_accepting(self) -> str:
         """Return "yes" if this node accepts messages, or else why it rejects them with 503."""
         proposer = self.engine.proposer
         refusals = [proposer.refusal] if proposer.refusal is not None else []

@@ -19,7 +19,7 @@ from crowd.admin.auth import AdminAuth
 from crowd.admin.dashboard import DashboardApi
 from crowd.admin.last_backup import LastBackupTimeFile
 from crowd.admin.leader_queries import StatusQueryClient, StatusQueryResponder
-from crowd.admin.node_status import NodeStatusCallbacks, NodeStatusView
+from crowd.admin.node_status import NodeStatusCallbacks, NodeStatusReporter
 from crowd.admin.ops.consumers import ConsumerAdmin
 from crowd.admin.ops.dead_letter_jobs import DeadLetterJobRunner
 from crowd.admin.ops.dead_letters import DeadLetterAdmin
@@ -27,7 +27,7 @@ from crowd.admin.ops.members import MemberAdmin
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.admin.ops.replays import ReplayAdmin
 from crowd.admin.ops.search_manager import SearchManager
-from crowd.admin.ops.why import DeliveryStateExplainer
+from crowd.admin.ops.why import MessageDeliveryExplainer
 from crowd.admin.overview import ClusterOverview
 from crowd.admin.site import create_admin_site
 from crowd.config.value_types import split_address
@@ -90,7 +90,7 @@ class AdminServer:
             peer_certificate_expiry=node.peer_certificate_expiry,
         )
         timeout_s = configuration.limits.acknowledge_within_s
-        self.status = NodeStatusView(
+        self.status = NodeStatusReporter(
             engine, node.dispatcher, node.ingress, timeout_s, node.waits, sources
         )
         overview = ClusterOverview(
@@ -102,7 +102,7 @@ class AdminServer:
             config.warnings_including_config_drift,
             lambda: node.ingress.connection_count,
         )
-        explainer = DeliveryStateExplainer(reactor, engine, node.dispatcher, queries)
+        explainer = MessageDeliveryExplainer(reactor, engine, node.dispatcher, queries)
         explain = explainer.explain_from_local_state
         StatusQueryResponder(reactor, engine, progress, explain, overview.local_node_report)
 

@@ -84,7 +84,7 @@ class AdminApp:
             return handler(request, **path_values)
 
         def respond(reply: Reply | None, request: Any) -> bytes | None:
-            body = _write_response(reply, request)
+            body = _set_headers_and_get_body(reply, request)
             self._audit_log.record(request, body)
             return body
 
@@ -104,10 +104,10 @@ class AdminApp:
         error = failure_value(failure)
         if not is_expected_error(error):
             self._log.failure("unhandled error in an admin request", failure=failure)
-        return _write_response(reply_for_exception(error), request)
+        return _set_headers_and_get_body(reply_for_exception(error), request)
 
 
-def _write_response(reply: Reply | None, request: Any) -> bytes | None:
+def _set_headers_and_get_body(reply: Reply | None, request: Any) -> bytes | None:
     """Set the status and headers, and return the body for Klein to write.
 
     `reply` is None if the handler has already streamed its response.

@@ -188,9 +188,9 @@ def _endpoints_from_config_files(
     files: Sequence[Path], *, ignore_invalid: bool = False
 ) -> list[AdminEndpoint]:
     # Imported here because configuration parsing takes longer to load than most commands run.
-    from crowd.cli.node_configs import load_admin_urls  # noqa: PLC0415
+    from crowd.cli.node_configs import load_token_files_by_admin_url  # noqa: PLC0415
 
-    token_files = load_admin_urls(files, ignore_invalid=ignore_invalid)
+    token_files = load_token_files_by_admin_url(files, ignore_invalid=ignore_invalid)
     return [AdminEndpoint(url, token_file) for url, token_file in token_files.items()]
 
 

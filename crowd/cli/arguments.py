@@ -50,7 +50,11 @@ class CommandParser(argparse.ArgumentParser):
         return self.add_subparsers(title="subcommands", required=True, metavar="SUBCOMMAND")
 
     def add_subcommand(
-        self, name: str, summary: str, run: Callable[[argparse.Namespace], ExitStatus], example_args: str
+        self,
+        name: str,
+        summary: str,
+        run: Callable[[argparse.Namespace], ExitStatus],
+        example_args: str,
     ) -> CommandParser:
         """Add a subcommand, such as the ``list`` of `crowd dead list`, with connection options."""
         subcommand: CommandParser = self._subcommands.add_parser(name, help=summary)
@@ -144,7 +148,7 @@ class CommandParser(argparse.ArgumentParser):
             help="list only results after this message ID or dead letter number",
         )
 
-    def add_reveal_option(self) -> None:
+    def add_reveal_secrets_option(self) -> None:
         text = "show the Authorization, Cookie and Proxy-Authorization headers (--json always does)"
         self.add_argument("--reveal", action="store_true", help=text)
 
@@ -182,7 +186,7 @@ def _parse_watch_interval_s(text: str) -> float:
     return every_s
 
 
-def parse_time(text: str, now: datetime | None = None) -> str:
+def normalize_time_to_rfc3339(text: str, now: datetime | None = None) -> str:
     """Convert a time argument to RFC 3339.
 
     Accepts a timestamp (in local time if it has no zone), a time of day today, or a duration such
@@ -207,7 +211,7 @@ def parse_time(text: str, now: datetime | None = None) -> str:
 
 def parse_time_or_message_id(text: str) -> str:
     """Return a message ID unchanged, or convert a time to RFC 3339."""
-    return text if _MESSAGE_ID.fullmatch(text) else parse_time(text)
+    return text if _MESSAGE_ID.fullmatch(text) else normalize_time_to_rfc3339(text)
 
 
 def parse_page_cursor(text: str) -> str | int:

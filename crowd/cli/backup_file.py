@@ -35,7 +35,7 @@ HEADER_BYTES_MAX: Final = 64 << 10
 _LENGTH_BYTES: Final = 4
 _TRAILER_BYTES: Final = _LENGTH_BYTES + hashlib.sha256().digest_size
 
-ClusterAncestors: TypeAlias = dict[str, int]
+RestoredFromClusters: TypeAlias = dict[str, int]
 """The clusters that one was restored or recovered from: by cluster ID, the log index that ended it."""
 
 Frame: TypeAlias = list[Any]
@@ -62,7 +62,7 @@ class BackupHeader(msgspec.Struct, frozen=True):
     messages: int = 0
     current: bool | None = None
     floor_index: int = 0
-    ancestors: ClusterAncestors | None = None
+    ancestors: RestoredFromClusters | None = None
 
     @property
     def is_full(self) -> bool:
@@ -140,7 +140,7 @@ def read_frames(path: Path) -> Iterator[Frame]:
         raise _corruption_error(path)
 
 
-def read_cluster_ancestors(path: Path, header: BackupHeader) -> ClusterAncestors:
+def read_restore_history(path: Path, header: BackupHeader) -> RestoredFromClusters:
     """Return the clusters that a full backup's cluster was restored or recovered from.
 
     If the header lacks them, they are read from the checkpoint and the entries. A corrupt file has
@@ -150,7 +150,7 @@ def read_cluster_ancestors(path: Path, header: BackupHeader) -> ClusterAncestors
         return header.ancestors
     if not is_intact(path):
         return {}
-    ancestors: ClusterAncestors = {}
+    ancestors: RestoredFromClusters = {}
     tag: str | None = None
     checkpoint = CheckpointVerifier(str(path), header.cluster, keep_contents=True)
     for kind, *fields in read_frames(path):

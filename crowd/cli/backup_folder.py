@@ -21,10 +21,10 @@ import msgspec
 from crowd.cli.backup_file import (
     NAME,
     BackupFile,
-    ClusterAncestors,
+    RestoredFromClusters,
     is_intact,
     read_backup_file_metadata,
-    read_cluster_ancestors,
+    read_restore_history,
 )
 from crowd.cli.formatting import format_time
 from crowd.model.errors import CorruptDataError, CrowdError
@@ -101,7 +101,7 @@ class BackupFolder:
         return max((file.last_index for file in self.files_of_cluster(cluster_id)), default=0)
 
     @cached_property
-    def latest_cluster_ids(self) -> list[str]:
+    def unsuperseded_cluster_ids(self) -> list[str]:
         """The IDs of the folder's clusters, except those from which another of them was restored.
 
         There is at most one, unless release 0.2.0 wrote backups of unrelated clusters here.
@@ -110,31 +110,31 @@ class BackupFolder:
         newest = set(tags)
         for cluster_id in sorted(tags, key=self.last_log_index, reverse=True):
             if cluster_id in newest and len(newest) > 1:
-                newest -= self._ancestors_of(cluster_id).keys()
+                newest -= self._restore_history_of(cluster_id).keys()
         return sorted(newest)
 
-    def _ancestors_of(self, cluster_id: str) -> ClusterAncestors:
+    def _restore_history_of(self, cluster_id: str) -> RestoredFromClusters:
         files = self.files_of_cluster(cluster_id)
         for file in files:
             if file.header.ancestors is not None:
                 return file.header.ancestors
-        scanned = (read_cluster_ancestors(file.path, file.header) for file in files if file.is_full)
+        scanned = (read_restore_history(file.path, file.header) for file in files if file.is_full)
         return next(filter(None, scanned), {})
 
-    def describe_cluster(self, cluster_id: str) -> str:
+    def summarize_cluster_backups(self, cluster_id: str) -> str:
         """Format a cluster's ID, message count and last backup time."""
         header = self.files_of_cluster(cluster_id)[-1].header
         messages = format_count(header.messages, "message")
         return f"{cluster_id} ({messages} accepted, last backup {format_time(header.taken_us)})"
 
     def require_same_or_restored_cluster(
-        self, cluster_id: str, restored_from: ClusterAncestors
+        self, cluster_id: str, restored_from: RestoredFromClusters
     ) -> None:
         """Raise CrowdError unless a cluster made this folder's backups, or was restored from them."""
-        newest = self.latest_cluster_ids
+        newest = self.unsuperseded_cluster_ids
         if not newest or {cluster_id, *restored_from} & set(newest):
             return
-        owners = " and ".join(map(self.describe_cluster, newest))
+        owners = " and ".join(map(self.summarize_cluster_backups, newest))
         raise CrowdError(
             f"{self.path} holds backups of cluster {owners}, but the node belongs to cluster {cluster_id}, which "
             "was not restored from it. Nothing was written. If the nodes lost their data, stop them and run "
@@ -161,7 +161,7 @@ class BackupFolder:
     def expired_backup_files(
         self,
         newest_chain: Sequence[BackupFile],
-        restored_from: ClusterAncestors,
+        restored_from: RestoredFromClusters,
         retention: BackupRetentionPolicy,
         now_us: int,
     ) -> list[Path]:
@@ -169,7 +169,10 @@ class BackupFolder:
 
         `newest_chain`, the newest full backup and its incremental ones, is always kept.
         """
-        lineage = [*sorted(restored_from, key=restored_from.__getitem__), newest_chain[0].header.tag]
+        lineage = [
+            *sorted(restored_from, key=restored_from.__getitem__),
+            newest_chain[0].header.tag,
+        ]
         groups: list[list[BackupFile]] = [[]]  # older chains, oldest first
         protected = {file.path for file in newest_chain}
         for file in (file for cluster_id in lineage for file in self.files_of_cluster(cluster_id)):

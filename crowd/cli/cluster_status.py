@@ -51,17 +51,18 @@ def fetch_node_status(
 def fetch_statuses_concurrently(
     addresses: Sequence[str],
     *,
-    digest_index: int | None = None,
+    state_hash_at_index: int | None = None,
     fetch: Callable[[str], JsonObject] = fetch_node_status,
 ) -> JsonObject:
     """Query all nodes concurrently; return the ``leader``, the ``term`` and the ``nodes``' statuses.
 
-    Each node's ``digest`` is the hash of its replicated state at log index `digest_index`, by
+    Each node's ``digest`` is the hash of its replicated state at log index `state_hash_at_index`, by
     default the last multiple of 4,096. It is null if the node no longer has that hash.
     """
     with ThreadPoolExecutor(max(len(addresses), 1)) as threads:
         nodes = [
-            _add_node_summary_fields(node, digest_index) for node in threads.map(fetch, addresses)
+            _add_node_summary_fields(node, state_hash_at_index)
+            for node in threads.map(fetch, addresses)
         ]
     leaders = [node for node in nodes if node.get("role") == "leader"]
     leader = max(leaders, key=lambda node: node["term"], default=None)
@@ -73,17 +74,17 @@ def fetch_statuses_concurrently(
     }
 
 
-def _add_node_summary_fields(node: JsonObject, digest_index: int | None) -> JsonObject:
+def _add_node_summary_fields(node: JsonObject, state_hash_at_index: int | None) -> JsonObject:
     if "error" in node:
         return node
     digest = node.get("digest")
-    if digest_index is not None:
+    if state_hash_at_index is not None:
         now = node.get("now") or {}
-        sha256 = node.get("digests", {}).get(str(digest_index))
+        sha256 = node.get("digests", {}).get(str(state_hash_at_index))
         digest = (
             now
-            if now.get("index") == digest_index
-            else sha256 and {"index": digest_index, "sha256": sha256}
+            if now.get("index") == state_hash_at_index
+            else sha256 and {"index": state_hash_at_index, "sha256": sha256}
         )
     return node | {
         "commit": node.get("commit_index"),
@@ -130,34 +131,34 @@ def endpoint_of(node: JsonObject, endpoints: Sequence[AdminEndpoint]) -> AdminEn
 
 
 def fetch_statuses(
-    endpoints: Sequence[AdminEndpoint], *, digest_index: int | None = None
+    endpoints: Sequence[AdminEndpoint], *, state_hash_at_index: int | None = None
 ) -> JsonObject:
     cacerts = {endpoint.admin: endpoint.cacert for endpoint in endpoints}
     return fetch_statuses_concurrently(
         [endpoint.admin for endpoint in endpoints],
-        digest_index=digest_index,
+        state_hash_at_index=state_hash_at_index,
         fetch=lambda admin: fetch_node_status(admin, cacerts[admin]),
     )
 
 
 def select_leader_or_freshest_node(
-    endpoints: Sequence[AdminEndpoint], *, prefer_upgraded: bool = True
+    endpoints: Sequence[AdminEndpoint], *, avoid_release_0_1: bool = True
 ) -> AdminEndpoint:
     """Return the leader's endpoint, or else the most up-to-date node's. Raises CrowdError.
 
-    With `prefer_upgraded`, nodes of release 0.1, which lack part of the API, are a last resort.
+    With `avoid_release_0_1`, nodes of release 0.1, which lack part of the API, are a last resort.
     """
     if len(endpoints) == 1:
         return endpoints[0]
     status = fetch_statuses(endpoints)
-    if prefer_upgraded:
+    if avoid_release_0_1:
         nodes = [node for node in status["nodes"] if "version" in node]
         status["nodes"] = nodes or status["nodes"]
     return endpoint_of(most_up_to_date_node(status), endpoints)
 
 
 def fetch_cluster_status(
-    endpoints: Sequence[AdminEndpoint], *, digest_index: int | None = None
+    endpoints: Sequence[AdminEndpoint], *, state_hash_at_index: int | None = None
 ) -> JsonObject:
     """Fetch the nodes' statuses, plus alerts and unqueried members from the most up-to-date node.
 
@@ -165,7 +166,7 @@ def fetch_cluster_status(
     nodes that were not queried. If a queried node did not respond, disconnected nodes are omitted,
     because it may be one of them. Release 0.1 has no ``/api/cluster``, so such a node is skipped.
     """
-    status = fetch_statuses(endpoints, digest_index=digest_index)
+    status = fetch_statuses(endpoints, state_hash_at_index=state_hash_at_index)
     responding = [node for node in status["nodes"] if "error" not in node]
     while responding:
         best = most_up_to_date_node(status | {"nodes": responding})

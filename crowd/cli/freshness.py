@@ -64,7 +64,7 @@ def require_node_up_to_date(endpoint: AdminEndpoint) -> None:
         raise AdminClientError(f"{reason}, so nothing was changed. {_ADVICE}")
 
 
-def detect_staleness_and_warn(endpoint: AdminEndpoint) -> bool:
+def check_if_node_is_stale(endpoint: AdminEndpoint) -> bool:
     """Return whether a node's state is stale, and print a warning if so. For read-only commands."""
     if reason := find_staleness_reason(endpoint):
         print_error(f"the result may be incomplete or out of date: {reason}. {_ADVICE}")
@@ -127,7 +127,7 @@ def get_json_with_node_failover(
     for endpoint in (first, *(endpoint for endpoint in endpoints if endpoint != first)):
         try:
             token = endpoint.read_token()
-            is_stale = detect_staleness_and_warn(endpoint)  # first: it also explains a 404
+            is_stale = check_if_node_is_stale(endpoint)  # first: it also explains a 404
             return endpoint.request("GET", path, token=token), is_stale
         except AdminResponseError as error:
             if error.status != 503:

@@ -28,7 +28,9 @@ _FOREIGN_SYNTAX: Final = re.compile(r"\*|(?<=/):\w+|\{.*?\}")
 LOOPBACK: Final = "http://127.0.0.1:"
 
 
-def load_admin_urls(files: Iterable[Path], *, ignore_invalid: bool = False) -> dict[str, Path]:
+def load_token_files_by_admin_url(
+    files: Iterable[Path], *, ignore_invalid: bool = False
+) -> dict[str, Path]:
     """Load configuration files; return the token file of each valid one by admin URL.
 
     An invalid file is skipped with a warning. If no file is usable, raises the first error:

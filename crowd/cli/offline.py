@@ -68,7 +68,7 @@ def open_stopped_node_data(configuration: Configuration, directory: Path) -> Ite
         chown_files_if_root(Path(node.directory), directory)
 
 
-def select_new_cluster_members(
+def select_member_addresses(
     node_name: str,
     members_in_log: Mapping[str, str],
     configured: Mapping[str, str],
@@ -96,11 +96,11 @@ def _configured_members(configuration: Configuration) -> dict[str, str]:
     return {} if configuration.cluster is None else dict(configuration.cluster.peers)
 
 
-def new_cluster_members(
+def new_cluster_peer_addresses(
     configuration: Configuration, state: ReplayedLogState, *, members_from_config: bool
 ) -> dict[str, str]:
     name = configuration.node.name
-    return select_new_cluster_members(
+    return select_member_addresses(
         name,
         state.members,
         _configured_members(configuration),
@@ -159,6 +159,8 @@ def print_startup_instructions(
         )
 
 
-def add_members_option(command: argparse.ArgumentParser, default_source: Literal["the backup", "the node's log"]) -> None:
+def add_members_option(
+    command: argparse.ArgumentParser, default_source: Literal["the backup", "the node's log"]
+) -> None:
     text = f"source of the member list: 'data' (the default) reads {default_source}; 'file' reads cluster.peers in FILE"
     command.add_argument("--members", choices=("data", "file"), default="data", help=text)

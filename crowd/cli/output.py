@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from crowd.cli.admin_client import AdminResponseError
-from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import (
     CLEAR_LINE,
+    ExitStatus,
     SeverityColor,
     can_redraw,
     colorize,
@@ -42,7 +42,9 @@ def fetch_and_print(
     return print_output(options, lambda: CommandOutput(value := fetch(), format_lines(value)))
 
 
-def print_output(options: argparse.Namespace, get_output: Callable[[], CommandOutput]) -> ExitStatus:
+def print_output(
+    options: argparse.Namespace, get_output: Callable[[], CommandOutput]
+) -> ExitStatus:
     """Print a command's result, honoring `--json` and `--watch`; return its exit status."""
     if getattr(options, "watch", None) is not None:
         return _print_until_interrupted(options, get_output)

@@ -18,7 +18,7 @@ from crowd.admin.api.backup import BackupApi
 from crowd.admin.auth import AdminAuth
 from crowd.cli.admin_client import AdminResponseError
 from crowd.cli.commands.restore import write_backup_chain_to_node, write_checkpoint
-from crowd.cli.offline import select_new_cluster_members
+from crowd.cli.offline import select_member_addresses
 from crowd.model.errors import CrowdError
 from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore
@@ -87,7 +87,7 @@ class DisasterCluster(Cluster):
     def force_new_cluster(self, node, opened):
         """Force a new cluster from an opened directory; return the log's state and the members."""
         state = opened.replay_log()
-        members = select_new_cluster_members(node.name, state.members, node.peers)
+        members = select_member_addresses(node.name, state.members, node.peers)
         opened.force_new_cluster(state, members, self.chance.randbytes(4).hex(), self.wall_us())
         return state, members
 
@@ -160,7 +160,7 @@ class SimulatedSource:
                 json.loads(replies[0].body)["detail"], status=replies[0].status
             )
 
-    def guess_if_backup_is_current(self, last_index):
+    def probably_has_all_writes(self, last_index):
         raise AssertionError("must be called only for a 0.2.0 node")
 
     def report_backup_verified(self, header):

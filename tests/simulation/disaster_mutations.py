@@ -11,7 +11,7 @@ OFFLINE = "crowd/storage/repair/offline_node.py"
 DISASTERS = (
     Mutation(
         "backup of any cluster", "a folder belongs to one lineage", FOLDER,
-        "if not newest or {cluster_id, *ancestors} & set(newest):", "if True:", test=SIMULATION,
+        "if not newest or {cluster_id, *restored_from} & set(newest):", "if True:", test=SIMULATION,
     ),
     Mutation(
         "backup without a quorum", "a current backup has every acknowledged write",

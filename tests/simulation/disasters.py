@@ -28,7 +28,7 @@ import msgspec
 from twisted.logger import globalLogPublisher
 
 from crowd.admin.ops.replays import ReplayRequest
-from crowd.cli.backup_file import read_cluster_ancestors
+from crowd.cli.backup_file import read_restore_history
 from crowd.cli.backup_folder import BackupFolder, BackupRetentionPolicy
 from crowd.cli.commands.backup import take_backup
 from crowd.cli.commands.restore import select_backup_chain
@@ -337,7 +337,7 @@ class Scenario:
         as_from_0_2 = msgspec.structs.replace(result.file.header, ancestors=None)
         if (
             result.file.is_full
-            and read_cluster_ancestors(result.file.path, as_from_0_2) != result.header.ancestors
+            and read_restore_history(result.file.path, as_from_0_2) != result.header.ancestors
         ):
             self.fail("OneLineage", "the ancestors in a file's log differ from its header")
         self.backed_up = history, result.file.last_index

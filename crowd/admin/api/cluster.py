@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.admin.auth import AdminAuth
-    from crowd.admin.node_status import NodeStatusView
+    from crowd.admin.node_status import NodeStatusReporter
     from crowd.admin.overview import ClusterOverview
 
 _TEXT_HEADERS: Final = ((b"Content-Type", b"text/plain;charset=UTF-8"), NO_STORE)
@@ -36,7 +36,7 @@ _OVERVIEW_HEADERS: Final = ((b"Content-Type", b"application/json"), NO_STORE)
 class NodeApi:
     """HTTP handlers for this node's health checks, metrics and status."""
 
-    view: NodeStatusView
+    view: NodeStatusReporter
     auth: AdminAuth
     refresh_delivery_progress: Callable[[], Deferred[None]]
     run_in_thread: Callable[..., Deferred[Any]]

@@ -50,7 +50,7 @@ class ReplayApi:
     @route("POST", "/api/replays/count", BAD_CHANGE)
     def preview_replay(self, request: Any) -> Deferred[Reply]:
         body = self.auth.read_json_body(request, ReplayRequest, _EXAMPLE)
-        preview = self.replays.preview_and_count_text_matches(body)
+        preview = self.replays.dry_run(body)
         return preview.addCallback(partial(json_response, 200))
 
     @route("POST", "/api/replays", BAD_CHANGE)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.admin.auth import AdminAuth
-    from crowd.admin.ops.why import DeliveryStateExplainer
+    from crowd.admin.ops.why import MessageDeliveryExplainer
     from crowd.http.server.response import Reply
 
 _PROBLEM_BY_STATE: Final = {"unknown": UNKNOWN_MESSAGE, "gone": MESSAGE_GONE}
@@ -23,7 +23,7 @@ _PROBLEM_BY_STATE: Final = {"unknown": UNKNOWN_MESSAGE, "gone": MESSAGE_GONE}
 
 @dataclass(frozen=True)
 class MessageExplanationApi:
-    explanations: DeliveryStateExplainer
+    explanations: MessageDeliveryExplainer
     auth: AdminAuth
 
     @route("GET", "/api/why/<name>")

@@ -73,12 +73,12 @@ class DeadLetterJob:
         existing = filter(None, map(self.ledger.dead_letters.get, numbers))
         batch = list(filter(self.matches, existing))
         if self.kind == "replay":
-            self._queue_replay_per_consumer(batch)
+            self._queue_replay_commands(batch)
         elif batch:
             numbers = tuple(sorted(letter.number for letter in batch))
             self.unproposed.append(PurgeDeadLetters("operator", numbers))
 
-    def _queue_replay_per_consumer(self, batch: Sequence[DeadLetterEntry]) -> None:
+    def _queue_replay_commands(self, batch: Sequence[DeadLetterEntry]) -> None:
         by_target: dict[ConsumerId, list[int]] = {}
         for letter in batch:
             target = letter.consumer if self.target_consumer is None else self.target_consumer
@@ -89,7 +89,7 @@ class DeadLetterJob:
         for target, numbers in by_target.items():
             self.unproposed.append(ReplayDeadLetters(target, tuple(sorted(numbers))))
 
-    def has_taken_effect(self, command: ReplayOrPurge) -> bool:
+    def is_command_applied(self, command: ReplayOrPurge) -> bool:
         """Return whether the replicated state shows that a replay or purge was applied.
 
         It was if each of its dead letters is queued for redelivery or no longer exists, because it
@@ -179,7 +179,7 @@ class DeadLetterJobRunner:
         name = f"order {job.job_number}"
         try:
             self._commands.propose(
-                name, command, lambda: job.has_ended or job.has_taken_effect(command)
+                name, command, lambda: job.has_ended or job.is_command_applied(command)
             )
         except ChangeRefusedError as error:
             self._finish_job(job, str(error))
@@ -192,7 +192,7 @@ class DeadLetterJobRunner:
         """Poll until a batch's `command` is applied, then continue the job at its rate limit."""
         waited_s = self._clock.seconds() - proposed_s
         count = len(command.letters)
-        if job.has_taken_effect(command):
+        if job.is_command_applied(command):
             job.done_count += count
             delay_s = 0.0 if job.rate_per_s is None else max(0.0, count / job.rate_per_s - waited_s)
             job.timer = self._clock.callLater(delay_s, self._run_next_job_step, job)

@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred, succeed
 from crowd.admin.ops.consumers import consumer_ids_by_name, get_consumer_id_or_raise
 from crowd.admin.ops.dead_letter_jobs import DeadLetterJob
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
-from crowd.admin.ops.search_filter import dead_letter_has_state
+from crowd.admin.ops.search_filter import matches_state_filter
 from crowd.model.errors import ChangeRefusedError, UnknownDeadLetterError
 from crowd.model.struct import INTEGER_MAX
 
@@ -176,7 +176,7 @@ class DeadLetterAdmin:
             return (
                 (consumer_ids is None or letter.consumer in consumer_ids)
                 and selection.reason in {None, letter.reason}
-                and dead_letter_has_state(letter.state, selection.state)
+                and matches_state_filter(letter.state, selection.state)
                 and selection.first <= letter.position < selection.end
                 and selection.since_us <= letter.created_us < selection.until_us
             )
@@ -209,7 +209,9 @@ class DeadLetterAdmin:
         require_cluster_bootstrapped(self._ledger)
         return self._start_job("purge", letters, rate, None)
 
-    def _require_replayable(self, dead_letter: DeadLetterEntry, redirect_to: ConsumerId | None) -> None:
+    def _require_replayable(
+        self, dead_letter: DeadLetterEntry, redirect_to: ConsumerId | None
+    ) -> None:
         if dead_letter.state == "parked":
             raise ChangeRefusedError(
                 f"cannot replay number {dead_letter.number}: it is parked, not dead, so crowd is still retrying its delivery"

@@ -7,7 +7,7 @@ import msgspec
 from crowd.model.units import format_count
 
 
-class ReplayRisks(msgspec.Struct, frozen=True):
+class ReplaySideEffects(msgspec.Struct, frozen=True):
     """What can go wrong when old messages are redelivered (replayed) to a consumer."""
 
     new: int

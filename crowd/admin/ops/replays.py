@@ -15,7 +15,7 @@ import msgspec
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.ops.consumers import get_consumer_id_or_raise
-from crowd.admin.ops.replay_risks import ReplayRisks
+from crowd.admin.ops.replay_risks import ReplaySideEffects
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.config import options
 from crowd.config.replays import build_replay_consumer
@@ -92,7 +92,7 @@ class ReplayAdmin:
     rng: random.Random
     searches: SearchManager | None = None
 
-    def preview_and_count_text_matches(self, request: ReplayRequest) -> Deferred[dict[str, Any]]:
+    def dry_run(self, request: ReplayRequest) -> Deferred[dict[str, Any]]:
         """Fire with a replay's size and risks, counting the text filter's matches if time allows."""
         definition = self._build_replay_definition(request)
         found = self._build_replay_preview(request, definition)
@@ -103,7 +103,7 @@ class ReplayAdmin:
             if matches is None or self.engine.ledger.consumer_id(request.consumer) is None:
                 return found
             sending_s = len(matches) / parse_rate_per_s(found["rate"])
-            return found | self._assess_replay_risks(request, definition, matches) | {
+            return found | self._replay_warnings_json(request, definition, matches) | {
                 "meant": len(matches),
                 "takes_s": max(sending_s, found["messages"] / SCANNED_PER_S),
             }  # fmt: skip
@@ -255,10 +255,10 @@ class ReplayAdmin:
             "first": self._message_id(replay.watermark + 1) if has_messages else None,
             "first_us": self._read_accepted_time_us(replay.watermark + 1) if has_messages else None,
             "log_from_us": self._oldest_replayable_time_us,
-            **self._assess_replay_risks(request, definition),
+            **self._replay_warnings_json(request, definition),
         }
 
-    def _assess_replay_risks(
+    def _replay_warnings_json(
         self,
         request: ReplayRequest,
         definition: ConsumerDefinition,
@@ -297,13 +297,13 @@ class ReplayAdmin:
         had = self._count_replayable_messages(
             consumer, consumer.definition.routes, own_first, consumer.highest_done_position
         )
-        risks = ReplayRisks(
+        risks = ReplaySideEffects(
             new=new,
             maybe_new=maybe_new,
             later=had - (0 if is_foreign else replayed - before_it_existed) if replayed else 0,
             is_estimate=request.text is not None and text_match_positions is None,
             is_ordered=consumer.definition.order != "none",
-            is_truncated=self._predates_replayable_messages(request.since),
+            is_truncated=self._is_too_old_to_replay(request.since),
             has_filter=options.message_filter_of(definition) is not None,
         )
         return {
@@ -325,7 +325,7 @@ class ReplayAdmin:
         )
         return self.engine.ledger.build_unregistered_consumer(replay).backlog
 
-    def _predates_replayable_messages(self, time_or_message_id: str | None) -> bool:
+    def _is_too_old_to_replay(self, time_or_message_id: str | None) -> bool:
         """Return whether a time or message is older than every message that can be replayed."""
         ledger = self.engine.ledger
         if time_or_message_id is None or not ledger.last_position_too_old_to_replay:

@@ -23,7 +23,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from crowd.admin.ops.consumers import consumer_ids_by_name
-from crowd.admin.ops.search_filter import dead_letter_has_state
+from crowd.admin.ops.search_filter import matches_state_filter
 from crowd.admin.ops.search_process import SearchRequest, SearchResult
 from crowd.model.command import Index
 from crowd.model.errors import CorruptEntryError, StorageFailedError
@@ -73,7 +73,7 @@ LineWriter: TypeAlias = "Callable[[bytes | None], None]"
 """Receives each JSON line of a search's output, and finally None."""
 
 
-class _SearchEndedError(Exception):
+class _SearchStoppedEarlyError(Exception):
     """Raised inside a search's coroutine to stop it once the search has ended."""
 
 
@@ -159,7 +159,9 @@ class MessageSearch:
             if timeout.active():
                 timeout.cancel()
             self._kill_process()
-            if isinstance(result, Failure) and not isinstance(result.value, _SearchEndedError):
+            if isinstance(result, Failure) and not isinstance(
+                result.value, _SearchStoppedEarlyError
+            ):
                 self._log.failure("search failed", failure=result)
                 self._ending = "broken", "internal error; see the node's log"
             if self._has_client:
@@ -169,8 +171,10 @@ class MessageSearch:
 
         return running.addBoth(on_finished)
 
-    def end_search_early(self, reason: Literal["time", "limit", "broken"], error_text: str = "") -> None:
-        """Stop the search. `reason` is ``time`` (timeout), ``limit`` (results) or ``broken``."""
+    def end_search_early(
+        self, reason: Literal["time", "limit", "broken", "stopped"], error_text: str = ""
+    ) -> None:
+        """Stop the search. The reasons are a timeout, the result limit, an error and a cancel."""
         if self._ending is None:
             self._ending = reason, error_text
             self._resume_search_coroutine(None)
@@ -188,22 +192,22 @@ class MessageSearch:
         if self._is_yielding:
             self._resume_search_coroutine(None)
 
-    async def _suspend_until_callback(self, start_operation: Callable[[], object]) -> Any:
+    async def _start_and_await_result(self, start_operation: Callable[[], object]) -> Any:
         """Start an operation, and return the result that it passes to `_resume_search_coroutine`.
 
-        Raises _SearchEndedError if the search has ended.
+        Raises _SearchStoppedEarlyError if the search has ended.
         """
         waiter: Deferred[Any] = Deferred()
         self._waiter = waiter
         start_operation()
         value = await waiter
         if self._ending is not None:
-            raise _SearchEndedError
+            raise _SearchStoppedEarlyError
         self._slice_started_s = self._clock.seconds()
         return value
 
     async def _sleep(self, delay_s: float) -> None:
-        await self._suspend_until_callback(
+        await self._start_and_await_result(
             lambda: self._clock.callLater(delay_s, self._resume_search_coroutine, None)
         )
 
@@ -216,7 +220,7 @@ class MessageSearch:
         """Wait while paused, report progress when due, and yield to the reactor after a time slice."""
         while self._paused:
             self._is_yielding = True
-            await self._suspend_until_callback(lambda: None)
+            await self._start_and_await_result(lambda: None)
             self._is_yielding = False
         now_s = self._clock.seconds()
         if now_s - self._reported_s >= PROGRESS_EVERY_S:
@@ -268,10 +272,10 @@ class MessageSearch:
             earliest = self._ledger.position_before_time(self._criteria.since_us)
             after = max(self._through, earliest, self._log_start - 1)
             while span := await self._next_position_range_to_scan(after):
-                if await self._scan_log_until_past_time_range(*span):
+                if await self._search_position_range(*span):
                     break
                 after = span[1]
-        await self._search_messages_outside_log(self._last_position + 1)
+        await self._search_dead_and_compacted(self._last_position + 1)
         self._through = self._last_position
 
     def _first_readable_position(self) -> int:
@@ -285,7 +289,7 @@ class MessageSearch:
             return ledger.position_index.first_position_at_or_after(first_index, 0)
         return first
 
-    def _handle_log_compaction(self) -> None:
+    def _skip_compacted_messages(self) -> None:
         """Move the scan past the messages that log compaction deleted during the search.
 
         Their dead letters, if any, are searched instead.
@@ -330,20 +334,25 @@ class MessageSearch:
             last = position
         return positions[0], last
 
-    async def _scan_log_until_past_time_range(self, first_position: int, last_position: int) -> _IsPastTimeRange:
+    async def _search_position_range(
+        self, first_position: int, last_position: int
+    ) -> _IsPastTimeRange:
         """Search a range of messages; return True if later ones are past the time range."""
         ledger, journal = self._ledger, self._engine.journal
-        self._handle_log_compaction()
+        self._skip_compacted_messages()
         first_position = max(first_position, self._log_start)
         if first_position > last_position:
             return False
-        begin, end = ledger.locate_message(Position(first_position)), ledger.locate_message(Position(last_position))
+        begin, end = (
+            ledger.locate_message(Position(first_position)),
+            ledger.locate_message(Position(last_position)),
+        )
         index, start_offset = begin.index, begin.offset
         while index <= end.index:
             await self._wait_until_durable(index)
             await self._yield_to_reactor_if_due()
             if index < journal.first_index:
-                self._handle_log_compaction()
+                self._skip_compacted_messages()
                 index, start_offset = Index(journal.first_index), 0
                 continue
             result = await self._search_log_entries(index, start_offset, end.index)
@@ -359,7 +368,7 @@ class MessageSearch:
                     continue
                 location = ledger.locate_message(position)
                 if (location.index, location.offset) == (hit.index, hit.offset):
-                    await self._search_messages_outside_log(position)
+                    await self._search_dead_and_compacted(position)
                     await self._yield_to_reactor_if_due()
                     self._emit_matching_message(position, hit.accepted_us, hit.route, hit.summary)
             index, start_offset = Index(result.index), result.start_offset
@@ -367,7 +376,7 @@ class MessageSearch:
                 last_position,
                 ledger.position_index.first_position_at_or_after(index, start_offset) - 1,
             )
-            await self._search_messages_outside_log(through + 1)
+            await self._search_dead_and_compacted(through + 1)
             self._through, self._through_us = through, result.through_us or self._through_us
             if result.is_past_time_range:
                 return True
@@ -386,19 +395,19 @@ class MessageSearch:
 
     async def _send_to_search_process(self, request: SearchRequest) -> SearchResult:
         frame = encode_frame(msgspec.msgpack.encode(request))
-        result: SearchResult = await self._suspend_until_callback(
+        result: SearchResult = await self._start_and_await_result(
             lambda: self._process.transport.write(frame)
         )
         if result.internal_error:
             raise self._end_search_with_error(result.internal_error)
         return result
 
-    def _end_search_with_error(self, problem: str) -> _SearchEndedError:
+    def _end_search_with_error(self, problem: str) -> _SearchStoppedEarlyError:
         self._log.error("search failed: {why}", why=problem)
         self.end_search_early("broken", problem)
-        return _SearchEndedError()
+        return _SearchStoppedEarlyError()
 
-    async def _search_messages_outside_log(self, before_position: int) -> None:
+    async def _search_dead_and_compacted(self, before_position: int) -> None:
         """Search the dead letters and compacted pending messages below `before_position`."""
         letters = self._ledger.dead_letters
         while self._letter_cursor < len(self._letter_numbers):
@@ -408,17 +417,17 @@ class MessageSearch:
                 break
             self._letter_cursor += 1
             if letter is not None:
-                await self._search_pending_message_copies(letter.position)
+                await self._search_compacted_backlog(letter.position)
             await self._yield_to_reactor_if_due()
             if (
                 letter is None
                 or letter.position <= self._outside_log_through
-                or not self._is_dead_letter_outside_log_scan(letter)
+                or not self._should_search_dead_letter(letter)
             ):
                 continue
             # Several dead letters may share one message.
             self._outside_log_through = letter.position
-            stored = await self._suspend_until_callback(
+            stored = await self._start_and_await_result(
                 partial(self._fetch_dead_letter_payload, number)
             )
             if stored is None:
@@ -428,9 +437,9 @@ class MessageSearch:
                 if self._criteria.since_us <= hit.accepted_us < self._criteria.until_us:
                     self._emit_matching_message(letter.position, hit.accepted_us, None, hit.summary)
             self._through = max(self._through, letter.position)
-        await self._search_pending_message_copies(before_position)
+        await self._search_compacted_backlog(before_position)
 
-    async def _search_pending_message_copies(self, before_position: int) -> None:
+    async def _search_compacted_backlog(self, before_position: int) -> None:
         """Search the undelivered messages below `before_position` whose entries were compacted.
 
         They are read from the copies that were appended to the log before compaction.
@@ -463,9 +472,9 @@ class MessageSearch:
         self._unreadable_count += result.unreadable_count
         return result.hits
 
-    def _is_dead_letter_outside_log_scan(self, letter: DeadLetterEntry) -> bool:
+    def _should_search_dead_letter(self, letter: DeadLetterEntry) -> bool:
         state = self._criteria.state
-        if not dead_letter_has_state(letter.state, state):
+        if not matches_state_filter(letter.state, state):
             return False
         if not self._scans_log or letter.position < self._log_start:
             return True
@@ -478,7 +487,7 @@ class MessageSearch:
         self, position: Position, accepted_us: int, route: int | None, summary: MessageSummary
     ) -> None:
         criteria = self._criteria
-        if criteria.route and not self._is_message_on_route(position, route, summary.target):
+        if criteria.route and not self._passes_route_filter(position, route, summary.target):
             return
         states = message_states_by_consumer(self._ledger, position)
         if criteria.state is not None or criteria.consumer is not None:
@@ -509,7 +518,7 @@ class MessageSearch:
         else:
             self._emit_search_result(result)
 
-    def _is_message_on_route(
+    def _passes_route_filter(
         self, position: Position, route_id: int | None, path_and_query: str
     ) -> bool:
         if route_id is None:
@@ -525,7 +534,7 @@ class MessageSearch:
         if not self._hits_left:
             self._through = result["position"]
             self.end_search_early("limit")
-            raise _SearchEndedError
+            raise _SearchStoppedEarlyError
 
     def _emit_progress(self, end_reason: str | None, problem: str = "") -> None:
         """Write a progress line. `end_reason` is None while the search is running."""

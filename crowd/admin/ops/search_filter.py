@@ -43,12 +43,16 @@ TARGET_MAX: Final = 200
 _KEY: Final = b"idempotency-key"
 
 
-def dead_letter_has_state(dead_letter_state: str, state_filter: State | None) -> bool:
+def matches_state_filter(dead_letter_state: str, state_filter: State | None) -> bool:
     """Return whether a dead letter passes a ``--state`` filter; None passes all.
 
     ``waiting`` matches those that are still retried (parked) or queued for redelivery (replay).
     """
-    return state_filter in {None, dead_letter_state, "dead" if dead_letter_state == "dead" else "waiting"}
+    return state_filter in {
+        None,
+        dead_letter_state,
+        "dead" if dead_letter_state == "dead" else "waiting",
+    }
 
 
 class SearchCriteria(msgspec.Struct, frozen=True, array_like=True):

@@ -146,7 +146,9 @@ def _read_accepted_time_us(data: bytes, entry_offset: int) -> int:
     if data[entry_offset : entry_offset + 1] != REGULAR:
         return 0
     try:
-        time_us, ahead = split_time_and_command(data[entry_offset : entry_offset + 16], len(REGULAR))
+        time_us, ahead = split_time_and_command(
+            data[entry_offset : entry_offset + 16], len(REGULAR)
+        )
     except MalformedError:
         return 0
     return time_us if ahead[1:2] == bytes((_ACCEPT,)) else 0

@@ -64,7 +64,7 @@ _ID_HINT: Final = (
 
 
 @dataclass(frozen=True)
-class DeliveryStateExplainer:
+class MessageDeliveryExplainer:
     """Builder of the explanation of a message's delivery state. Reactor thread only.
 
     It queries the leader if possible, and otherwise uses this node's state.
@@ -116,7 +116,9 @@ class DeliveryStateExplainer:
             route = ledger.route_path(ledger.locate_message(position).route)
         except LookupError:  # compacted, but its dead letters may remain
             route = None
-        message = self._read_message_for_filter_check(position, route) if route is not None else None
+        message = (
+            self._read_message_for_filter_check(position, route) if route is not None else None
+        )
         per_consumer = await self._explain_for_all_consumers(position, message)
         if route is None and not per_consumer:
             detail = "this message is no longer pending for any consumer, and has been removed from the log"
@@ -133,7 +135,7 @@ class DeliveryStateExplainer:
             "told_by": engine.member.node,
             "consumers": per_consumer[:CONSUMERS_MAX],
             "consumers_left_out": len(per_consumer[CONSUMERS_MAX:]),
-            "attempts_kept": self._describe_attempt_history_limits(),
+            "attempts_kept": self._describe_attempt_retention(),
         }
         if not per_consumer:
             explanation |= {
@@ -167,12 +169,14 @@ class DeliveryStateExplainer:
                 clock.callLater(0, pause.callback, None)
                 await pause
                 until_s = clock.seconds() + TIME_SLICE_S
-            if status := self._message_state(consumer, position):
+            if status := self._delivery_status(consumer, position):
                 own = attempts.get(consumer, ())
                 found.append(self._explain_for_consumer(consumer, position, status, own, message))
         return found
 
-    def _message_state(self, consumer: ConsumerId, position: Position) -> PerConsumerStatus | None:
+    def _delivery_status(
+        self, consumer: ConsumerId, position: Position
+    ) -> PerConsumerStatus | None:
         """Return a message's state for a consumer; None if it is not known to be a recipient."""
         ledger = self.engine.ledger
         has_letter = ledger.dead_letters.find_dead_letter_number(consumer, position) is not None
@@ -202,10 +206,12 @@ class DeliveryStateExplainer:
         state = "delivered" if is_done else status.state
         reason = _explain_final_outcome(status.name, state, letter, attempts)
         if state in {"filtered", "settled"}:
-            filtered = _explain_filtered_message(ledger.consumers[consumer], position, state, message)
+            filtered = _explain_filtered_message(
+                ledger.consumers[consumer], position, state, message
+            )
             reason = filtered or reason
         if reason is not None and letter is not None and self._failed_without_retry(letter):
-            reason = _explain_non_idempotent_failure(status.name, letter)
+            reason = _explain_retry_was_unsafe(status.name, letter)
         if reason is None:
             queried = PendingMessageHistory(position, position, attempts)
             if letter is not None:
@@ -272,7 +278,9 @@ class DeliveryStateExplainer:
         except CorruptEntryError as error:
             engine.repairs.on_corrupt_entry(error)
         except LookupError:  # the entry was compacted
-            letters = (each["letter"] for each in consumer_explanations if each["letter"] is not None)
+            letters = (
+                each["letter"] for each in consumer_explanations if each["letter"] is not None
+            )
             stored = next(filter(None, map(engine.letters.get_or_load_payload, letters)), None)
         if stored is None:
             return None
@@ -289,7 +297,7 @@ class DeliveryStateExplainer:
             "body_bytes": len(message.body),
         }
 
-    def _describe_attempt_history_limits(self) -> str:
+    def _describe_attempt_retention(self) -> str:
         if not self.engine.raft.is_leader:
             return "none: only the leader keeps the history of delivery attempts"
         since_s = self.clock.seconds() - self.dispatcher.since_s
@@ -366,7 +374,7 @@ def _explain_filtered_message(
     return WaitReason("filtered", why, do)
 
 
-def _explain_non_idempotent_failure(consumer_name: str, letter: DeadLetterEntry) -> WaitReason:
+def _explain_retry_was_unsafe(consumer_name: str, letter: DeadLetterEntry) -> WaitReason:
     failure = f"HTTP {letter.status}" if letter.status else letter.detail[:DETAIL_LENGTH_MAX]
     why = (
         f"{consumer_name} may have processed the message ({failure}) and has `idempotent = false`, so the message is not "

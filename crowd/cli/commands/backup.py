@@ -29,19 +29,18 @@ from crowd.cli.admin_client import (
 from crowd.cli.backup_file import (
     BackupFile,
     BackupHeader,
-    ClusterAncestors,
+    RestoredFromClusters,
     decode_frame,
     decode_header,
     is_intact,
     read_backup_file_metadata,
-    read_cluster_ancestors,
+    read_restore_history,
 )
 from crowd.cli.backup_folder import BackupFolder, BackupRetentionPolicy, parse_retention
 from crowd.cli.cluster_status import fetch_statuses
 from crowd.cli.formatting import format_time
 from crowd.cli.output import CommandOutput, print_output
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import ProgressLine, print_error
+from crowd.cli.terminal import ExitStatus, ProgressLine, print_error
 from crowd.model.errors import CrowdError
 from crowd.sockets.frames import FrameDecoder, encode_frame
 from crowd.storage.journal import DiskFileSystem
@@ -130,7 +129,7 @@ class BackupDownloadSource(Protocol):
     def download(self, query_string: str) -> Generator[bytes, None, None]:
         """Yield the response to ``GET /api/backup``. A rejection is an AdminResponseError."""
 
-    def guess_if_backup_is_current(self, last_index: int) -> bool:
+    def probably_has_all_writes(self, last_index: int) -> bool:
         """Guess if a backup has every acknowledged message. Release 0.2.0 does not report that."""
 
     def report_backup_verified(self, header: BackupHeader) -> None:
@@ -151,7 +150,7 @@ class AdminApiBackupSource:
         token = self.endpoint.read_token()
         yield from self.endpoint.stream_bytes(f"/api/backup?{query_string}", token=token)
 
-    def guess_if_backup_is_current(self, last_index: int) -> bool:
+    def probably_has_all_writes(self, last_index: int) -> bool:
         """Return whether a backup up to `last_index` probably has every acknowledged message.
 
         It does if the node was a connected voter and sent all of its committed entries.
@@ -219,7 +218,7 @@ def take_backup(
     last copy. Raises CrowdError if nothing could be stored.
     """
     with _lock_folder(path) as part:
-        run = _BackupRun(BackupFolder(path), part, keep, progress, full=full)
+        run = _BackupDownloader(BackupFolder(path), part, keep, progress, full=full)
         errors: list[str] = []
         stale: list[BackupDownloadSource] = []
         result: BackupResult | None = None
@@ -243,7 +242,7 @@ def take_backup(
 
 
 @dataclass(frozen=True)
-class _BackupRun:
+class _BackupDownloader:
     """One run of `crowd backup`, which holds the backup folder's lock."""
 
     folder: BackupFolder
@@ -272,10 +271,10 @@ class _BackupRun:
         )
         assert received is not None
         header, last_index, _ = received
-        ancestors = self._read_cluster_ancestors(header, chain)
+        ancestors = self._read_restore_history(header, chain)
         folder.require_same_or_restored_cluster(header.tag, ancestors)
         if (current := header.current) is None:
-            current = source.guess_if_backup_is_current(last_index)
+            current = source.probably_has_all_writes(last_index)
         if last_index < folder.last_log_index(header.tag):
             raise CrowdError(
                 f"node {header.node} has entries up to {last_index}, the newest from "
@@ -285,7 +284,7 @@ class _BackupRun:
             )
         warnings = self._warnings_about_other_clusters(header.tag, ancestors)
         has_entries = header.is_full or header.first_index <= last_index
-        written = has_entries and self._add_to_folder_if_new(received)
+        written = has_entries and self._store_unless_duplicate(received)
         chain = folder.longest_intact_backup_chain(header.tag)
         warnings += [f"{path} is corrupt and is not used" for path in sorted(folder.corrupt)]
         result = BackupResult(chain[-1], header, written, current, warnings=warnings)
@@ -308,7 +307,8 @@ class _BackupRun:
         if self.full or not folder.files:
             return []
         tag = max(
-            folder.latest_cluster_ids, key=lambda t: folder.files_of_cluster(t)[-1].header.taken_us
+            folder.unsuperseded_cluster_ids,
+            key=lambda t: folder.files_of_cluster(t)[-1].header.taken_us,
         )
         self.progress("verifying earlier backups")
         chain = folder.longest_intact_backup_chain(tag)
@@ -335,25 +335,25 @@ class _BackupRun:
             or age_us < self.retention.full_backup_interval_us
         )
 
-    def _read_cluster_ancestors(
+    def _read_restore_history(
         self, header: BackupHeader, chain: Sequence[BackupFile]
-    ) -> ClusterAncestors:
+    ) -> RestoredFromClusters:
         if header.ancestors is not None:
             return header.ancestors
         if all(file.header.tag == header.tag for file in self.folder.files):
             return {}  # no need to scan a backup from a 0.2.0 node
         if header.is_full:
-            return read_cluster_ancestors(self.temporary_file, header)
-        return read_cluster_ancestors(chain[0].path, chain[0].header)
+            return read_restore_history(self.temporary_file, header)
+        return read_restore_history(chain[0].path, chain[0].header)
 
     def _warnings_about_other_clusters(
-        self, cluster_id: str, restored_from: ClusterAncestors
+        self, cluster_id: str, restored_from: RestoredFromClusters
     ) -> list[str]:
         folder, warnings = self.folder, []
-        for other in folder.latest_cluster_ids:
+        for other in folder.unsuperseded_cluster_ids:
             if other != cluster_id and other not in restored_from:
                 warnings.append(
-                    f"{folder.path} also holds backups of the unrelated cluster {folder.describe_cluster(other)}. "
+                    f"{folder.path} also holds backups of the unrelated cluster {folder.summarize_cluster_backups(other)}. "
                     "They are never pruned, and `crowd restore` needs --tag; consider a new folder"
                 )
             elif other != cluster_id and folder.last_log_index(other) >= restored_from[other] - 1:
@@ -402,7 +402,7 @@ class _BackupRun:
             raise CrowdError(f"{self.temporary_file} differs from what was written; check the disk")
         return _DownloadedBackup(header, end[1], end[2])
 
-    def _add_to_folder_if_new(self, backup: _DownloadedBackup) -> bool:
+    def _store_unless_duplicate(self, backup: _DownloadedBackup) -> bool:
         """Rename the temporary file into place; return False if the same backup already exists."""
         folder, (header, last_index, last_term) = self.folder, backup
         kind = "full" if header.is_full else "more"

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from crowd.cli.node_configs import print_config_warnings
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import SeverityColor, colorize, print_error, print_line
+from crowd.cli.terminal import ExitStatus, SeverityColor, colorize, print_error, print_line
 from crowd.config.loader import load_with_settings_report
 from crowd.config.table_reader import REQUIRED
 from crowd.model.errors import ConfigurationError

@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING
 
 import argcomplete
 
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import print_line
+from crowd.cli.terminal import ExitStatus, print_line
 
 if TYPE_CHECKING:
     import argparse

@@ -18,8 +18,8 @@ from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.commands.find import add_search_output_options, search_messages
 from crowd.cli.output import fetch_and_print
-from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import (
+    ExitStatus,
     SeverityColor,
     colorize,
     format_table,
@@ -198,7 +198,7 @@ def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
 def fetch_consumers(endpoints: Sequence[AdminEndpoint]) -> list[JsonObject]:
     """Fetch all consumers from the leader, or else from the most up-to-date node."""
     # Prefer even a leader of release 0.1: it does not report delivery state to its peers.
-    endpoint = select_leader_or_freshest_node(endpoints, prefer_upgraded=False)
+    endpoint = select_leader_or_freshest_node(endpoints, avoid_release_0_1=False)
     return _fetch_consumers_from_node(endpoint)
 
 

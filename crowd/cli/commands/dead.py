@@ -19,13 +19,13 @@ from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import escape_unprintable, format_message, format_time
 from crowd.cli.freshness import (
-    detect_staleness_and_warn,
+    check_if_node_is_stale,
     get_json_with_node_failover,
     require_node_up_to_date,
 )
 from crowd.cli.output import CommandOutput, fetch_and_print, print_output, text_printer
-from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import (
+    ExitStatus,
     ProgressLine,
     SeverityColor,
     colorize,
@@ -73,7 +73,7 @@ def add_arguments(command: CommandParser) -> None:
     listing.add_output_options()
     show = add("show", "show a dead letter and its message", _run_show, "7")
     show.add_argument("number", type=int, metavar="NUMBER")
-    show.add_reveal_option()
+    show.add_reveal_secrets_option()
     show.add_output_options()
     jobs = add("orders", "show the progress of replay and purge jobs", _run_list_jobs, "--watch")
     jobs.add_output_options("a JSON array")
@@ -121,11 +121,11 @@ def _run_list(options: argparse.Namespace) -> ExitStatus:
     limit = options.limit or (sys.maxsize if options.json else LIMIT_DEFAULT)
     after = options.after or 0
     if isinstance(after, str):
-        after = last_dead_letter_number(endpoints, after)
+        after = dead_letter_number_of_message(endpoints, after)
 
     def fetch() -> CommandOutput:
         endpoint = select_leader_or_freshest_node(endpoints)
-        is_stale = detect_staleness_and_warn(endpoint)
+        is_stale = check_if_node_is_stale(endpoint)
         items, cursor = fetch_dead_letters(endpoint, filters, after=after, limit=limit)
         is_partial = is_stale or (cursor is not None and options.limit is None)
         value = {"letters": items, "next": cursor}
@@ -166,7 +166,7 @@ def _run_replay(options: argparse.Namespace) -> ExitStatus:
     selection = _build_job_request(options)
     if options.to is not None:
         selection["to"] = options.to
-    return _run_job(options, "replay", selection)
+    return _run_replay_or_purge(options, "replay", selection)
 
 
 def _run_purge(options: argparse.Namespace) -> ExitStatus:
@@ -179,7 +179,7 @@ def _run_purge(options: argparse.Namespace) -> ExitStatus:
         )
         text_printer(options)(f"{scope} will be deleted permanently")
         require_confirmation("Purge them? Type yes: ")
-    return _run_job(options, "purge", selection)
+    return _run_replay_or_purge(options, "purge", selection)
 
 
 def fetch_dead_letters(
@@ -203,7 +203,7 @@ def fetch_dead_letters(
     return items[:limit], items[limit - 1]["number"] if len(items) > limit else None
 
 
-def last_dead_letter_number(endpoints: Sequence[AdminEndpoint], message_id: str) -> int:
+def dead_letter_number_of_message(endpoints: Sequence[AdminEndpoint], message_id: str) -> int:
     """Return the number of a message's newest dead letter. Raises CrowdError if it has none."""
     response, _ = get_json_with_node_failover(endpoints, f"/api/find/{message_id}")
     consumers = response["found"]["consumers"]
@@ -281,7 +281,7 @@ def _fetch_dead_letter_jobs(endpoint: AdminEndpoint, token: str) -> list[JsonObj
     return list(endpoint.request("GET", "/api/dead/orders", token=token)["orders"])
 
 
-def _run_job(
+def _run_replay_or_purge(
     options: argparse.Namespace, action: Literal["replay", "purge"], request_body: JsonObject
 ) -> ExitStatus:
     """Start a job that replays or purges dead letters, and wait for it; return the exit status.

@@ -26,8 +26,7 @@ from crowd.cli.admin_client import (
 from crowd.cli.cluster_status import fetch_statuses, select_leader_or_freshest_node
 from crowd.cli.freshness import MEMBER_STATES, fetch_peer_status_reports, require_node_up_to_date
 from crowd.cli.output import text_printer
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import print_error, print_line, require_confirmation
+from crowd.cli.terminal import ExitStatus, print_error, print_line, require_confirmation
 from crowd.model.command import ERASE_BATCH_MAX
 from crowd.model.errors import CrowdError, UsageError
 from crowd.model.units import format_count
@@ -265,17 +264,17 @@ def _endpoints_by_member(
 def _fetch_erase_progress(
     endpoint: AdminEndpoint | None,
     request_id: str,
-    relayed_status: JsonObject | None,
+    status_seen_by_peer: JsonObject | None,
     erase_log_index: int,
 ) -> JsonObject | None:
     """Return a member's erase progress from its admin API or a peer's report; None if unknown."""
     if endpoint is not None:
         with suppress(CrowdError):  # its peers may still reach it
             return endpoint.request("GET", f"/api/erase/{request_id}")
-    if relayed_status is None or relayed_status.get("erasing") is None:
+    if status_seen_by_peer is None or status_seen_by_peer.get("erasing") is None:
         return None
-    is_applied = relayed_status["applied_index"] >= erase_log_index
+    is_applied = status_seen_by_peer["applied_index"] >= erase_log_index
     return {
-        "done": is_applied and not relayed_status["erasing"],
-        "unreadable_entries": relayed_status["unerased_entries"],
+        "done": is_applied and not status_seen_by_peer["erasing"],
+        "unreadable_entries": status_seen_by_peer["unerased_entries"],
     }

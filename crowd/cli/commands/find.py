@@ -20,9 +20,8 @@ from crowd.cli.formatting import (
     format_message,
     format_time,
 )
-from crowd.cli.freshness import detect_staleness_and_warn, get_json_with_node_failover
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import ProgressLine, print_error, print_line
+from crowd.cli.freshness import check_if_node_is_stale, get_json_with_node_failover
+from crowd.cli.terminal import ExitStatus, ProgressLine, print_error, print_line
 from crowd.model.errors import UsageError
 from crowd.model.units import format_count
 
@@ -64,7 +63,7 @@ def add_arguments(command: CommandParser) -> None:
     )
     command.add_name_argument("--consumer", "consumers", help="filter by consumer")
     add("--id", metavar="ID", help="show the message with this ID in full")
-    command.add_reveal_option()
+    command.add_reveal_secrets_option()
     add_search_output_options(command)
     add(
         "--within",
@@ -110,7 +109,7 @@ def search_messages(
     """
     endpoint = select_leader_or_freshest_node(endpoints)
     token = endpoint.read_token()
-    is_stale = detect_staleness_and_warn(endpoint)
+    is_stale = check_if_node_is_stale(endpoint)
     query = criteria | {"limit": min(criteria["limit"] or LIMIT_MAX, LIMIT_MAX)}
     printed_max = LIMIT_MAX
     if criteria["limit"] is None and not as_json:
@@ -122,7 +121,7 @@ def search_messages(
         response, _ = get_json_with_node_failover(endpoints, f"/api/dead/{after}")
         query["after"] = response["letter"]["id"]
     query = {key: value for key, value in query.items() if value is not None}
-    output, is_complete = _ResultPrinter(as_json=as_json), False
+    output, is_complete = _SearchResultPrinter(as_json=as_json), False
     try:
         lines = endpoint.stream_json_lines(f"/api/find?{urlencode(query)}", token=token)
         coverage = _print_matches_and_get_summary(lines, output, printed_max)
@@ -139,7 +138,7 @@ def search_messages(
     return 0 if is_complete or (is_reliable and is_as_requested) else 1
 
 
-class _ResultPrinter:
+class _SearchResultPrinter:
     """Prints search results. The last JSON line of a partial result gets ``"incomplete": true``.
 
     A pipeline's exit status is that of its last command, so this is how `crowd erase -` learns of
@@ -164,7 +163,7 @@ class _ResultPrinter:
 
 
 def _print_matches_and_get_summary(
-    lines: Iterable[JsonObject], output: _ResultPrinter, printed_max: int
+    lines: Iterable[JsonObject], output: _SearchResultPrinter, printed_max: int
 ) -> JsonObject | None:
     """Print up to `printed_max` matches; return the search's final summary, if it sent one."""
     coverage, is_cut = None, False

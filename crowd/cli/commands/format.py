@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 from crowd.cli.admin_client import endpoints_from_options
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import require_confirmation
+from crowd.cli.terminal import ExitStatus, require_confirmation
 
 if TYPE_CHECKING:
     import argparse

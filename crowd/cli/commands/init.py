@@ -22,8 +22,7 @@ import msgspec
 from crowd.cli.arguments import CommandParser, parse_port
 from crowd.cli.node_configs import print_config_warnings
 from crowd.cli.output import CommandOutput, print_output
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import print_error
+from crowd.cli.terminal import ExitStatus, print_error
 from crowd.cli.toml_text import format_toml
 from crowd.config.encoding import decode_text_file
 from crowd.config.loader import CATCH_ALL_PATH, from_text, load_file
@@ -245,7 +244,7 @@ def write_new_node_files(directory: Path, name: str, host: str, port: int | None
     """
     settings, peers = _read_cluster_settings_and_peers(directory)
     if port is None:
-        port = _next_base_port(peers, host)
+        port = _next_producer_port(peers, host)
     if not 1 <= port <= 65_535 - 2:
         raise ValueError(f"--port: found {port}; expected 1 to {65_535 - 2}")
     node = NewNodeAddress(name, host, port)
@@ -295,7 +294,7 @@ def _issue_node_certificate(
     return {f"{name}.key": key, f"{name}.pem": certificate}
 
 
-def _next_base_port(peers: dict[str, str], host: str) -> int:
+def _next_producer_port(peers: dict[str, str], host: str) -> int:
     """Return the producer port for a new node on `host`, after those of `peers` on that host."""
     used = [port - 1 for at, port in map(split_address, peers.values()) if at == host]
     return max(used) + PORT_STRIDE if used else DEFAULT_PORT

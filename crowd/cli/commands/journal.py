@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import print_line
+from crowd.cli.terminal import ExitStatus, print_line
 from crowd.storage.journal import dump_journal
 
 if TYPE_CHECKING:

@@ -15,10 +15,10 @@ from crowd.config import value_types
 from crowd.config.table_reader import format_for_error, format_toml
 
 if TYPE_CHECKING:
-    from crowd.cli.terminal import ExitStatus
     import argparse
 
     from crowd.cli.arguments import CommandParser
+    from crowd.cli.terminal import ExitStatus
 
 PREFIX: Final = "crowd_"
 
@@ -33,10 +33,10 @@ def add_arguments(command: CommandParser) -> None:
     )
     command.add_argument("name", metavar="NAME", help="name of the producer")
     command.add_json_option()
-    command.set_defaults(run=run_key)
+    command.set_defaults(run=generate_api_key)
 
 
-def run_key(options: argparse.Namespace) -> ExitStatus:
+def generate_api_key(options: argparse.Namespace) -> ExitStatus:
     key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
     lines = format_key_and_config(options.name, key)
     value = {"name": options.name, "key": key, "table": "\n".join(lines[2:]) + "\n"}

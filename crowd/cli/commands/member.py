@@ -26,8 +26,7 @@ from crowd.cli.cluster_status import (
     most_up_to_date_node,
 )
 from crowd.cli.output import fetch_and_print
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import SeverityColor, colorize
+from crowd.cli.terminal import ExitStatus, SeverityColor, colorize
 
 if TYPE_CHECKING:
     import argparse

@@ -10,15 +10,14 @@ from crowd.cli.offline import (
     add_members_option,
     bootstrap_cluster_with_new_id,
     lock_data_directory,
-    new_cluster_members,
+    new_cluster_peer_addresses,
     open_stopped_node_data,
     print_startup_instructions,
     report_undelivered_counts,
     summarize_restored_state,
 )
 from crowd.cli.output import print_json, text_printer
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import print_error, prompt_confirmation
+from crowd.cli.terminal import ExitStatus, print_error, prompt_confirmation
 from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
@@ -93,7 +92,9 @@ def recover_cluster_from_surviving_node(
     lock_data_directory(directory).close()
     with open_stopped_node_data(configuration, directory) as node:
         journal, state = node.journal, node.replay_log()
-        members = new_cluster_members(configuration, state, members_from_config=members_from_config)
+        members = new_cluster_peer_addresses(
+            configuration, state, members_from_config=members_from_config
+        )
         summary = summarize_restored_state(state) | {
             "node": name,
             "last_index": journal.last_index,

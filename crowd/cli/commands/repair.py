@@ -27,8 +27,13 @@ import msgspec
 from crowd.admin.token import FILE_NAME as TOKEN
 from crowd.cli.offline import NODE_FILE, chown_files_if_root
 from crowd.cli.output import print_json, text_printer
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import ProgressLine, print_error, prompt_confirmation, require_confirmation
+from crowd.cli.terminal import (
+    ExitStatus,
+    ProgressLine,
+    print_error,
+    prompt_confirmation,
+    require_confirmation,
+)
 from crowd.config.loader import load_file
 from crowd.model.errors import CorruptDataError, CrowdError, DataDirectoryError, MalformedError
 from crowd.model.units import format_count

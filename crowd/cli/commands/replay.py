@@ -23,11 +23,11 @@ from crowd.cli.arguments import CommandParser, parse_rate
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import format_log_start_time, format_time
-from crowd.cli.freshness import detect_staleness_and_warn, require_node_up_to_date
+from crowd.cli.freshness import check_if_node_is_stale, require_node_up_to_date
 from crowd.cli.output import CommandOutput, print_output
-from crowd.cli.terminal import ExitStatus
 from crowd.cli.terminal import (
     CLEAR_LINE,
+    ExitStatus,
     can_redraw,
     format_table,
     print_error,
@@ -94,7 +94,7 @@ def run_replay(options: argparse.Namespace) -> ExitStatus:
 
     def fetch() -> CommandOutput:
         endpoint = select_leader_or_freshest_node(endpoints)
-        is_stale = detect_staleness_and_warn(endpoint)
+        is_stale = check_if_node_is_stale(endpoint)
         replays = fetch_replays(endpoint)
         return CommandOutput(replays, format_replay_table(replays), int(is_stale))
 

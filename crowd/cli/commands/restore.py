@@ -16,7 +16,7 @@ from crowd.cli.offline import (
     bootstrap_cluster_with_new_id,
     chown_files_if_root,
     lock_data_directory,
-    new_cluster_members,
+    new_cluster_peer_addresses,
     open_stopped_node_data,
     print_startup_instructions,
     report_undelivered_counts,
@@ -31,11 +31,11 @@ from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
 from crowd.storage.journal.opening import LOCK_NAME
 
 if TYPE_CHECKING:
-    from crowd.cli.terminal import ExitStatus
     import argparse
     from collections.abc import Callable, Iterator, Sequence
 
     from crowd.cli.arguments import CommandParser
+    from crowd.cli.terminal import ExitStatus
     from crowd.storage.journal.interfaces import FileSystem
     from crowd.storage.repair.offline_node import OfflineNode
 
@@ -97,7 +97,7 @@ def restore_from_backup(
     """Create a node's data directory from a backup; return a summary. Raises CrowdError.
 
     `cluster_id` and `allow_partial` are as in `select_backup_chain`, and `members_from_config` is
-    as in `select_new_cluster_members`.
+    as in `select_member_addresses`.
     """
     configuration = load_file(config_file)
     directory = Path(configuration.node.directory)
@@ -121,7 +121,7 @@ def restore_from_backup(
         with open_stopped_node_data(configuration, part) as node:
             entries = write_backup_chain_to_node(chain, node, report)
             state = node.replay_log()
-            members = new_cluster_members(
+            members = new_cluster_peer_addresses(
                 configuration, state, members_from_config=members_from_config
             )
             new_tag = bootstrap_cluster_with_new_id(node, state, members)
@@ -146,7 +146,7 @@ def select_backup_chain(
     """
     tags = sorted({file.header.tag for file in folder.files})
     candidates = (
-        folder.latest_cluster_ids
+        folder.unsuperseded_cluster_ids
         if cluster_id is None
         else [each for each in tags if each == cluster_id]
     )
@@ -157,7 +157,7 @@ def select_backup_chain(
             else f"has no cluster {cluster_id}"
         )
         choices = "".join(
-            f"\n  --tag {folder.describe_cluster(each)}" for each in candidates or tags
+            f"\n  --tag {folder.summarize_cluster_backups(each)}" for each in candidates or tags
         )
         raise CrowdError(f"{folder.path} {problem}. Choose the one to restore:{choices}")
     chain = folder.longest_intact_backup_chain(candidates[0]) if candidates else []

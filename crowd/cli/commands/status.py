@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 from crowd.cli.admin_client import JsonObject, endpoints_from_options
 from crowd.cli.cluster_status import fetch_cluster_status, most_up_to_date_node
 from crowd.cli.output import CommandOutput, print_output
-from crowd.cli.terminal import ExitStatus
-from crowd.cli.terminal import SeverityColor, colorize
+from crowd.cli.terminal import ExitStatus, SeverityColor, colorize
 from crowd.model.units import format_count
 
 if TYPE_CHECKING:
@@ -39,7 +38,7 @@ def run_status(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
 
     def fetch() -> CommandOutput:
-        status = fetch_cluster_status(endpoints, digest_index=options.at)
+        status = fetch_cluster_status(endpoints, state_hash_at_index=options.at)
         return CommandOutput(status, format_status(status), int(status["leader"] is None))
 
     return print_output(options, fetch)

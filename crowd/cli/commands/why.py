@@ -12,11 +12,11 @@ from crowd.cli.output import fetch_and_print
 from crowd.delivery.scheduling.outcome import to_printable_line
 
 if TYPE_CHECKING:
-    from crowd.cli.terminal import ExitStatus
     import argparse
     from collections.abc import Sequence
 
     from crowd.cli.arguments import CommandParser
+    from crowd.cli.terminal import ExitStatus
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -33,11 +33,11 @@ def add_arguments(command: CommandParser) -> None:
 def run_why(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     return fetch_and_print(
-        options, lambda: fetch_explanation(endpoints, options.id), format_explanation
+        options, lambda: fetch_delivery_explanation(endpoints, options.id), format_explanation
     )
 
 
-def fetch_explanation(endpoints: Sequence[AdminEndpoint], message_id: str) -> JsonObject:
+def fetch_delivery_explanation(endpoints: Sequence[AdminEndpoint], message_id: str) -> JsonObject:
     """Fetch the delivery diagnosis of a message, preferably from the leader."""
     endpoint = select_leader_or_freshest_node(endpoints)
     path = f"/api/why/{quote(message_id.strip(), '')}"

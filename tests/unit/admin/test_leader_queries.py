@@ -15,7 +15,7 @@ from crowd.admin.leader_queries import (
     StatusQueryClient,
     StatusQueryResponder,
 )
-from crowd.admin.ops.why import DeliveryStateExplainer
+from crowd.admin.ops.why import MessageDeliveryExplainer
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.model.command import ApplyConfig
 from crowd.model.message import Position, message_id
@@ -43,7 +43,7 @@ class Member:
         self.queries = StatusQueryClient(
             cluster.clock, engine, self.dispatcher.progress_of_consumers
         )
-        self.why = DeliveryStateExplainer(cluster.clock, engine, self.dispatcher, self.queries)
+        self.why = MessageDeliveryExplainer(cluster.clock, engine, self.dispatcher, self.queries)
         self.node_report = dict
         StatusQueryResponder(
             cluster.clock, engine, self.queries.delivery_progress, self.why.explain_from_local_state,

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from crowd.admin.node_status import NodeStatusCallbacks, NodeStatusView
+from crowd.admin.node_status import NodeStatusCallbacks, NodeStatusReporter
 from crowd.admin.ops.members import MemberAdmin
 from crowd.config.loader import read_consumer
 from crowd.ledger import Ledger
@@ -152,7 +152,7 @@ def view(engine, expires=EXPIRY, **sources):
         "http_certificate_expiry": lambda: expires,
         "peer_certificate_expiry": lambda: EXPIRY,
     }
-    return NodeStatusView(
+    return NodeStatusReporter(
         engine, IDLE, Ingress(), 5.0, WAITS, NodeStatusCallbacks(**sources), lambda: NOW
     )
 

@@ -49,7 +49,7 @@ def replays(cluster):
 
 def preview(replays, request):
     previews = []
-    replays.preview_and_count_text_matches(request).addCallback(previews.append)
+    replays.dry_run(request).addCallback(previews.append)
     return previews[0]
 
 

@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from crowd.cli import admin_client, cluster_status, main
-from crowd.cli.arguments import parse_time
+from crowd.cli.arguments import normalize_time_to_rfc3339
 from tests.unit.cli import fake_admin
 
 NOW = datetime(2026, 12, 23, 12, 30, tzinfo=UTC)
@@ -53,13 +53,13 @@ def local_time_zone(monkeypatch):
     ],
 )
 def test_relative_and_local_times_are_parsed(local_time_zone, typed, expected):
-    assert parse_time(typed, NOW) == expected
+    assert normalize_time_to_rfc3339(typed, NOW) == expected
 
 
 @pytest.mark.parametrize("typed", ["", "10", "noon", "25:00", "1969-01-01"])
 def test_invalid_time_is_rejected(local_time_zone, typed):
     with pytest.raises(ArgumentTypeError, match="expected a time such as"):
-        parse_time(typed, NOW)
+        normalize_time_to_rfc3339(typed, NOW)
 
 
 @pytest.fixture
@@ -149,7 +149,9 @@ def test_older_leader_is_chosen_only_if_no_upgrade_is_required(monkeypatch):
     )
     ports = [admin_client.AdminEndpoint(admin, None) for admin in "ab"]
     assert cluster_status.select_leader_or_freshest_node(ports).admin == "b"
-    assert cluster_status.select_leader_or_freshest_node(ports, prefer_upgraded=False).admin == "a"
+    assert (
+        cluster_status.select_leader_or_freshest_node(ports, avoid_release_0_1=False).admin == "a"
+    )
 
 
 def test_id_cannot_be_combined_with_search_text(find):

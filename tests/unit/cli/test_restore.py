@@ -13,7 +13,7 @@ from crowd.cli import main
 from crowd.cli.backup_file import read_backup_file_metadata
 from crowd.cli.commands import restore
 from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
-from crowd.cli.offline import select_new_cluster_members
+from crowd.cli.offline import select_member_addresses
 from crowd.model.command import (
     AcceptMessages,
     ApplyConfig,
@@ -140,7 +140,7 @@ def test_restore_takes_the_members_from_the_backup(tmp_path, capsys, flags, memb
     ids=["moved", "removed member", "to a single node", "from a single node", "new names"],
 )
 def test_members_of_the_new_cluster(name, logged, configured, expected):
-    assert select_new_cluster_members(name, logged, configured) == expected
+    assert select_member_addresses(name, logged, configured) == expected
 
 
 def survivor(directory, commit_index, voters="abd"):

@@ -32,7 +32,7 @@ def node(name, role="follower", term=3, **more):
 def status_of(*nodes, at=None):
     by_address = {one["admin"]: one for one in nodes}
     return fetch_statuses_concurrently(
-        list(by_address), digest_index=at, fetch=by_address.__getitem__
+        list(by_address), state_hash_at_index=at, fetch=by_address.__getitem__
     )
 
 

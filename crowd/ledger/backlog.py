@@ -36,7 +36,9 @@ def cluster_backlog(ledger: LedgerQueries) -> BacklogSize:
         total = _summed_backlog(group)
         if len(group) > 1:
             first = min(consumer.watermark for consumer in group) + 1
-            shared = ledger.position_index.count_and_bytes(first, ledger.last_position, route_mask)
+            shared = ledger.position_index.count_messages_and_bytes(
+                first, ledger.last_position, route_mask
+            )
             total = BacklogSize(*map(min, total, shared))
         backlogs.append(total)
     messages, size_bytes = sum(each[0] for each in backlogs), sum(each[1] for each in backlogs)

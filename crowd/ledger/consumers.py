@@ -84,7 +84,7 @@ class FilteredOutMessages:
         )
 
 
-class _Subscription(msgspec.Struct, frozen=True, gc=False):
+class _RouteSubscription(msgspec.Struct, frozen=True, gc=False):
     """The routes, as a bit mask by route id, that a consumer receives above position ``after``."""
 
     after: int
@@ -128,16 +128,16 @@ class Consumer:
         self._skipped_positions: SkippedPositions | None = SkippedPositions()
         self.change_count = 0
         """Counter of applied changes that may affect delivery. Not replicated."""
-        self._subscriptions = [_Subscription(from_position, route_mask)]
+        self._subscriptions = [_RouteSubscription(from_position, route_mask)]
         # Cache, not replicated: this range has no pending message. It stays valid because new
         # messages get higher positions and no command makes an old position pending.
         self._scanned_range = (0, 0)
 
     def initialize_backlog_counts(self) -> None:
-        self.total_count, self.backlog_bytes = self._own_message_count_and_bytes(
+        self.total_count, self.backlog_bytes = self._count_subscribed_messages_and_bytes(
             self.from_position + 1, self._index.last
         )
-        self._advance_watermark()
+        self._advance_watermark_to_pending_message()
 
     def set_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition
@@ -170,7 +170,7 @@ class Consumer:
             for subscription, end in zip(self._subscriptions, ends, strict=True)
             if end > max(subscription.after, self.watermark)
         ]
-        self._subscriptions.append(_Subscription(after, route_mask))
+        self._subscriptions.append(_RouteSubscription(after, route_mask))
 
     @property
     def position_of_last_route_change(self) -> Position:
@@ -226,7 +226,7 @@ class Consumer:
         self.total_count += count
         self.change_count += 1
         if self.watermark == previous_position:
-            self._advance_watermark()
+            self._advance_watermark_to_pending_message()
         if is_skipped:
             self.skip_range(Position(previous_position + 1), self._index.last)
 
@@ -262,7 +262,7 @@ class Consumer:
         for start, end in ranges:
             first, last = max(start, self.watermark + 1), min(end, self._index.last)
             for a, b in self.settled.gaps(first, last) if first <= last else ():
-                count, _ = self._own_message_count_and_bytes(a, b)
+                count, _ = self._count_subscribed_messages_and_bytes(a, b)
                 if count:
                     self.filtered.count += count
                     self.filtered.add_range(a, b)
@@ -279,14 +279,14 @@ class Consumer:
             if first > last:
                 continue
             for a, b in self.settled.gaps(first, last):
-                messages, size = self._own_message_count_and_bytes(a, b)
+                messages, size = self._count_subscribed_messages_and_bytes(a, b)
                 self.settled_count += messages
                 self.backlog_bytes -= size
                 self.settled_bytes += size
-            self.settled.add(self._position_after_previous_pending(first), last)
-        self._advance_watermark()
+            self.settled.add(self._start_of_non_pending_range_before(first), last)
+        self._advance_watermark_to_pending_message()
 
-    def _position_after_previous_pending(self, position: int) -> int:
+    def _start_of_non_pending_range_before(self, position: int) -> int:
         """Return the position after the last pending message that precedes `position`."""
         if position - 1 in self.settled:  # fast path for the usual case
             return position
@@ -301,12 +301,12 @@ class Consumer:
                 return found + 1
         return below + 1
 
-    def _advance_watermark(self) -> None:
+    def _advance_watermark_to_pending_message(self) -> None:
         before = watermark = int(self.watermark)
         while True:
             end = self.settled.end_of_containing_range(watermark + 1)
             start = (watermark if end is None else end) + 1
-            following = next(self._own_position_ranges(start, self._index.last), None)
+            following = next(self._subscribed_position_ranges(start, self._index.last), None)
             reached = self._index.last if following is None else following[0] - 1
             if reached == watermark:
                 break
@@ -328,7 +328,7 @@ class Consumer:
         found: list[Position] = []
         until = self._index.last
         for gap_first, gap_last in self.settled.gaps(start, self._index.last):
-            for a, b in self._own_position_ranges(gap_first, gap_last):
+            for a, b in self._subscribed_position_ranges(gap_first, gap_last):
                 if not found:
                     until = Position(min(self._index.last, a + SCAN_POSITIONS_MAX))
                 stop = min(b, until, a + limit - len(found) - 1)
@@ -344,7 +344,7 @@ class Consumer:
         return (
             position <= self.watermark
             or position in self.settled
-            or not self._is_own_position(position)
+            or not self._is_on_subscribed_route(position)
         )
 
     def select_non_pending_positions(self, positions: Collection[Position]) -> list[Position]:
@@ -352,7 +352,7 @@ class Consumer:
         first, last = min(positions), max(positions)
         if first > self.watermark and not self.settled.overlaps(first, last):
             return []  # the usual case
-        return [position for position in positions if self.is_marked_settled(position)]
+        return [position for position in positions if self.is_no_longer_pending(position)]
 
     def is_recipient_of(self, position: Position) -> bool:
         """Return whether the message at `position`, delivered or not, is for this consumer.
@@ -363,20 +363,20 @@ class Consumer:
         if not self.from_position < position <= self._index.last:
             return False
         if position > self._subscriptions[0].after:
-            return self._is_own_position(position)
+            return self._is_on_subscribed_route(position)
         return bool(self.route_mask >> self._index.locate(position).route & 1)
 
-    def _is_own_position(self, position: Position) -> bool:
+    def _is_on_subscribed_route(self, position: Position) -> bool:
         current = self._subscriptions[-1]
         if current.route_mask == ALL_ROUTES and position > current.after:
             return position <= self._index.last
-        return next(self._own_position_ranges(position, position), None) is not None
+        return next(self._subscribed_position_ranges(position, position), None) is not None
 
-    def is_marked_settled(self, position: Position) -> bool:
+    def is_no_longer_pending(self, position: Position) -> bool:
         """Return whether a message of this consumer is delivered, dead, filtered out or skipped."""
         return position <= self.watermark or position in self.settled
 
-    def _subscriptions_between(self, first: int, last: int) -> list[tuple[_Subscription, int]]:
+    def _subscriptions_between(self, first: int, last: int) -> list[tuple[_RouteSubscription, int]]:
         """Return each set of routes in force for messages `first` to `last`, and where it ends."""
         if first > last:
             return []
@@ -389,7 +389,7 @@ class Consumer:
             if subscription.after < last and end >= first
         ]
 
-    def _own_position_ranges(self, first: int, last: int) -> Iterator[tuple[int, int]]:
+    def _subscribed_position_ranges(self, first: int, last: int) -> Iterator[tuple[int, int]]:
         """Yield ascending (first, last) ranges of this consumer's messages, delivered or not."""
         for subscription, end in self._subscriptions_between(first, last):
             start = max(first, subscription.after + 1)
@@ -401,7 +401,7 @@ class Consumer:
                     start, end, subscription.route_mask
                 )
 
-    def _own_message_count_and_bytes(self, first: int, last: int) -> tuple[int, int]:
+    def _count_subscribed_messages_and_bytes(self, first: int, last: int) -> tuple[int, int]:
         """Return the number and total bytes of this consumer's messages from `first` to `last`.
 
         The range must exist and not precede the oldest pending message, or it may be compacted.
@@ -411,9 +411,13 @@ class Consumer:
             start = max(first, subscription.after + 1)
             if subscription.route_mask == ALL_ROUTES:
                 count += end - start + 1
-                size += self._index.cumulative_bytes(end) - self._index.cumulative_bytes(start - 1)
+                size += self._index.total_bytes_through(end) - self._index.total_bytes_through(
+                    start - 1
+                )
             elif subscription.route_mask:
-                more, more_bytes = self._index.count_and_bytes(start, end, subscription.route_mask)
+                more, more_bytes = self._index.count_messages_and_bytes(
+                    start, end, subscription.route_mask
+                )
                 count += more
                 size += more_bytes
         return count, size
@@ -440,7 +444,7 @@ class Consumer:
         self.total_count, self.settled_count = snapshot.total_count, snapshot.settled_count
         self.skipped, self.backlog_bytes = snapshot.skipped, snapshot.backlog_bytes
         self._subscriptions = [
-            _Subscription(after, int(routes, 16)) for after, routes in snapshot.subscriptions
+            _RouteSubscription(after, int(routes, 16)) for after, routes in snapshot.subscriptions
         ]
         self.settled = decode_ranges(snapshot.settled, "settled positions")
         settled = list(self.settled)

@@ -65,7 +65,7 @@ class DeadLetterRecord(CborStruct, frozen=True):
     sha256: Bytes32
 
 
-class _RecordBlock:
+class _EncodedDeadLetterRecords:
     """Some dead-letter records: ``section`` is their CBOR array, ``ends`` their end offsets."""
 
     __slots__ = ("ends", "numbers", "section", "sha256")
@@ -86,26 +86,26 @@ class _RecordBlock:
     def record_sizes(self) -> list[int]:
         return list(map(sub, self.ends[1:], self.ends))
 
-    def without_records(self, record_indexes: Sequence[int]) -> _RecordBlock:
+    def without_records(self, record_indexes: Sequence[int]) -> _EncodedDeadLetterRecords:
         """Return a copy without the records at `record_indexes`, which must be ascending."""
         edges = (-1, *record_indexes, len(self.numbers))
         kept = [self.section[self.ends[a + 1] : self.ends[b]] for a, b in pairwise(edges)]
         numbers, sizes = self.numbers[:], self.record_sizes()
         for slot in reversed(record_indexes):
             del numbers[slot], sizes[slot]
-        return _RecordBlock(numbers, sizes, b"".join(kept))
+        return _EncodedDeadLetterRecords(numbers, sizes, b"".join(kept))
 
-    def merged_with(self, other: _RecordBlock) -> _RecordBlock:
+    def merged_with(self, other: _EncodedDeadLetterRecords) -> _EncodedDeadLetterRecords:
         sizes = [*self.record_sizes(), *other.record_sizes()]
-        return _RecordBlock(
+        return _EncodedDeadLetterRecords(
             self.numbers + other.numbers, sizes, self.encoded_records + other.encoded_records
         )
 
 
-def _build_record_block(records: Sequence[DeadLetterRecord]) -> _RecordBlock:
+def _build_record_block(records: Sequence[DeadLetterRecord]) -> _EncodedDeadLetterRecords:
     packed = [pack(msgspec.structs.astuple(record)) for record in records]
     numbers = (record.number for record in records)
-    return _RecordBlock(numbers, map(len, packed), b"".join(packed))
+    return _EncodedDeadLetterRecords(numbers, map(len, packed), b"".join(packed))
 
 
 class DeadLetterRecords:
@@ -116,7 +116,7 @@ class DeadLetterRecords:
         self._bytes_max = bytes_max
         self.count = 0
         self._bytes = 0
-        self._blocks: list[_RecordBlock] = []
+        self._blocks: list[_EncodedDeadLetterRecords] = []
         self._digest: bytes | None = None
 
     def has_capacity(self, count: int, error_text_bytes: int) -> bool:

@@ -385,7 +385,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
                 before_us <= record.created_us <= header.applied.log_time_us,
                 record.number <= self.last,
                 record.position <= header.accepted.last_position,
-                owner is None or owner.is_marked_settled(record.position),
+                owner is None or owner.is_no_longer_pending(record.position),
                 part="dead letters",
             )
             table = self._by_consumer[record.consumer]

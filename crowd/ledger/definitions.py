@@ -39,11 +39,11 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 
-StartResolver: TypeAlias = Callable[[str], Position]
+StartPositionResolver: TypeAlias = Callable[[str], Position]
 """Function from a new consumer's ``from`` setting to the position after which it starts."""
 
 
-def route_and_consumer_limits(log_format: int) -> tuple[int, int]:
+def max_routes_and_consumers(log_format: int) -> tuple[int, int]:
     return FORMAT_1_LIMITS if log_format < 2 else (ROUTES_MAX, CONSUMERS_MAX)
 
 
@@ -77,9 +77,9 @@ class RoutesAndConsumers:
         self,
         config: ApplyConfig,
         log_format: int,
-        compactable_through: Position,
+        last_compactable_position: Position,
         members: Collection[str],
-        resolve_start: StartResolver,
+        resolve_start: StartPositionResolver,
     ) -> bool:
         """Add or replace the routes and consumers of one node's file; return whether it did so.
 
@@ -91,13 +91,13 @@ class RoutesAndConsumers:
         if self.file_hashes.get(config.node) == config.file_hash:
             return False
         routes, consumers = self.route_and_consumer_counts_with(
-            config, compactable_through, members
+            config, last_compactable_position, members
         )
-        routes_max, consumers_max = route_and_consumer_limits(log_format)
+        routes_max, consumers_max = max_routes_and_consumers(log_format)
         if routes > routes_max or consumers > consumers_max:
             return False
-        if routes < len(self._route_paths_after_merge(config)):
-            for path in self._unused_route_paths(config, compactable_through, members):
+        if routes < len(self._route_paths_including(config)):
+            for path in self._unused_route_paths(config, last_compactable_position, members):
                 self._accepted_on_removed_routes += self.accepted.pop(self.routes.pop(path).id)
         for route in config.routes:
             known = self.routes.get(route.path)
@@ -137,41 +137,43 @@ class RoutesAndConsumers:
                     consumer.set_definition(updated)
 
     def route_and_consumer_counts_with(
-        self, config: ApplyConfig, compactable_through: Position, members: Collection[str]
+        self, config: ApplyConfig, last_compactable_position: Position, members: Collection[str]
     ) -> tuple[int, int]:
         """Return the numbers of routes and consumers that the cluster would have with `config`.
 
         Above the route limit, unused routes are not counted, because merging would remove them.
         """
-        paths = self._route_paths_after_merge(config)
+        paths = self._route_paths_including(config)
         names = {consumer.name for consumer in config.consumers} | self.consumer_ids.keys()
         ids_needed = self._last_route + len(paths) - len(self.routes)
         if ids_needed > ROUTE_IDS_MAX:
             return ids_needed, len(names)
         if len(paths) > ROUTES_MAX:
-            paths -= self._unused_route_paths(config, compactable_through, members)
+            paths -= self._unused_route_paths(config, last_compactable_position, members)
         return len(paths), len(names)
 
-    def _route_paths_after_merge(self, config: ApplyConfig) -> set[str]:
+    def _route_paths_including(self, config: ApplyConfig) -> set[str]:
         return {route.path for route in config.routes} | self.routes.keys()
 
     def _unused_route_paths(
-        self, config: ApplyConfig, compactable_through: Position, members: Collection[str]
+        self, config: ApplyConfig, last_compactable_position: Position, members: Collection[str]
     ) -> set[str]:
         """Return the routes that neither `config`, a member's file nor a stored message uses."""
         if not set(members) <= self._route_mask_by_node.keys():
             return set()  # a member's file is not yet known
-        needed = self._index.route_mask_of_messages_after(compactable_through)
+        needed = self._index.route_mask_of_messages_after(last_compactable_position)
         for member in members:
             needed |= self._route_mask_by_node[member]
         unused = {path for path, route in self.routes.items() if not needed >> route.id & 1}
         return unused - {route.path for route in config.routes}
 
-    def remove_node_config(self, node: str) -> None:
+    def forget_config_file_of_node(self, node: str) -> None:
         self.file_hashes.pop(node, None)
         self._route_mask_by_node.pop(node, None)
 
-    def _add_consumer(self, definition: ConsumerDefinition, resolve_start: StartResolver) -> None:
+    def _add_consumer(
+        self, definition: ConsumerDefinition, resolve_start: StartPositionResolver
+    ) -> None:
         target = options.REPLAY_OF.value_in(definition)
         if target is not None and target not in self.consumer_ids:
             return  # the replay's consumer was removed before this entry
@@ -185,7 +187,7 @@ class RoutesAndConsumers:
         self,
         consumer_id: ConsumerId,
         definition: ConsumerDefinition,
-        resolve_start: StartResolver,
+        resolve_start: StartPositionResolver,
     ) -> Consumer:
         """Build a consumer with its start position and backlog. A replay also gets a fixed end."""
         from_position = resolve_start(definition.from_)

@@ -50,7 +50,7 @@ class ErasureTask(msgspec.Struct, frozen=True):
     - ``positions`` are the erased messages, whose dead letters and other copies may be in any
       entry.
     - ``offsets`` maps a log index to the zero-based offsets of the messages to erase in that entry.
-    - If a message's entry is no longer known, every message below log index ``released_below`` is
+    - If a message's entry is no longer known, every message below log index ``erase_all_below_index`` is
       erased.
     - With ``only_search_texts``, only the text filters of finished replays are erased.
     """
@@ -59,11 +59,13 @@ class ErasureTask(msgspec.Struct, frozen=True):
     last_index: int
     positions: frozenset[int]
     offsets: dict[int, set[int]]
-    released_below: int = 0
+    erase_all_below_index: int = 0
     only_search_texts: bool = False
 
 
-def _positions_of_batch(first: Position, count: int, duplicates: PackedDuplicates) -> list[int]:
+def _position_of_each_message(
+    first: Position, count: int, duplicates: PackedDuplicates
+) -> list[int]:
     """Return the position of each of a batch's `count` messages, which start at `first`.
 
     A duplicate gets the position of the original, or 0 if it reused another request's key.
@@ -95,7 +97,7 @@ class ErasureTracker:
         self._replays_with_erased_text: set[str] = set()
 
     @property
-    def is_state_digest_comparable(self) -> bool:
+    def is_state_same_as_on_other_nodes(self) -> bool:
         """False from applying an already overwritten log entry until applying what erased it."""
         return not (
             self.has_hashed_tombstones
@@ -108,25 +110,25 @@ class ErasureTracker:
         return len(self.positions) < ERASED_RANGES_MAX
 
     def record_erasure(
-        self, positions: Sequence[Position], index: Index, compactable_through: Position
+        self, positions: Sequence[Position], index: Index, last_compactable_position: Position
     ) -> None:
         """Record the messages that the log entry at `index` erases, and queue their overwriting.
 
-        Those up to position `compactable_through` are overwritten, but not remembered.
+        Those up to position `last_compactable_position` are overwritten, but not remembered.
         """
         offsets: dict[int, set[int]] = {}
-        released_below = 0
+        erase_all_below_index = 0
         for position in positions:
-            if position > compactable_through:
+            if position > last_compactable_position:
                 self.positions.add(position, position)
             if position >= self._index.first:
                 location = self._index.locate(position)
                 offsets.setdefault(location.index, set()).add(location.offset)
             else:
-                released_below = self._index.first_log_index or index
+                erase_all_below_index = self._index.first_log_index or index
         first_index = min(offsets, default=index)
         self._tasks.append(
-            ErasureTask(first_index, index, frozenset(positions), offsets, released_below)
+            ErasureTask(first_index, index, frozenset(positions), offsets, erase_all_below_index)
         )
         self.has_hashed_tombstones = False  # the hash chain restarts
         self._erased_dead_letters.difference_update(positions)
@@ -135,7 +137,7 @@ class ErasureTracker:
         """Forget erased positions up to `through`: no new consumer can start that early."""
         self.positions.discard_through(through)
 
-    def erase_duplicates_of_erased_messages(
+    def erase_retries_of_erased_messages(
         self, index: Index, batch: AcceptMessages, session: ProposalSession
     ) -> None:
         """Queue the overwriting of the retries of erased messages in log entry `index`."""
@@ -143,14 +145,14 @@ class ErasureTracker:
         if first is None or not self.positions:
             return
         duplicates = session.duplicates.get(batch.number, b"")
-        positions = _positions_of_batch(first, len(batch.messages), duplicates)
+        positions = _position_of_each_message(first, len(batch.messages), duplicates)
         offsets = {
             offset for offset, position in enumerate(positions) if position in self.positions
         }
         if offsets:
             self._tasks.append(ErasureTask(index, index, frozenset(), {index: offsets}))
 
-    def erase_dead_letter_copies(
+    def erase_dead_letters_of_erased_messages(
         self,
         index: Index,
         payloads: Sequence[DeadLetterPayload],
@@ -169,7 +171,7 @@ class ErasureTracker:
             if is_tombstone(each.message) and is_dead_letter(each.position)
         )
 
-    def record_entry_with_replay_text(
+    def note_search_text_for_erasure(
         self, index: Index, command: Command, consumer_names: Container[str]
     ) -> None:
         """Remember entry `index` if it has a replay's text filter, to erase that when it ends.
@@ -182,7 +184,7 @@ class ErasureTracker:
             if options.REPLAY_TEXT.value_in(each) is None:
                 continue
             if each.name not in consumer_names:
-                self._queue_replay_text_erasure(index, index)
+                self._queue_search_text_erasure(index, index)
                 continue
             self._search_text_entries.setdefault(each.name, []).append(index)
             if is_replay_text_filter_erased(each):
@@ -197,31 +199,31 @@ class ErasureTracker:
             # The defining entry is unknown, but it follows the replay's last message.
             last = options.REPLAY_THROUGH.value_in(consumer.definition) or 0
             is_known = self._index.first <= last <= self._index.last
-            self._queue_replay_text_erasure(
+            self._queue_search_text_erasure(
                 self._index.locate(Position(last)).index if is_known else 1, index
             )
         else:
             for each in logged:
-                self._queue_replay_text_erasure(each, each)
+                self._queue_search_text_erasure(each, each)
 
-    def _queue_replay_text_erasure(self, first_index: int, last_index: int) -> None:
+    def _queue_search_text_erasure(self, first_index: int, last_index: int) -> None:
         self._tasks.append(
             ErasureTask(first_index, last_index, frozenset(), {}, only_search_texts=True)
         )
 
-    def erase_relocated_copies(
+    def erase_copies_of_erased_messages(
         self, index: Index, positions: Sequence[Position], copies_in_use: Container[Position],
-        compactable_through: Position,
+        last_compactable_position: Position,
     ) -> None:  # fmt: skip
         """Queue the overwriting of erased messages that entry `index` copied to the end of the log.
 
-        Erasures up to `compactable_through` are not recorded, so every unused copy there is erased.
+        Erasures up to `last_compactable_position` are not recorded, so every unused copy there is erased.
         """
         offsets = {
             offset
             for offset, position in enumerate(positions)
             if position not in copies_in_use
-            and (position <= compactable_through or position in self.positions)
+            and (position <= last_compactable_position or position in self.positions)
         }
         if offsets:
             self._tasks.append(ErasureTask(index, index, frozenset(), {index: offsets}))

@@ -35,7 +35,7 @@ from crowd.ledger.idempotency_index import RECORD_BYTES, IdempotencyKeyIndex
 from crowd.ledger.idempotency_partition import (
     SEGMENT_KEYS_MAX,
     IdempotencyKeyPartition,
-    position_in_key_record,
+    message_position_of_key_record,
 )
 from crowd.ledger.snapshot_header import (
     KEY_PARTITIONS_MAX,
@@ -116,12 +116,12 @@ class IdempotencyTable:
         self._segment_keys_max = self._keys_per_segment()
         self._drop_budget = DROP_BUDGET_KEYS
         for partition in list(self._partitions.values()):
-            if partition.unsealed_key_count >= self._segment_keys_max:
-                self._seal_open_segment(partition)
+            if partition.open_block_key_count >= self._segment_keys_max:
+                self._close_newest_key_block(partition)
                 self._expire_and_evict_keys(log_time_us)
         self._schedule_next_key_expiry()
 
-    def enable_per_producer_partitions(self, log_time_us: int) -> None:
+    def enable_fair_eviction_by_producer(self, log_time_us: int) -> None:
         if not self._is_partitioned:
             self._is_partitioned = True
             self.set_limits(self.limits, log_time_us)
@@ -133,8 +133,8 @@ class IdempotencyTable:
         """
         self._drop_budget = DROP_BUDGET_KEYS
         for partition in self._partitions.values():
-            if partition.open_segment_close_time_us(self._segment_duration_us) <= log_time_us:
-                self._seal_open_segment(partition)
+            if partition.open_block_close_time_us(self._segment_duration_us) <= log_time_us:
+                self._close_newest_key_block(partition)
         self._expire_and_evict_keys(log_time_us)
         self._schedule_next_key_expiry()
 
@@ -158,7 +158,7 @@ class IdempotencyTable:
                 self._insert_key(key, request, first_position + offset - omitted, log_time_us)
                 continue
             omitted += count
-            position = _original_position_or_mismatch(record, request)
+            position = _original_position_if_same_request(record, request)
             duplicates.append((offset, count, position))
             if position == MISMATCH:
                 mismatches += count
@@ -172,10 +172,10 @@ class IdempotencyTable:
         )
         return pack_duplicate_spans(duplicates)
 
-    def free_key_of_message(self, position: int) -> None:
+    def delete_idempotency_key_of(self, position: int) -> None:
         """Make the key of the message at `position` usable again, if it has one."""
         for partition in self._partitions.values():
-            partition.free_key_of_message(position)
+            partition.delete_idempotency_key_of(position)
 
     def find_duplicates(self, keys: PackedKeys, log_time_us: int) -> PackedDuplicates:
         """Return the original messages of `keys` if every key is known, otherwise empty bytes.
@@ -185,14 +185,15 @@ class IdempotencyTable:
         """
         since_us = log_time_us - self.limits.window_us
         expired_through = max(
-            partition.last_expired_position(since_us) for partition in self._partitions.values()
+            partition.last_position_with_expired_key(since_us)
+            for partition in self._partitions.values()
         )
         spans: list[tuple[int, int, int]] = []
         for offset, count, key, request in unpack_key_records(keys):
             record = self._index.find_record(key[:KEY_ID_BYTES]) if self.limits.count_max else None
-            if record is None or position_in_key_record(record) <= expired_through:
+            if record is None or message_position_of_key_record(record) <= expired_through:
                 return b""
-            spans.append((offset, count, _original_position_or_mismatch(record, request)))
+            spans.append((offset, count, _original_position_if_same_request(record, request)))
         return pack_duplicate_spans(spans)
 
     def _insert_key(
@@ -201,10 +202,10 @@ class IdempotencyTable:
         partition = self._partition_for_producer(key_digest[KEY_ID_BYTES:])
         partition.append_key(key_digest, request_digest, position, log_time_us)
         self._open_keys += 1
-        if partition.unsealed_key_count >= self._segment_keys_max:
-            self._seal_open_segment(partition)
+        if partition.open_block_key_count >= self._segment_keys_max:
+            self._close_newest_key_block(partition)
             self._expire_and_evict_keys(log_time_us)
-        elif self._open_keys > self._segment_keys_max and self._exceeds_key_or_segment_limit():
+        elif self._open_keys > self._segment_keys_max and self._must_evict_keys():
             self._expire_and_evict_keys(log_time_us)
 
     def _partition_for_producer(self, producer: bytes) -> IdempotencyKeyPartition:
@@ -214,7 +215,7 @@ class IdempotencyTable:
         if own is not None:
             return own
         if (
-            self._shared_counts[producer] < self._small_producer_keys_max
+            self._shared_counts[producer] < self._keys_needed_for_own_partition
             or len(self._partitions) >= KEY_PARTITIONS_MAX
         ):
             self._shared_counts[producer] += 1
@@ -224,11 +225,11 @@ class IdempotencyTable:
             partition = self._partitions[producer] = IdempotencyKeyPartition(self._index)
         return partition
 
-    def _seal_open_segment(self, partition: IdempotencyKeyPartition) -> None:
-        self._open_keys -= partition.unsealed_key_count
-        self._sealed_keys += partition.unsealed_key_count
+    def _close_newest_key_block(self, partition: IdempotencyKeyPartition) -> None:
+        self._open_keys -= partition.open_block_key_count
+        self._sealed_keys += partition.open_block_key_count
         self._segments += 1
-        partition.seal_open_segment()
+        partition.close_newest_key_block()
 
     def _expire_and_evict_keys(self, log_time_us: int) -> None:
         """Drop expired keys, then the oldest while there are too many; limited per log entry."""
@@ -236,10 +237,10 @@ class IdempotencyTable:
             producer = self._producer_with_expired_keys(log_time_us)
             is_eviction = producer is None
             if producer is None:
-                if not self.key_count or not self._exceeds_key_or_segment_limit():
+                if not self.key_count or not self._must_evict_keys():
                     break
-                producer = self._producer_to_evict_from()
-            count = self._drop_oldest_segment(producer)
+                producer = self._producer_tag_to_evict_from()
+            count = self._drop_oldest_keys_and_count(producer)
             self._drop_budget -= count
             if is_eviction:
                 evicted = self.counters.evicted + count
@@ -250,11 +251,11 @@ class IdempotencyTable:
     def _producer_with_expired_keys(self, log_time_us: int) -> bytes | None:
         window_us = self.limits.window_us
         for producer, partition in self._partitions.items():
-            if partition.oldest_segment_expiry_us(window_us) <= log_time_us:
+            if partition.oldest_keys_expiry_time_us(window_us) <= log_time_us:
                 return producer
         return None
 
-    def _producer_to_evict_from(self) -> bytes:
+    def _producer_tag_to_evict_from(self) -> bytes:
         """Return the producer with the most keys, or `SHARED_PARTITION` if all have few."""
         partitions = self._partitions
         producer = max(
@@ -262,16 +263,20 @@ class IdempotencyTable:
             key=lambda one: partitions[one].key_count,
         )
         shared, count = partitions.get(SHARED_PARTITION), partitions[producer].key_count
-        if shared is None or count > self._small_producer_keys_max or count >= shared.key_count:
+        if (
+            shared is None
+            or count > self._keys_needed_for_own_partition
+            or count >= shared.key_count
+        ):
             return producer
         return SHARED_PARTITION
 
-    def _drop_oldest_segment(self, producer: bytes) -> int:
+    def _drop_oldest_keys_and_count(self, producer: bytes) -> int:
         """Delete a producer's oldest block of keys, full or not; return how many keys it held."""
         partition = self._partitions[producer]
         if not partition.sealed:
-            self._seal_open_segment(partition)
-        oldest = partition.drop_oldest_segment()
+            self._close_newest_key_block(partition)
+        oldest = partition.drop_oldest_key_block()
         self._sealed_keys -= oldest.key_count
         self._segments -= 1
         if producer == SHARED_PARTITION:
@@ -283,7 +288,7 @@ class IdempotencyTable:
             del self._partitions[producer]
         return oldest.key_count
 
-    def _exceeds_key_or_segment_limit(self) -> bool:
+    def _must_evict_keys(self) -> bool:
         """Return whether keys must be evicted to leave room for one more full segment of keys."""
         over = (
             self._sealed_keys + max(self._segment_keys_max, self._open_keys) > self.limits.count_max
@@ -295,7 +300,7 @@ class IdempotencyTable:
         return max(1, min(SEGMENT_KEYS_MAX, self.limits.count_max // parts))
 
     @property
-    def _small_producer_keys_max(self) -> int:
+    def _keys_needed_for_own_partition(self) -> int:
         return max(1, self.limits.count_max // OWN_PARTITION_DIVISOR)
 
     @property
@@ -307,12 +312,12 @@ class IdempotencyTable:
         max_age_us, retention_us = self._segment_duration_us, self.limits.window_us
         self.due_us = min(
             min(
-                partition.open_segment_close_time_us(max_age_us),
-                partition.oldest_segment_expiry_us(retention_us),
+                partition.open_block_close_time_us(max_age_us),
+                partition.oldest_keys_expiry_time_us(retention_us),
             )
             for partition in self._partitions.values()
         )
-        if self.key_count and self._exceeds_key_or_segment_limit():
+        if self.key_count and self._must_evict_keys():
             self.due_us = 0
 
     # --- Snapshots --------------------------------------------------------------------------------
@@ -355,16 +360,16 @@ class IdempotencyTable:
             last, last_us = partition.restore(segments, opened, remaining, known)
             require_consistent_snapshot(
                 partition.key_count > 0 or producer == LEGACY_PARTITION,
-                partition.unsealed_key_count < self._segment_keys_max,
+                partition.open_block_key_count < self._segment_keys_max,
                 last <= header.accepted.last_position,
                 last_us <= header.applied.log_time_us,
                 part="idempotency keys",
             )
             self._sealed_keys += partition.sealed_count
-            self._open_keys += partition.unsealed_key_count
+            self._open_keys += partition.open_block_key_count
             self._segments += len(partition.sealed)
         if SHARED_PARTITION in self._partitions:
-            for records in self._partitions[SHARED_PARTITION].segment_records():
+            for records in self._partitions[SHARED_PARTITION].packed_key_records():
                 self._shared_counts.update(_producer_of_each_key(records))
         self._schedule_next_key_expiry()
 
@@ -373,8 +378,8 @@ def _producer_of_each_key(records: bytes | bytearray) -> Iterator[bytes]:
     return chain.from_iterable(_PRODUCER_TAGS.iter_unpack(records))
 
 
-def _original_position_or_mismatch(record: bytes | bytearray, request_digest: bytes) -> int:
+def _original_position_if_same_request(record: bytes | bytearray, request_digest: bytes) -> int:
     """Return the position in a key's record, or `MISMATCH` if it is for a different request."""
     if record[DIGEST_BYTES:DIGESTS_BYTES] == request_digest:
-        return position_in_key_record(record)
+        return message_position_of_key_record(record)
     return MISMATCH

@@ -20,7 +20,7 @@ from crowd.model.idempotency import DIGEST_BYTES, KEY_ID_BYTES
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-SegmentNumber: TypeAlias = int
+KeyBlockNumber: TypeAlias = int
 """This process's id for a block of key records."""
 
 RECORD_BYTES: Final = 2 * DIGEST_BYTES + 8
@@ -47,23 +47,23 @@ class IdempotencyKeyIndex:
         self._buckets = defaultdict[int, bytearray](bytearray)
         self._next = 0
 
-    def register_segment(self, records: bytes | bytearray) -> SegmentNumber:
+    def register_key_block(self, records: bytes | bytearray) -> KeyBlockNumber:
         """Register a block of key records without indexing its keys, and return its number."""
         while self._next in self.segments:
             self._next = (self._next + 1) % SEGMENT_NUMBERS
         self.segments[self._next] = records
         return self._next
 
-    def add_key(self, key_id: bytes, segment_number: SegmentNumber, record_index: int) -> None:
+    def add_key(self, key_id: bytes, segment_number: KeyBlockNumber, record_index: int) -> None:
         hashed = hash(key_id)
         bucket = self._buckets[hashed % BUCKETS]
         bucket += _ENTRY.pack(
             hashed >> _BUCKET_BITS & _FINGERPRINT_MASK, segment_number, record_index
         )
 
-    def register_and_index_segment(self, records: bytes | bytearray) -> SegmentNumber:
+    def register_and_index_key_block(self, records: bytes | bytearray) -> KeyBlockNumber:
         """Register a block of key records, index them (about 1 µs each) and return its number."""
-        segment = self.register_segment(records)
+        segment = self.register_key_block(records)
         buckets, entry = self._buckets, _ENTRY.pack
         for slot, hashed in enumerate(map(hash, key_ids_in_records(records))):
             bucket = buckets[hashed % BUCKETS]
@@ -84,12 +84,12 @@ class IdempotencyKeyIndex:
             at = bucket.find(fingerprint, at + 1)
         return None
 
-    def remove_segment(self, segment_number: SegmentNumber) -> None:
+    def remove_key_block(self, segment_number: KeyBlockNumber) -> None:
         """Remove a block of idempotency keys from the index. Takes about 1 µs per key."""
         for slot, key_id in enumerate(key_ids_in_records(self.segments.pop(segment_number))):
             self.remove_key(key_id, segment_number, slot)
 
-    def remove_key(self, key_id: bytes, segment_number: SegmentNumber, record_index: int) -> None:
+    def remove_key(self, key_id: bytes, segment_number: KeyBlockNumber, record_index: int) -> None:
         hashed = hash(key_id)
         bucket = self._buckets[hashed % BUCKETS]
         entry = _ENTRY.pack(

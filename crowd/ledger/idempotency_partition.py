@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from crowd.ledger.idempotency_index import IdempotencyKeyIndex
-    from crowd.ledger.snapshot_header import UnfilledKeySegmentSnapshot
+    from crowd.ledger.snapshot_header import OpenKeyBlockSnapshot
 
 SEGMENT_KEYS_MAX: Final = 4_096
 """Maximum keys per segment: 160 KiB, which takes a few hundred microseconds to seal and at most a
@@ -36,7 +36,7 @@ few milliseconds to drop. Half a million keys fill 123 segments.
 _POSITIONS: Final = Struct(f">{DIGESTS_BYTES}xQ")
 
 
-class IdempotencyKeySegment(msgspec.Struct, frozen=True, gc=False):
+class IdempotencyKeyBlock(msgspec.Struct, frozen=True, gc=False):
     """An immutable block of idempotency key records; the newest was stored at time ``last_us``."""
 
     number: int
@@ -57,7 +57,7 @@ class IdempotencyKeyPartition:
     """
 
     def __init__(self, index: IdempotencyKeyIndex) -> None:
-        self.sealed: deque[IdempotencyKeySegment] = deque()
+        self.sealed: deque[IdempotencyKeyBlock] = deque()
         self.sealed_count = 0
         self._index = index
         self._open = bytearray()
@@ -66,12 +66,12 @@ class IdempotencyKeyPartition:
         self._last_us = 0  # log time of its newest key
 
     @property
-    def unsealed_key_count(self) -> int:
+    def open_block_key_count(self) -> int:
         return len(self._open) // RECORD_BYTES
 
     @property
     def key_count(self) -> int:
-        return self.sealed_count + self.unsealed_key_count
+        return self.sealed_count + self.open_block_key_count
 
     def append_key(
         self, key_digest: bytes, request_digest: bytes, position: int, log_time_us: int
@@ -80,7 +80,7 @@ class IdempotencyKeyPartition:
         open_segment = self._open
         if not open_segment:
             self._since_us = log_time_us
-            self._number = self._index.register_segment(open_segment)
+            self._number = self._index.register_key_block(open_segment)
         self._last_us = log_time_us
         self._index.add_key(
             key_digest[:KEY_ID_BYTES], self._number, len(open_segment) // RECORD_BYTES
@@ -89,52 +89,52 @@ class IdempotencyKeyPartition:
         open_segment += request_digest
         open_segment += position.to_bytes(8, "big")
 
-    def seal_open_segment(self) -> None:
-        self._append_sealed_segment(self._number, self._last_us, bytes(self._open))
+    def close_newest_key_block(self) -> None:
+        self._append_closed_key_block(self._number, self._last_us, bytes(self._open))
         self._open = bytearray()
         self._since_us = self._last_us = 0
 
-    def _append_sealed_segment(self, number: int, last_us: int, section: bytes) -> None:
-        self.sealed.append(self._build_immutable_segment(number, last_us, section))
+    def _append_closed_key_block(self, number: int, last_us: int, section: bytes) -> None:
+        self.sealed.append(self._build_closed_key_block(number, last_us, section))
         self.sealed_count += self.sealed[-1].key_count
 
-    def _build_immutable_segment(
+    def _build_closed_key_block(
         self, number: int, last_us: int, section: bytes
-    ) -> IdempotencyKeySegment:
+    ) -> IdempotencyKeyBlock:
         self._index.segments[number] = section
-        return IdempotencyKeySegment(number, last_us, section, hashlib.sha256(section).digest())
+        return IdempotencyKeyBlock(number, last_us, section, hashlib.sha256(section).digest())
 
-    def drop_oldest_segment(self) -> IdempotencyKeySegment:
+    def drop_oldest_key_block(self) -> IdempotencyKeyBlock:
         oldest = self.sealed.popleft()
         self.sealed_count -= oldest.key_count
-        self._index.remove_segment(oldest.number)
+        self._index.remove_key_block(oldest.number)
         return oldest
 
-    def free_key_of_message(self, position: int) -> None:
+    def delete_idempotency_key_of(self, position: int) -> None:
         """Make the idempotency key of the message at `position` reusable, if it is stored here.
 
         A tombstone replaces the key and expires with its segment, so counts and order do not
         change.
         """
         if (slot := _find_key_record_by_position(self._open, position)) is not None:
-            self._overwrite_with_tombstone(self._open, self._number, slot, position)
+            self._replace_key_with_placeholder(self._open, self._number, slot, position)
             return
         number = bisect_left(
             self.sealed,
             position,
-            key=lambda each: position_in_key_record(each.section[-RECORD_BYTES:]),
+            key=lambda each: message_position_of_key_record(each.section[-RECORD_BYTES:]),
         )
         if number == len(self.sealed):
             return
         segment = self.sealed[number]
         if (slot := _find_key_record_by_position(segment.section, position)) is not None:
             records = bytearray(segment.section)
-            self._overwrite_with_tombstone(records, segment.number, slot, position)
-            self.sealed[number] = self._build_immutable_segment(
+            self._replace_key_with_placeholder(records, segment.number, slot, position)
+            self.sealed[number] = self._build_closed_key_block(
                 segment.number, segment.last_us, bytes(records)
             )
 
-    def _overwrite_with_tombstone(
+    def _replace_key_with_placeholder(
         self, records: bytearray, segment_number: int, record_index: int, position: int
     ) -> None:
         name = slice(record_index * RECORD_BYTES, record_index * RECORD_BYTES + KEY_ID_BYTES)
@@ -142,25 +142,25 @@ class IdempotencyKeyPartition:
         records[name] = tombstone = position.to_bytes(KEY_ID_BYTES, "big")  # unique, never a digest
         self._index.add_key(tombstone, segment_number, record_index)
 
-    def open_segment_close_time_us(self, max_age_us: int) -> int:
+    def open_block_close_time_us(self, max_age_us: int) -> int:
         """Return when the block of keys being filled is `max_age_us` old and must be closed."""
         return self._since_us + max_age_us if self._open else INTEGER_MAX
 
-    def oldest_segment_expiry_us(self, window_us: int) -> int:
+    def oldest_keys_expiry_time_us(self, window_us: int) -> int:
         return self.sealed[0].last_us + window_us if self.sealed else INTEGER_MAX
 
-    def last_expired_position(self, cutoff_us: int) -> int:
+    def last_position_with_expired_key(self, cutoff_us: int) -> int:
         """Return the last message in the blocks that have no key newer than `cutoff_us`, or 0."""
         through = 0
         for segment in self.sealed:
             if segment.last_us > cutoff_us:
                 return through
-            through = position_in_key_record(segment.section[-RECORD_BYTES:])
+            through = message_position_of_key_record(segment.section[-RECORD_BYTES:])
         if self._open and self._last_us <= cutoff_us:
-            through = position_in_key_record(self._open[-RECORD_BYTES:])
+            through = message_position_of_key_record(self._open[-RECORD_BYTES:])
         return through
 
-    def segment_records(self) -> Iterator[bytes | bytearray]:
+    def packed_key_records(self) -> Iterator[bytes | bytearray]:
         """Yield the packed idempotency key records of each segment, oldest first."""
         yield from (segment.section for segment in self.sealed)
         yield self._open
@@ -173,7 +173,7 @@ class IdempotencyKeyPartition:
         ]
 
     def restore(
-        self, segments: Sequence[tuple[int, bytes]], open_segment: UnfilledKeySegmentSnapshot,
+        self, segments: Sequence[tuple[int, bytes]], open_segment: OpenKeyBlockSnapshot,
         sections: Iterator[bytes], seen_keys: set[bytes],
     ) -> tuple[int, int]:  # fmt: skip
         """Load the keys from a snapshot; return the newest key's message position and log time.
@@ -187,11 +187,11 @@ class IdempotencyKeyPartition:
             require_consistent_snapshot(
                 section != b"", before_us <= last_us, part="idempotency key segments"
             )
-            before, before_us = _validate_segment(section, before, seen_keys), last_us
-            self._append_sealed_segment(
-                self._index.register_and_index_segment(section), last_us, section
+            before, before_us = _validate_key_block(section, before, seen_keys), last_us
+            self._append_closed_key_block(
+                self._index.register_and_index_key_block(section), last_us, section
             )
-        before = _validate_segment(open_segment.records, before, seen_keys)
+        before = _validate_key_block(open_segment.records, before, seen_keys)
         times_us = open_segment.since_us, open_segment.last_us
         require_consistent_snapshot(
             before_us <= times_us[0] <= times_us[1] if open_segment.records else not any(times_us),
@@ -199,26 +199,28 @@ class IdempotencyKeyPartition:
         )
         if open_segment.records:
             self._open = bytearray(open_segment.records)
-            self._number = self._index.register_and_index_segment(self._open)
+            self._number = self._index.register_and_index_key_block(self._open)
         self._since_us, self._last_us = times_us
         return before, max(before_us, open_segment.last_us)
 
 
-def position_in_key_record(record: bytes | bytearray) -> int:
+def message_position_of_key_record(record: bytes | bytearray) -> int:
     """Return the position of the first message stored under the record's key."""
     return int.from_bytes(record[DIGESTS_BYTES:], "big")
 
 
 def _find_key_record_by_position(records: bytes | bytearray, position: int) -> int | None:
     def position_at(slot: int) -> int:
-        return position_in_key_record(records[slot * RECORD_BYTES : (slot + 1) * RECORD_BYTES])
+        return message_position_of_key_record(
+            records[slot * RECORD_BYTES : (slot + 1) * RECORD_BYTES]
+        )
 
     count = len(records) // RECORD_BYTES
     slot = bisect_left(range(count), position, key=position_at)
     return slot if slot < count and position_at(slot) == position else None
 
 
-def _validate_segment(records: bytes, previous_position: int, seen_keys: set[bytes]) -> int:
+def _validate_key_block(records: bytes, previous_position: int, seen_keys: set[bytes]) -> int:
     """Validate a block of key records, and return its last position or `previous_position`.
 
     Adds the keys to `seen_keys`. Raises MalformedError if one is repeated or positions do not

@@ -115,13 +115,13 @@ class Ledger(LedgerQueries):
         elif isinstance(command, SettleMessages):
             self._update_consumer(command)
         elif isinstance(command, RecordRejectedWrites):
-            self._record_rejected_writes(command)
+            self._record_consumer_rejections(command)
         else:
             if not isinstance(command, OperatorRequest):
-                self._apply_control_command(command)
+                self._apply_non_message_command(command)
             elif self.tag is not None and self._applied_requests.record_request_if_new(command):
-                self._apply_control_command(command.command)
-            self.erasures.record_entry_with_replay_text(
+                self._apply_non_message_command(command.command)
+            self.erasures.note_search_text_for_erasure(
                 index, command, self._definitions.consumer_ids
             )
             for consumer in self.consumers.values():  # rare enough to notify every consumer
@@ -141,7 +141,7 @@ class Ledger(LedgerQueries):
         by the leader. The index shrinks in chunks, so some older entries may stay.
         """
         assert below <= self.released_index + 1, (below, self.released_index)
-        self.position_index.drop_chunks_below(below)
+        self.position_index.drop_log_entries_below(below)
 
     def _check_entry_is_in_sequence(self, index: Index, term: Term) -> None:
         if index != self.applied_index + 1 or term < self.applied_term:
@@ -150,7 +150,7 @@ class Ledger(LedgerQueries):
                 f"{self.applied_index} (term {self.applied_term})"
             )
 
-    def _apply_control_command(self, command: Command) -> None:
+    def _apply_non_message_command(self, command: Command) -> None:
         """Apply a command that is not on the per-message path; a no-op before bootstrap."""
         if isinstance(command, BootstrapCluster):
             self._bootstrap_cluster(command)
@@ -165,12 +165,12 @@ class Ledger(LedgerQueries):
         elif isinstance(command, MembershipChange | ForkCluster):
             self._apply_membership_change(command)
         elif isinstance(command, AllowCompaction):
-            self._advance_compaction_index(command.floor)
+            self._allow_log_compaction_through(command.floor)
         elif isinstance(command, RelocateMessages):
-            self._apply_forward_copies(command)
+            self._apply_compaction_copies(command)
         elif isinstance(command, UpgradeLogFormat):
             self.format = max(self.format, command.version)
-            self._partition_idempotency_keys_if_supported()
+            self._enable_fair_key_eviction_by_format()
         elif isinstance(command, SettleDeadLetters | PurgeDeadLetters):
             self._delete_dead_letters(command)
         elif not isinstance(command, AcceptMessages | OperatorRequest | RecordRejectedWrites):
@@ -193,10 +193,12 @@ class Ledger(LedgerQueries):
         for consumer in self.consumers.values():  # a new consumer may start before erased messages
             consumer.skip_ranges(self.erasures.positions)
             if consumer.id > last_consumer:
-                consumer.remove_from_backlog(self._rejections.ranges_after(consumer.watermark))
-                self.relocations.rewind_pass_to(consumer.watermark)
+                consumer.remove_from_backlog(
+                    self._rejections.rejected_ranges_after(consumer.watermark)
+                )
+                self.relocations.restart_copying_after(consumer.watermark)
 
-    def _record_rejected_writes(self, command: RecordRejectedWrites) -> None:
+    def _record_consumer_rejections(self, command: RecordRejectedWrites) -> None:
         """Record that a consumer rejected these messages, so that they are never replayed.
 
         Messages that it has already settled are ignored, unless they are its dead letters.
@@ -218,7 +220,7 @@ class Ledger(LedgerQueries):
                         consumer.remove_from_backlog([(position, position)])
             rejecter.change_count += 1
             self._rejections.add(position)
-            self.idempotency.free_key_of_message(position)
+            self.idempotency.delete_idempotency_key_of(position)
 
     def _update_consumer(self, command: _ConsumerCommand) -> None:
         consumer = self.consumers.get(command.consumer)
@@ -238,7 +240,7 @@ class Ledger(LedgerQueries):
                 if number in self.dead_letters:
                     self._rejections.discard(self.dead_letters[number].position)
         elif isinstance(command, PauseOrResumeConsumer):
-            for each in (consumer, *self._replay_consumers_of(consumer.definition.name)):
+            for each in (consumer, *self._replays_delivering_to(consumer.definition.name)):
                 each.paused = command.action == "pause"
         elif isinstance(command, SkipMessages):
             consumer.skip_messages_through(command.through)
@@ -247,7 +249,7 @@ class Ledger(LedgerQueries):
 
     def _create_dead_letters(self, command: CreateDeadLetters, consumer: Consumer | None) -> None:
         self.dead_letters.add_dead_letters(command, consumer, self.log_time_us)
-        self.erasures.erase_dead_letter_copies(
+        self.erasures.erase_dead_letters_of_erased_messages(
             self.applied_index, command.letters,
             is_dead_letter=partial(self.dead_letters.has_message, command.consumer),
         )  # fmt: skip
@@ -289,10 +291,10 @@ class Ledger(LedgerQueries):
         self.dead_letters.on_consumer_removed(consumer.id)
         self.erasures.on_consumer_removed(self.applied_index, consumer)
         self._retry_states.remove(consumer.id)
-        for replay in self._replay_consumers_of(name):
+        for replay in self._replays_delivering_to(name):
             self._remove_consumer(replay, RemoveConsumer(consumer=replay.id, backlog="drop"))
 
-    def _replay_consumers_of(self, name: str) -> list[Consumer]:
+    def _replays_delivering_to(self, name: str) -> list[Consumer]:
         return [each for each in self.consumers.values() if each.replay_of == name]
 
     def _bootstrap_cluster(self, command: BootstrapCluster) -> None:
@@ -300,15 +302,15 @@ class Ledger(LedgerQueries):
             self.cluster, self.tag, self.format = command.cluster, command.tag, command.format
             self.ids = MessageIds(command.tag)
             self._members.bootstrap(command.members, self.applied_index)
-            self._partition_idempotency_keys_if_supported()
+            self._enable_fair_key_eviction_by_format()
 
-    def _partition_idempotency_keys_if_supported(self) -> None:
+    def _enable_fair_key_eviction_by_format(self) -> None:
         if self.format >= PRODUCER_TAGS_SINCE:
-            self.idempotency.enable_per_producer_partitions(self.log_time_us)
+            self.idempotency.enable_fair_eviction_by_producer(self.log_time_us)
 
     def _apply_membership_change(self, command: MembershipChange | ForkCluster) -> None:
         if isinstance(command, ForkCluster):
-            self._assume_new_cluster_identity(command)
+            self._replace_cluster_id_and_members(command)
             return
         changed = self._members.try_apply_change(command, self.applied_index)
         if changed and isinstance(command, RemoveMember):
@@ -316,9 +318,9 @@ class Ledger(LedgerQueries):
 
     def _forget_member(self, name: str) -> None:
         self.sessions.remove_node_sessions(name)
-        self._definitions.remove_node_config(name)
+        self._definitions.forget_config_file_of_node(name)
 
-    def _assume_new_cluster_identity(self, command: ForkCluster) -> None:
+    def _replace_cluster_id_and_members(self, command: ForkCluster) -> None:
         """Replace the cluster's name, message id prefix and members after a restore or recovery."""
         for name in self.members:
             self._forget_member(name)
@@ -332,7 +334,7 @@ class Ledger(LedgerQueries):
         self.cluster, self.tag = command.cluster, command.tag
         self._members.bootstrap([command.founder], self.applied_index, command.learners)
 
-    def _advance_compaction_index(self, log_index: Index) -> None:
+    def _allow_log_compaction_through(self, log_index: Index) -> None:
         """Allow compaction up to `log_index`, if no consumer needs the entries up to it.
 
         Entries that were already compactable are never looked up: some nodes have deleted them.
@@ -349,13 +351,13 @@ class Ledger(LedgerQueries):
             self.erasures.forget_erasures_through(through)
             self._rejections.discard_through(through)
 
-    def _apply_forward_copies(self, command: RelocateMessages) -> None:
-        adopted = self._record_copy_locations(command)
-        self.erasures.erase_relocated_copies(
+    def _apply_compaction_copies(self, command: RelocateMessages) -> None:
+        adopted = self._index_compaction_copies(command)
+        self.erasures.erase_copies_of_erased_messages(
             self.applied_index, command.positions, adopted, self.released_position
         )
 
-    def _record_copy_locations(self, command: RelocateMessages) -> Container[Position]:
+    def _index_compaction_copies(self, command: RelocateMessages) -> Container[Position]:
         """Record the new log locations of the messages `command` copies; return their positions.
 
         The entry has no effect unless it starts from the oldest message or where the previous one
@@ -379,8 +381,11 @@ class Ledger(LedgerQueries):
         index, records = self.applied_index, []
         for offset, position in enumerate(command.positions):
             if position in pending:
-                route, end = positions.locate(position).route, positions.cumulative_bytes(position)
-                size = end - positions.cumulative_bytes(position - 1)
+                route, end = (
+                    positions.locate(position).route,
+                    positions.total_bytes_through(position),
+                )
+                size = end - positions.total_bytes_through(position - 1)
                 time_us = command.accepted_us[offset]
                 records.append(
                     CompactionCopyLocation(position, index, offset, route, end, size, time_us)
@@ -398,9 +403,7 @@ class Ledger(LedgerQueries):
         ):
             self.refused += 1
             if session is not None:
-                self.erasures.erase_duplicates_of_erased_messages(
-                    self.applied_index, batch, session
-                )
+                self.erasures.erase_retries_of_erased_messages(self.applied_index, batch, session)
                 if session.is_open:
                     session.forget_proposals_below(batch.low)
             return
@@ -414,10 +417,10 @@ class Ledger(LedgerQueries):
             session.duplicates[batch.number] = duplicates
         session.forget_proposals_below(batch.low)
         sizes = [len(message) for message in batch.messages]
-        self._assign_positions(batch.routes, sizes, counts, duplicates)
+        self._assign_positions_to_new_messages(batch.routes, sizes, counts, duplicates)
         messages: Sequence[bytes] = batch.messages
         if duplicates:
-            self.erasures.erase_duplicates_of_erased_messages(self.applied_index, batch, session)
+            self.erasures.erase_retries_of_erased_messages(self.applied_index, batch, session)
             if self.format >= ERASE_SINCE:
                 messages = _omit_items_at_offsets(messages, duplicate_offsets(duplicates))
         if messages and min(messages) < TOMBSTONE_UPPER_BOUND:
@@ -431,7 +434,7 @@ class Ledger(LedgerQueries):
         chain.update(b"".join(messages))
         self._batch_hash = chain.digest()
 
-    def _assign_positions(
+    def _assign_positions_to_new_messages(
         self,
         routes: Sequence[RouteId],
         sizes: Sequence[int],
@@ -454,7 +457,7 @@ class Ledger(LedgerQueries):
             count_by_route = Counter(routes)
         for route, count in count_by_route.items():
             self._definitions.accepted[route] += count
-        totals = _count_and_bytes_by_route(routes, sizes, count_by_route)
+        totals = _message_count_and_bytes_by_route(routes, sizes, count_by_route)
         for consumer in self.consumers.values():
             consumer.add_batch_to_backlog(totals, before)
 
@@ -476,7 +479,7 @@ class Ledger(LedgerQueries):
                 self.position_index.bytes_total,
                 self._batch_hash,
                 self.refused,
-                *self._optional_snapshot_header_fields(),
+                *self._snapshot_fields_added_after_format_1(),
             ],
             [self.released_index, self.released_position, *self.relocations.snapshot_state()],
             self.sessions.snapshot_state(),
@@ -488,7 +491,7 @@ class Ledger(LedgerQueries):
             self.idempotency.snapshot_state(),
         ]
 
-    def _optional_snapshot_header_fields(self) -> SnapshotFields:
+    def _snapshot_fields_added_after_format_1(self) -> SnapshotFields:
         """Return the erasures, predecessor clusters and rejections, without trailing empty ones."""
         origins = list(map(msgspec.structs.astuple, self.ids.origins))
         parts = [self.erasures.snapshot_state(), origins, self._rejections.snapshot_state()]
@@ -588,7 +591,7 @@ def _omit_items_at_offsets(values: Sequence[T], offsets: Sequence[int]) -> list[
     return [value for offset, value in enumerate(values) if offset not in omitted]
 
 
-def _count_and_bytes_by_route(
+def _message_count_and_bytes_by_route(
     routes: Sequence[RouteId], sizes: Sequence[int], counts: Mapping[RouteId, int]
 ) -> list[tuple[RouteId, int, int]]:
     if len(counts) == 1:

@@ -69,7 +69,7 @@ class UncompressedPositionChunk(msgspec.Struct):
     gaps: array[int] = field(default_factory=partial(array, "H"))
     through: array[int] = field(default_factory=partial(array, "Q"))
 
-    def last_position_of_row(self, row: int) -> int:
+    def last_position_of_span(self, row: int) -> int:
         return self.firsts[row + 1] - 1 if row + 1 < len(self.firsts) else self.last
 
     def offset_in_batch(self, row: int) -> int:
@@ -77,7 +77,7 @@ class UncompressedPositionChunk(msgspec.Struct):
         start = bisect_left(self.indexes, self.indexes[row])
         return self.firsts[row] - self.firsts[start] + sum(self.gaps[start : row + 1])
 
-    def count_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
+    def count_messages_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
         """Return the number and bytes of messages `first` to `last` on the routes in `route_mask`.
 
         The chunk must contain `last`; `first` may precede it. Bytes are estimated within a batch.
@@ -93,18 +93,18 @@ class UncompressedPositionChunk(msgspec.Struct):
         count = sum(compress(map(sub, chain(starts[1:], (last + 1,)), starts), chosen))
         size = sum(compress(self.sizes[start:stop], chosen))
         if chosen[0]:
-            size -= self.estimate_bytes_up_to_position(start, first - 1)
+            size -= self.estimate_span_bytes_through(start, first - 1)
         if chosen[-1]:
-            size -= self.sizes[stop - 1] - self.estimate_bytes_up_to_position(stop - 1, last)
+            size -= self.sizes[stop - 1] - self.estimate_span_bytes_through(stop - 1, last)
         return count, size
 
-    def estimate_bytes_up_to_position(self, row: int, position: int) -> int:
+    def estimate_span_bytes_through(self, row: int, position: int) -> int:
         """Estimate the bytes of one index row's messages up to `position`, assuming equal sizes.
 
         Rounding down makes the parts add up to the row's size.
         """
         before = self.firsts[row] - 1
-        return self.sizes[row] * (position - before) // (self.last_position_of_row(row) - before)
+        return self.sizes[row] * (position - before) // (self.last_position_of_span(row) - before)
 
     def snapshot_state(self) -> list[bytes]:
         """Return the log indexes, first positions, routes, sizes and gaps, each little-endian."""
@@ -130,7 +130,7 @@ class UncompressedPositionChunk(msgspec.Struct):
                 0 < min(counts) <= max(counts) <= MESSAGES_MAX,
                 min(self.routes) > 0,
                 all(a <= b for a, b in pairwise(self.indexes)),
-                _log_entries_fit_message_limit(self.indexes, counts, self.gaps),
+                _are_batch_sizes_within_limit(self.indexes, counts, self.gaps),
                 part="open index chunk",
             )
 
@@ -156,7 +156,7 @@ class CompressedPositionChunk(msgspec.Struct, frozen=True, gc=False):
     counts: array[int]
     sizes: array[int]
 
-    def count_and_bytes(self, route_mask: int) -> tuple[int, int]:
+    def count_messages_and_bytes(self, route_mask: int) -> tuple[int, int]:
         if not self.route_mask & ~route_mask:
             return self.last - self.first + 1, sum(self.sizes)
         left, count, size = self.route_mask & route_mask, 0, 0
@@ -178,7 +178,7 @@ class CompressedPositionChunk(msgspec.Struct, frozen=True, gc=False):
         )  # fmt: skip
 
 
-class _SerializedChunk(CborStruct, frozen=True):
+class _PositionChunkFields(CborStruct, frozen=True):
     """Stored form of a position index chunk. ``routes`` is a big-endian bit mask of route ids."""
 
     first: Counted
@@ -191,7 +191,7 @@ class _SerializedChunk(CborStruct, frozen=True):
     columns: bytes
 
 
-class _StoredColumns(NamedTuple):
+class _PositionChunkColumns(NamedTuple):
     """The columns of a position index chunk as they are compressed, with one item per row."""
 
     index_deltas: array[int]
@@ -205,19 +205,19 @@ def compress_position_chunk(chunk: UncompressedPositionChunk) -> CompressedPosit
     indexes, firsts = chunk.indexes, chunk.firsts
     deltas = array("Q", (0, *map(sub, indexes[1:], indexes)))
     counts = array("H", (*map(sub, firsts[1:], firsts), chunk.last + 1 - firsts[-1]))
-    stored = _StoredColumns(deltas, counts, chunk.routes, chunk.sizes, chunk.gaps)
+    stored = _PositionChunkColumns(deltas, counts, chunk.routes, chunk.sizes, chunk.gaps)
     data = b"".join(array_to_bytes(column, "little") for column in stored)
     mask = chunk.route_mask.to_bytes((chunk.route_mask.bit_length() + 7) // 8, "big")
-    fields = _SerializedChunk(
+    fields = _PositionChunkFields(
         firsts[0], chunk.last, mask, indexes[0], indexes[-1], chunk.bytes_before, len(firsts),
         zlib.compress(data, _COMPRESSION_LEVEL),
     )  # fmt: skip
-    return _build_sealed_chunk(pack(msgspec.structs.astuple(fields)), fields, stored)
+    return _summarize_compressed_chunk(pack(msgspec.structs.astuple(fields)), fields, stored)
 
 
 def parse_position_chunk(encoded: bytes) -> CompressedPositionChunk:
     """Decode and validate a chunk of the position index from a snapshot. Takes 0.5 ms."""
-    fields = decode_snapshot_fields(unpack(encoded), _SerializedChunk, "an index chunk")
+    fields = decode_snapshot_fields(unpack(encoded), _PositionChunkFields, "an index chunk")
     stored = _decompress_columns(fields.columns, fields.rows)
     require_consistent_snapshot(
         stored.index_deltas[0] == 0,
@@ -226,23 +226,23 @@ def parse_position_chunk(encoded: bytes) -> CompressedPositionChunk:
         sum(stored.counts) == fields.last - fields.first + 1,
         min(stored.routes) > 0,
         sum(1 << route for route in set(stored.routes)) == int.from_bytes(fields.routes, "big"),
-        _log_entries_fit_message_limit(accumulate(stored.index_deltas), stored.counts, stored.gaps),
+        _are_batch_sizes_within_limit(accumulate(stored.index_deltas), stored.counts, stored.gaps),
         part="index chunk",
     )
-    return _build_sealed_chunk(encoded, fields, stored)
+    return _summarize_compressed_chunk(encoded, fields, stored)
 
 
-def _build_sealed_chunk(
-    encoded: bytes, fields: _SerializedChunk, stored: _StoredColumns
+def _summarize_compressed_chunk(
+    encoded: bytes, fields: _PositionChunkFields, stored: _PositionChunkColumns
 ) -> CompressedPositionChunk:
     return CompressedPositionChunk(
         fields.first, fields.last, int.from_bytes(fields.routes, "big"), fields.first_index,
         fields.last_index, fields.bytes_before, fields.rows, encoded,
-        len(encoded) - len(fields.columns), *_count_and_bytes_by_route(stored),
+        len(encoded) - len(fields.columns), *_message_count_and_bytes_by_route(stored),
     )  # fmt: skip
 
 
-def _log_entries_fit_message_limit(
+def _are_batch_sizes_within_limit(
     log_indexes: Iterable[int], stored_counts: Sequence[int], duplicate_counts: array[int]
 ) -> bool:
     """Return whether no log entry has over `MESSAGES_MAX` messages, duplicates included."""
@@ -254,7 +254,9 @@ def _log_entries_fit_message_limit(
     return max(lengths.values()) <= MESSAGES_MAX
 
 
-def _count_and_bytes_by_route(stored: _StoredColumns) -> tuple[array[int], array[int]]:
+def _message_count_and_bytes_by_route(
+    stored: _PositionChunkColumns,
+) -> tuple[array[int], array[int]]:
     _, counts, routes, sizes, _ = stored
     route_ids = sorted(set(routes))
     if len(route_ids) <= _FEW_ROUTES_MAX:  # avoids a Python loop over the runs
@@ -270,7 +272,7 @@ def _count_and_bytes_by_route(stored: _StoredColumns) -> tuple[array[int], array
     return array("I", messages.values()), array("Q", values.values())
 
 
-def _decompress_columns(compressed: bytes | memoryview, rows: int) -> _StoredColumns:
+def _decompress_columns(compressed: bytes | memoryview, rows: int) -> _PositionChunkColumns:
     size = rows * _ROW_BYTES
     inflater = zlib.decompressobj()
     try:
@@ -282,4 +284,4 @@ def _decompress_columns(compressed: bytes | memoryview, rows: int) -> _StoredCol
     require_consistent_snapshot(
         len(packed) == size, inflater.eof, not inflater.unused_data, part="index chunk"
     )
-    return _StoredColumns(*columns_from_bytes("QHHIH", packed, rows))
+    return _PositionChunkColumns(*columns_from_bytes("QHHIH", packed, rows))

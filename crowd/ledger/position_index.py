@@ -94,16 +94,16 @@ class PositionIndex:
         """
         first = Position(self.last + 1)
         if not omitted_offsets and routes.count(routes[0]) == len(routes):
-            self._append_row(index, first, routes[0], sum(sizes))
+            self._append_message_span(index, first, routes[0], sum(sizes))
         else:
-            self._append_mixed_batch(index, routes, sizes, omitted_offsets)
+            self._append_batch_as_several_spans(index, routes, sizes, omitted_offsets)
         self._open.last = self.last = Position(self.last + len(routes) - len(omitted_offsets))
         if len(self._open.firsts) >= self._chunk_rows:
             self._chunks.append(compress_position_chunk(self._open))
             self._open = UncompressedPositionChunk(self.last, self.bytes_total)
         return first
 
-    def _append_mixed_batch(
+    def _append_batch_as_several_spans(
         self,
         index: Index,
         routes: Sequence[RouteId],
@@ -115,11 +115,11 @@ class PositionIndex:
         for stop in (*omitted_offsets, len(routes)):
             for route, run in groupby(routes[start:stop]):
                 end = start + sum(1 for _ in run)
-                self._append_row(index, position, route, sum(sizes[start:end]), duplicates)
+                self._append_message_span(index, position, route, sum(sizes[start:end]), duplicates)
                 position, start, duplicates = position + end - start, end, 0
             start, duplicates = stop + 1, duplicates + 1
 
-    def _append_row(
+    def _append_message_span(
         self, index: Index, first_position: int, route: int, size: int, duplicates_before: int = 0
     ) -> None:
         chunk = self._open
@@ -181,7 +181,7 @@ class PositionIndex:
         row = bisect_right(chunk.firsts, position) - 1
         return MessageSpanInLogEntry(
             Position(chunk.firsts[row]),
-            Position(chunk.last_position_of_row(row)),
+            Position(chunk.last_position_of_span(row)),
             Index(chunk.indexes[row]),
             chunk.offset_in_batch(row),
             RouteId(chunk.routes[row]),
@@ -216,7 +216,7 @@ class PositionIndex:
                 if chunk.firsts[row] > last:
                     return
                 if route_mask >> route & 1:
-                    yield max(first, chunk.firsts[row]), min(last, chunk.last_position_of_row(row))
+                    yield max(first, chunk.firsts[row]), min(last, chunk.last_position_of_span(row))
 
     def last_position_on_routes(self, first: int, last: int, route_mask: int) -> int | None:
         """Return the last message in the range that is on a route in `route_mask`, or None."""
@@ -228,7 +228,7 @@ class PositionIndex:
             chunk = self._decompressed_chunk(number)
             for row in reversed(range(bisect_right(chunk.firsts, high))):
                 if route_mask >> chunk.routes[row] & 1:
-                    end = min(high, chunk.last_position_of_row(row))
+                    end = min(high, chunk.last_position_of_span(row))
                     return end if end >= first else None
         if first >= self.first:
             return None
@@ -251,26 +251,29 @@ class PositionIndex:
             route_mask |= self._chunk_summary(later).route_mask
         return route_mask
 
-    def count_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
+    def count_messages_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
         """Return the number and bytes of messages `first` to `last` on the routes in `route_mask`.
 
         Only the two end chunks are decompressed. The others are counted from their summaries in
-        about 1 µs each. Bytes are estimated within a batch, as in `cumulative_bytes`.
+        about 1 µs each. Bytes are estimated within a batch, as in `total_bytes_through`.
         """
         totals = [(0, 0)]
         if first < self.first:
             compacted = min(last, self.first - 1)
-            totals.append(self.relocations.count_and_bytes(first, compacted, route_mask))
+            totals.append(self.relocations.count_messages_and_bytes(first, compacted, route_mask))
         first, last = max(first, self.first), min(last, self.last)
         if first <= last:
             low, high = self._chunk_number_of(first), self._chunk_number_of(last)
-            totals.append(self._decompressed_chunk(high).count_and_bytes(first, last, route_mask))
+            totals.append(
+                self._decompressed_chunk(high).count_messages_and_bytes(first, last, route_mask)
+            )
             if low < high:
                 totals += (
-                    each.count_and_bytes(route_mask) for each in self._chunks[low + 1 : high]
+                    each.count_messages_and_bytes(route_mask)
+                    for each in self._chunks[low + 1 : high]
                 )
                 oldest = self._decompressed_chunk(low)
-                totals.append(oldest.count_and_bytes(first, oldest.last, route_mask))
+                totals.append(oldest.count_messages_and_bytes(first, oldest.last, route_mask))
         counts, sizes = zip(*totals, strict=True)
         return sum(counts), sum(sizes)
 
@@ -305,21 +308,21 @@ class PositionIndex:
         return (location.index, location.offset) == (index, offset_in_batch)
 
     def bytes_after(self, position: int) -> int:
-        return self.bytes_total - self.cumulative_bytes(position)
+        return self.bytes_total - self.total_bytes_through(position)
 
-    def cumulative_bytes(self, position: int) -> int:
+    def total_bytes_through(self, position: int) -> int:
         """Return the total bytes of all messages up to `position`; estimated within a batch."""
         if position >= self.last:
             return self.bytes_total
         if position < self.first:
-            known = self.relocations.cumulative_bytes(position)
+            known = self.relocations.total_bytes_through(position)
             return self._chunk_summary(0).bytes_before if known is None else known
         chunk = self._decompressed_chunk(self._chunk_number_of(position))
         row = bisect_right(chunk.firsts, position) - 1
         before = chunk.bytes_before + chunk.through[row] - chunk.sizes[row]
-        return before + chunk.estimate_bytes_up_to_position(row, position)
+        return before + chunk.estimate_span_bytes_through(row, position)
 
-    def drop_chunks_below(self, below: Index) -> None:
+    def drop_log_entries_below(self, below: Index) -> None:
         count = bisect_left(self._chunks, below, key=attrgetter("last_index"))
         for chunk in self._chunks[:count]:
             self._decompressed.pop(chunk.first, None)

@@ -152,7 +152,7 @@ class LedgerQueries:
 
         False between applying a message that is already overwritten in the log, and its erasure.
         """
-        return self.erasures.is_state_digest_comparable
+        return self.erasures.is_state_same_as_on_other_nodes
 
     def log_span_containing(self, position: Position) -> MessageSpanInLogEntry:
         """Return the log entry and offset to read a message from, or raise LookupError.
@@ -183,7 +183,7 @@ class LedgerQueries:
 
     def count_stored_messages_up_to(self, position: Position, route_mask: int) -> int:
         """Count the messages on these routes up to `position`, except compactable ones."""
-        return self.position_index.count_and_bytes(
+        return self.position_index.count_messages_and_bytes(
             self.released_position + 1, position, route_mask
         )[0]
 
@@ -264,7 +264,7 @@ class LedgerQueries:
             ConsumerId(0), definition, self.resolve_start_position
         )
         consumer.skip_ranges(self.erasures.positions)
-        consumer.remove_from_backlog(self._rejections.ranges_after(consumer.watermark))
+        consumer.remove_from_backlog(self._rejections.rejected_ranges_after(consumer.watermark))
         return consumer
 
     @property
@@ -279,7 +279,7 @@ class LedgerQueries:
         return min(consumer.watermark for consumer in self.consumers.values())
 
     @property
-    def _position_before_backlog(self) -> Position:
+    def _watermark_excluding_replays(self) -> Position:
         """Position up to which no consumer has a pending message, not counting replays."""
         known = (each.watermark for each in self.consumers.values() if each.replay_of is None)
         return min(known, default=self.released_position)
@@ -287,18 +287,18 @@ class LedgerQueries:
     @property
     def backlog_bytes(self) -> int:
         """Bytes of all messages from the oldest pending one on, assuming equal sizes in a batch."""
-        lowest = self._position_before_backlog
+        lowest = self._watermark_excluding_replays
         if self._watermark_bytes[0] != lowest:
-            self._watermark_bytes = (lowest, self.position_index.cumulative_bytes(lowest))
+            self._watermark_bytes = (lowest, self.position_index.total_bytes_through(lowest))
         return self.position_index.bytes_total - self._watermark_bytes[1]
 
     @property
     def backlog_messages(self) -> int:
         """Number of messages from the oldest pending one on."""
-        return self.last_position - self._position_before_backlog
+        return self.last_position - self._watermark_excluding_replays
 
     @property
-    def bytes_drained_from_backlog(self) -> int:
+    def total_bytes_removed_from_backlog(self) -> int:
         """Total bytes that have left the cluster's backlog, for measuring its drain rate."""
         return self.position_index.bytes_total - self.backlog_bytes
 

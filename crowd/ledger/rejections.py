@@ -64,7 +64,7 @@ class ConsumerRejectedMessages:
             self.horizon = Position(last)
             self._positions.discard_through(last)
 
-    def ranges_after(self, position: Position) -> Iterator[tuple[int, int]]:
+    def rejected_ranges_after(self, position: Position) -> Iterator[tuple[int, int]]:
         """Yield the position ranges of writes that a consumer rejected, ending after `position`."""
         return ((first, last) for first, last in self._positions if last > position)
 

@@ -52,7 +52,7 @@ _RECORD_BYTES: Final = sum(array(code).itemsize for code in _TYPE_CODES)
 class CompactionCopyLocation(NamedTuple):
     """Location of a pending message that was copied to the end of the log, with its route and size.
 
-    ``cumulative_bytes`` is the size of all messages up to this one. It is kept so that byte counts
+    ``total_bytes_through`` is the size of all messages up to this one. It is kept so that byte counts
     are the same on nodes that have compacted the original entry and nodes that have not.
     """
 
@@ -60,7 +60,7 @@ class CompactionCopyLocation(NamedTuple):
     entry: Index
     offset: int
     route: RouteId
-    cumulative_bytes: int
+    total_bytes_through: int
     size_bytes: int
     accepted_us: int
 
@@ -103,7 +103,7 @@ class CompactionCopyIndex:
         self.last_index, self.cursor = index, through
         self._replace_records(self._rows_between(after + 1, through), records)
 
-    def rewind_pass_to(self, position: Position) -> None:
+    def restart_copying_after(self, position: Position) -> None:
         """Have the old messages after `position` copied forward again, for a new consumer."""
         self.cursor = min(self.cursor, position)
 
@@ -153,18 +153,18 @@ class CompactionCopyIndex:
                 return self._positions[slot]
         return None
 
-    def count_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
+    def count_messages_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
         """Return the number and bytes of the messages that `positions_on_routes` would yield."""
         slots = self._rows_between(first, last)
         sizes = [self._sizes[slot] for slot in slots if route_mask >> self._routes[slot] & 1]
         return len(sizes), sum(sizes)
 
-    def cumulative_bytes(self, position: int) -> int | None:
+    def total_bytes_through(self, position: int) -> int | None:
         """Return the bytes of all messages up to `position`, or None if no record here tells."""
         if (record := self.get(position)) is not None:
-            return record.cumulative_bytes
+            return record.total_bytes_through
         if (record := self.get(position + 1)) is not None:
-            return record.cumulative_bytes - record.size_bytes
+            return record.total_bytes_through - record.size_bytes
         return None
 
     @property

@@ -184,7 +184,7 @@ class RouteSnapshot(CborStruct, frozen=True):
 class ConsumerSnapshot(CborStruct, frozen=True):
     """Snapshot of one consumer's definition and delivery progress, with the fields of `Consumer`.
 
-    ``settled`` is a serialized `RangeSet`. ``subscriptions`` are `_Subscription` values, with masks
+    ``settled`` is a serialized `RangeSet`. ``subscriptions`` are `_RouteSubscription` values, with masks
     in hexadecimal. ``filtered`` is the state of `FilteredOutMessages`, absent while that is empty.
     """
 
@@ -268,7 +268,7 @@ class IdempotencyCounters(CborStruct, frozen=True):
     evicted_us: Amount
 
 
-class UnfilledKeySegmentSnapshot(CborStruct, frozen=True):
+class OpenKeyBlockSnapshot(CborStruct, frozen=True):
     """Snapshot of the newest block of idempotency keys, with its first and last keys' log times."""
 
     since_us: Amount
@@ -290,9 +290,9 @@ class IdempotencyTableSnapshot(CborStruct, frozen=True):
     limits: IdempotencyKeyLimits
     counters: IdempotencyCounters
     segments: _Segments
-    open: UnfilledKeySegmentSnapshot
+    open: OpenKeyBlockSnapshot
     partitions: Annotated[
-        tuple[tuple[_ProducerTag, _Segments, UnfilledKeySegmentSnapshot], ...],
+        tuple[tuple[_ProducerTag, _Segments, OpenKeyBlockSnapshot], ...],
         Meta(max_length=KEY_PARTITIONS_MAX),
     ] = ()
 

@@ -77,9 +77,9 @@ class _LogErasurePass:
             _OPERATOR_REQUEST_TAG,
             *(() if self.only_search_texts else _MESSAGE_COMMAND_TAGS),
         )
-        self._released_below = max(each.released_below for each in erasures)
+        self._erase_all_below_index = max(each.erase_all_below_index for each in erasures)
         self.next_index = min(each.first_index for each in erasures)
-        if self._released_below:
+        if self._erase_all_below_index:
             self.next_index = first_index
         self.last_index = max(each.last_index for each in erasures)
 
@@ -100,7 +100,7 @@ class _LogErasurePass:
         elif isinstance(value, CreateDeadLetters):
             value = erase_dead_letters(
                 value,
-                lambda position: index < self._released_below or position in self._positions,
+                lambda position: index < self._erase_all_below_index or position in self._positions,
             )
         elif isinstance(value, OperatorRequest) and isinstance(value.command, ApplyConfig):
             consumers = tuple(
@@ -117,7 +117,7 @@ class _LogErasurePass:
     def _batch_offsets_of_messages_to_erase(
         self, batch: AcceptMessages, index: int, ledger: Ledger
     ) -> set[int]:
-        if index < self._released_below:
+        if index < self._erase_all_below_index:
             return set(range(len(batch.messages)))
         own = self._offsets_by_index.get(index, set())
         here, offsets, positions = Index(index), range(len(batch.messages)), ledger.position_index

@@ -68,7 +68,7 @@ ERASED = (
     Mutation(
         "keep a replay's search text", "the search text is erased when its replay ends",
         "crowd/ledger/erasures.py",
-        "                self._queue_replay_text_erasure(each, each)\n", "                pass\n",
+        "                self._queue_search_text_erasure(each, each)\n", "                pass\n",
         profile="replays", seeds=100,
     ),
 )  # fmt: skip

@@ -31,11 +31,11 @@ FRONT = (
     ),
     Mutation(
         "a rejected key stays", "a retry after a rejection is stored", LEDGER,
-        "            self.idempotency.free_key_of_message(position)\n", "", profile="front",
+        "            self.idempotency.delete_idempotency_key_of(position)\n", "", profile="front",
     ),
     Mutation(
         "a rejected write is replayed", "replays and new consumers skip rejected writes", LEDGER,
-        "consumer.remove_from_backlog(self._rejections.ranges_after(consumer.watermark))", "pass",
+        "consumer.remove_from_backlog(self._rejections.rejected_ranges_after(consumer.watermark))", "pass",
         profile="front",
     ),
     Mutation(

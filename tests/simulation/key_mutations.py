@@ -127,13 +127,13 @@ KEYED = (
     ),
     Mutation(
         "keys never expire", "a key expires after the window", KEYS_OF_LEDGER,
-        "            if partition.oldest_segment_expiry_us(window_us) <= log_time_us:\n",
+        "            if partition.oldest_keys_expiry_time_us(window_us) <= log_time_us:\n",
         "            if False:\n",
         profile="keys",
     ),
     Mutation(
         "no key limit", "the number of keys stays within its limit", KEYS_OF_LEDGER,
-        "if not self.key_count or not self._exceeds_key_or_segment_limit():", "if True:",
+        "if not self.key_count or not self._must_evict_keys():", "if True:",
         profile="keys",
     ),
     Mutation(
@@ -160,14 +160,14 @@ KEYED = (
     Mutation(
         "never seal a key segment by age", "a key segment spans at most a sixteenth of the window",
         KEYS_OF_LEDGER,
-        "if partition.open_segment_close_time_us(self._segment_duration_us) <= log_time_us:", "if False:",
+        "if partition.open_block_close_time_us(self._segment_duration_us) <= log_time_us:", "if False:",
         profile="keys",
     ),
     Mutation(
         "no expiry deadline", "maintenance is due when the oldest key segment expires",
         KEYS_OF_LEDGER,
-        "                partition.oldest_segment_expiry_us(retention_us),\n",
-        "                partition.open_segment_close_time_us(max_age_us),\n",
+        "                partition.oldest_keys_expiry_time_us(retention_us),\n",
+        "                partition.open_block_close_time_us(max_age_us),\n",
         profile="keys",
     ),
     Mutation(
@@ -186,7 +186,7 @@ KEYED = (
     ),
     Mutation(
         "evict from small producers", "keys are evicted from the largest partition", KEYS_OF_LEDGER,
-        "        if shared is None or count > self._small_producer_keys_max or count >= shared.key_count:\n",
+        "        if shared is None or count > self._keys_needed_for_own_partition or count >= shared.key_count:\n",
         "        if shared is None:\n",
         profile="keys",
     ),
@@ -200,12 +200,12 @@ KEYED = (
     # --- Snapshot and restore ---------------------------------------------------------------------
     Mutation(
         "sealed keys are not restored", "a checkpoint's sealed keys are indexed", KEY_SHARE,
-        "self._index.register_and_index_segment(section)", "self._index.register_segment(section)",
+        "self._index.register_and_index_key_block(section)", "self._index.register_segment(section)",
         profile="keys",
     ),
     Mutation(
         "open keys are not restored", "a checkpoint's open keys are indexed", KEY_SHARE,
-        "self._index.register_and_index_segment(self._open)", "self._index.register_segment(self._open)",
+        "self._index.register_and_index_key_block(self._open)", "self._index.register_segment(self._open)",
         profile="keys",
     ),
     Mutation(
@@ -327,7 +327,7 @@ KEYED = (
     ),
     Mutation(
         "expired keys are known when refusing", "a key past its window is unknown", KEYS_OF_LEDGER,
-        "if record is None or position_in_key_record(record) <= expired_through:", "if record is None:",
+        "if record is None or message_position_of_key_record(record) <= expired_through:", "if record is None:",
         profile="disk",
         test="tests/unit/ledger/test_idempotency.py"
         "::test_lookup_ignores_expired_keys_that_are_still_stored",

@@ -41,7 +41,7 @@ RELOCATIONS = (
     ),
     Mutation(
         "a new consumer inside the pass", "a new consumer rewinds the pass", "crowd/ledger/ledger.py",
-        "                self.relocations.rewind_pass_to(consumer.watermark)\n", "                pass\n",
+        "                self.relocations.restart_copying_after(consumer.watermark)\n", "                pass\n",
         test=LEDGER_TESTS + "test_a_new_consumer_rewinds_the_pass",
     ),
     Mutation(
@@ -53,7 +53,7 @@ RELOCATIONS = (
     Mutation(
         "a copy in flight survives its erasure", "a copy that is logged after the erasure is erased",
         "crowd/ledger/ledger.py",
-        "        self.erasures.erase_relocated_copies(\n            self.applied_index, command.positions, adopted, self.released_position\n        )\n", "",
+        "        self.erasures.erase_copies_of_erased_messages(\n            self.applied_index, command.positions, adopted, self.released_position\n        )\n", "",
         test=ENGINE_TESTS + "test_erasure_removes_a_copy_that_was_in_flight",
     ),
 )  # fmt: skip

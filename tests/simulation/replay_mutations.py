@@ -28,13 +28,13 @@ REPLAYS = (
     Mutation(
         "a replay outlives its consumer", "removing a consumer removes its replays",
         "crowd/ledger/ledger.py",
-        "        for replay in self._replay_consumers_of(name):\n", "        for replay in ():\n",
+        "        for replay in self._replays_delivering_to(name):\n", "        for replay in ():\n",
         test=OF_REPLAYS + "test_removing_parent_removes_its_replays_but_not_the_reverse",
     ),
     Mutation(
         "a replay ignores a pause", "pausing a consumer pauses its replays",
         "crowd/ledger/ledger.py",
-        "(consumer, *self._replay_consumers_of(consumer.definition.name))", "(consumer,)",
+        "(consumer, *self._replays_delivering_to(consumer.definition.name))", "(consumer,)",
         test=OF_REPLAYS + "test_pausing_a_consumer_pauses_its_replays",
     ),
     Mutation(
@@ -48,7 +48,7 @@ REPLAYS = (
         "release a replay's messages", "a replay's pending messages stay in the log",
         "crowd/ledger/queries.py",
         "        return min(consumer.watermark for consumer in self.consumers.values())\n",
-        "        return self._position_before_backlog\n",
+        "        return self._watermark_excluding_replays\n",
         profile="replays", seeds=200,
     ),
     Mutation(

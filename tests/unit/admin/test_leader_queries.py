@@ -223,7 +223,7 @@ def test_dead_letter_is_explained_after_log_compaction(cluster):
     cluster.make_new_letters(1, MESSAGE)
     cluster.settle()
     for engine in cluster.engines.values():
-        engine.ledger.position_index.drop_chunks_below(10**6)
+        engine.ledger.position_index.drop_log_entries_below(10**6)
     found = explain(cluster, cluster.followers[0], 1)
     (consumer,) = found["consumers"]
     assert (found["state"], consumer["reason"], consumer["letter"]) == ("dead", "dead", 1)

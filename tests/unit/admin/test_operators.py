@@ -16,7 +16,7 @@ from crowd.admin.ops.dead_letters import WAITING_MAX, DeadLetterAdmin, DeadLette
 from crowd.admin.ops.proposals import PROPOSAL_TIMEOUT_S, OperatorCommandProposer
 from crowd.config.loader import read_consumer
 from crowd.ledger import Ledger
-from crowd.ledger.definitions import route_and_consumer_limits
+from crowd.ledger.definitions import max_routes_and_consumers
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
     NO_FILE_HASH,
@@ -242,7 +242,7 @@ def test_invalid_definition_proposes_nothing(node, consumers, table, text):
 @pytest.mark.parametrize("version", [1, 2])
 def test_number_of_consumers_is_limited_by_the_log_format(clock, version):
     """In format 1 the error names the older member that prevents a format upgrade."""
-    most = route_and_consumer_limits(version)[1]
+    most = max_routes_and_consumers(version)[1]
     node = Node()
     node.apply(UpgradeLogFormat(version))
     node.formats.record_peer_format("b", version)

@@ -249,7 +249,7 @@ def record(n: int) -> bytes:
 
 def test_index_finds_keys_with_colliding_hashes():
     index = IdempotencyKeyIndex()
-    segment = index.register_segment(b"".join(map(record, range(50))))
+    segment = index.register_key_block(b"".join(map(record, range(50))))
     for n in range(50):
         index.add_key(Sharing(record(n)[:KEY_ID_BYTES]), segment, n)
     for n in range(50):
@@ -262,10 +262,10 @@ def test_index_finds_keys_with_colliding_hashes():
 def test_dropping_a_segment_keeps_the_others(gone):
     index = IdempotencyKeyIndex()
     segments = [
-        index.register_and_index_segment(b"".join(map(record, range(start, start + 4_000))))
+        index.register_and_index_key_block(b"".join(map(record, range(start, start + 4_000))))
         for start in range(0, 12_000, 4_000)
     ]
-    index.remove_segment(segments[gone])
+    index.remove_key_block(segments[gone])
     for n in range(12_000):
         expected = None if n // 4_000 == gone else record(n)
         assert index.find_record(record(n)[:KEY_ID_BYTES]) == expected
@@ -274,9 +274,9 @@ def test_dropping_a_segment_keeps_the_others(gone):
 def test_segment_number_in_use_is_not_reused_after_wraparound():
     """Segment numbers wrap after 65,536, when an old segment may still exist."""
     index = IdempotencyKeyIndex()
-    old = index.register_and_index_segment(record(1))
+    old = index.register_and_index_key_block(record(1))
     for n in range(2, SEGMENT_NUMBERS + 9):
-        index.remove_segment(index.register_and_index_segment(record(n)))
+        index.remove_key_block(index.register_and_index_key_block(record(n)))
     assert index.find_record(record(1)[:KEY_ID_BYTES]) == record(1)
     assert len(index.segments) == 1
     assert old in index.segments

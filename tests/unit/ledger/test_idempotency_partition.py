@@ -45,7 +45,7 @@ class KeyScenario:
     def __init__(self, count_max):
         self.keys, self.now_us, self.tip = IdempotencyTable(), 0, 0
         self.keys.set_limits(IdempotencyKeyLimits(WINDOW_US, count_max), 0)
-        self.keys.enable_per_producer_partitions(0)
+        self.keys.enable_fair_eviction_by_producer(0)
 
     def take(self, owner, *numbers):
         """Accept one producer's batch; return the numbers whose keys were already known."""
@@ -120,7 +120,7 @@ def test_keys_from_before_partitioning_share_one_partition():
     story.keys.set_limits(IdempotencyKeyLimits(WINDOW_US, 320), 0)
     story.take(1, 0)
     story.take(2, *range(100))
-    story.keys.enable_per_producer_partitions(0)
+    story.keys.enable_fair_eviction_by_producer(0)
     for start in range(100, 900, 10):
         story.take(2, *range(start, start + 10))
     assert story.has_key(1, 0)
@@ -175,7 +175,7 @@ def test_restored_ledger_has_the_same_partitions():
 def shared_key_counts(keys):
     """Count the keys in the shared partition by owner."""
     share = keys._partitions.get(SHARED_PARTITION)
-    records = b"".join(share.segment_records()) if share else b""
+    records = b"".join(share.packed_key_records()) if share else b""
     return Counter(records[at + 14 : at + 16] for at in range(0, len(records), 40))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.ledger import Ledger
-from crowd.ledger.definitions import route_and_consumer_limits
+from crowd.ledger.definitions import max_routes_and_consumers
 from crowd.ledger.members import MemberState
 from crowd.ledger.position_index import LogLocation
 from crowd.ledger.request_dedup import APPLIED_REQUESTS_MAX, OperatorRequestDeduplicator
@@ -263,7 +263,7 @@ def test_file_over_the_limits_changes_nothing_and_records_no_hash(version):
     """The limits depend on the log format, because older nodes apply the same entries."""
     history = History()
     history.apply(UpgradeLogFormat(version))
-    routes_max, consumers_max = route_and_consumer_limits(version)
+    routes_max, consumers_max = max_routes_and_consumers(version)
     routes = tuple(route(f"/{n}") for n in range(routes_max))
     history.define(*routes)
     changes_nothing(history, ApplyConfig("b", b"b" * 32, (route("/more"),), ()))

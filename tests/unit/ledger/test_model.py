@@ -508,7 +508,7 @@ def check(ledger: Ledger, model: Model) -> None:
     assert ledger.lowest_delivery_watermark == lowest
     assert ledger.backlog_bytes == sum(model.sizes[lowest:])
     assert ledger.backlog_messages == len(model.sizes[lowest:])
-    assert ledger.bytes_drained_from_backlog == sum(model.sizes[:lowest])
+    assert ledger.total_bytes_removed_from_backlog == sum(model.sizes[:lowest])
     check_letters(ledger, model)
     counters, keys = ledger.idempotency.counters, model.keys
     assert ledger.idempotency.key_count == keys.stored

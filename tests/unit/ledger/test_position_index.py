@@ -74,14 +74,16 @@ def test_matches_are_the_positions_of_those_routes(batches, routes, first, lengt
     runs = list(rows.position_ranges_on_routes(first, last, routes))
     assert [position for a, b in runs for position in range(a, b + 1)] == expected
     assert rows.last_position_on_routes(first, last, routes) == (expected[-1] if expected else None)
-    count, size = rows.count_and_bytes(first, last, routes)
+    count, size = rows.count_messages_and_bytes(first, last, routes)
     assert count == len(expected)
     # A row's bytes are split evenly among its messages, so partial spans sum to the total.
-    assert size == sum(rows.count_and_bytes(position, position, routes)[1] for position in expected)
+    assert size == sum(
+        rows.count_messages_and_bytes(position, position, routes)[1] for position in expected
+    )
     if first == 1 and last >= len(model):
         assert size == sum(size for _, _, route, size in model if routes >> route & 1)
     if routes & 0b11110 == 0b11110:
-        assert size == rows.cumulative_bytes(last) - rows.cumulative_bytes(first - 1)
+        assert size == rows.total_bytes_through(last) - rows.total_bytes_through(first - 1)
 
 
 @given(BATCHES, st.integers(0, 90), st.integers(0, 90))
@@ -90,7 +92,7 @@ def test_last_position_up_to_an_entry_is_found(batches, below, index):
     rows, model = built(batches)
     expected = sum(at <= index for at, *_ in model)
     assert rows.last_message_position_at_log_index(index) == expected
-    rows.drop_chunks_below(min(below, index + 1))
+    rows.drop_log_entries_below(min(below, index + 1))
     assert rows.last_message_position_at_log_index(index) == expected
 
 
@@ -98,12 +100,12 @@ def test_last_position_up_to_an_entry_is_found(batches, below, index):
 def test_byte_totals_are_exact_at_entry_boundaries(batches):
     rows, model = built(batches)
     total = 0
-    assert rows.cumulative_bytes(0) == 0
+    assert rows.total_bytes_through(0) == 0
     for position, (index, _, _, size) in enumerate(model, 1):
         before, total = total, total + size
         if position == len(model) or model[position][0] != index:
-            assert rows.cumulative_bytes(position) == total
-        assert rows.cumulative_bytes(position) >= rows.cumulative_bytes(position - 1)
+            assert rows.total_bytes_through(position) == total
+        assert rows.total_bytes_through(position) >= rows.total_bytes_through(position - 1)
         assert before <= total
     assert rows.bytes_total == total
 
@@ -111,17 +113,17 @@ def test_byte_totals_are_exact_at_entry_boundaries(batches):
 @given(BATCHES, st.integers(0, 90))
 def test_compaction_drops_only_runs_below_the_index(batches, below):
     rows, model = built(batches)
-    complete = [rows.cumulative_bytes(position) for position in range(len(model) + 1)]
-    rows.drop_chunks_below(below)
+    complete = [rows.total_bytes_through(position) for position in range(len(model) + 1)]
+    rows.drop_log_entries_below(below)
     assert all(index < below for index, *_ in model[: rows.first - 1])
     for position in range(rows.first, len(model) + 1):
         index, offset, route, _ = model[position - 1]
         assert rows.locate(position) == LogLocation(index, offset, route)
-        assert rows.cumulative_bytes(position) == complete[position]
+        assert rows.total_bytes_through(position) == complete[position]
     if rows.first > 1:
         with pytest.raises(LookupError):
             rows.locate(rows.first - 1)
-    assert rows.cumulative_bytes(rows.first - 1) == complete[rows.first - 1]
+    assert rows.total_bytes_through(rows.first - 1) == complete[rows.first - 1]
     assert row_count(rows) == sum(1 for _ in rows_of(model[rows.first - 1 :]))
     kept = [
         p for a, b in rows.position_ranges_on_routes(1, len(model), -1) for p in range(a, b + 1)

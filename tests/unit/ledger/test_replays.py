@@ -120,7 +120,11 @@ def test_replay_retains_messages_without_causing_backpressure(history):
     )
     history.apply(PauseOrResumeConsumer(replay.id, "pause"))
     history.accept(history.session, 1)
-    assert (ledger.backlog_messages, ledger.backlog_bytes, ledger.bytes_drained_from_backlog) == (
+    assert (
+        ledger.backlog_messages,
+        ledger.backlog_bytes,
+        ledger.total_bytes_removed_from_backlog,
+    ) == (
         1,
         3,
         30,

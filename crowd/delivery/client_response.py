@@ -13,7 +13,7 @@ import msgspec
 
 from crowd.delivery.response_waiters import DeliveryReport
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, describe_result, outcome_of
-from crowd.http.client.rewrite_plans import HeaderRewritePlanCache
+from crowd.http.client.header_templates import HeaderTemplateCache
 from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, problem_reply
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.response_waiters import Field, FinalState
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.http.client.rewrite_plans import HeaderNames
+    from crowd.http.client.header_templates import HeaderNames
     from crowd.model.definition import ConsumerDefinition
 
 BODY_BYTES_MAX: Final = 16 << 20
@@ -93,7 +93,7 @@ def _build_relayed_header_layout(names: HeaderNames) -> _RelayedHeaderLayout:
     )
 
 
-_LAYOUTS: Final = HeaderRewritePlanCache(_build_relayed_header_layout)
+_LAYOUTS: Final = HeaderTemplateCache(_build_relayed_header_layout)
 
 
 def report_with_response(

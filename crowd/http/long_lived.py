@@ -22,12 +22,12 @@ _EXTENDED_LENGTH_BYTES: Final = {126: 2, 127: 8}
 _EVENT_ENDS: Final = (b"\n\n", b"\r\r", b"\n\r\n", b"\r\r\n")
 
 
-def header_tokens(headers: Iterable[tuple[bytes, bytes]], lowered_name: bytes) -> list[bytes]:
-    """Return the elements of a comma-separated header, in lower case and without parameters."""
+def header_tokens(headers: Iterable[tuple[bytes, bytes]], lowercase_name: bytes) -> list[bytes]:
+    """Return the comma-separated elements of the named header, lowercased, without parameters."""
     return [
         element.partition(b";")[0].strip().lower()
         for name, value in headers
-        if name.lower() == lowered_name
+        if name.lower() == lowercase_name
         for element in value.split(b",")
     ]
 

@@ -56,7 +56,10 @@ class HelperProcessConnection(Protocol):
         on_lost: Callable[[], None],
         response_type: type[Any],
     ) -> None:
-        """Pass each response, decoded as `response_type`, to `on_result`."""
+        """Pass each of the helper process's responses, decoded as `response_type`, to `on_result`.
+
+        `on_lost` is called when the connection closes, as it does when the helper exits.
+        """
         self._frames = FrameDecoder()
         self._on_result = on_result
         self._on_lost = on_lost

@@ -25,15 +25,15 @@ class VariedLoad(load.LoadGenerator):
         self.paths = [target.path.encode() for target in plan.targets]
         self.traffic = Traffic(os.getpid(), max(MEAN_BODY_BYTES, len(plan.body)))
 
-    def build_request(self, target_index, _number):
-        return self.traffic.request(target=self.traffic.path(self.paths[target_index]))
+    def build_request(self, url_index, _number):
+        return self.traffic.request(target=self.traffic.path(self.paths[url_index]))
 
 
 class EtcdLoad(VariedLoad):
-    def build_request(self, target_index, _number):
+    def build_request(self, url_index, _number):
         key, value = map(base64.b64encode, (self.traffic.path(), self.traffic.body()))
         put = b'{"key":"%b","value":"%b"}' % (key, value)
-        return self.traffic.request(target=self.paths[target_index], body=put)
+        return self.traffic.request(target=self.paths[url_index], body=put)
 
 
 class VariedSink(sink.HTTPSinkServer):

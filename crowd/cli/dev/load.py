@@ -67,7 +67,10 @@ class LoadTestSettings(msgspec.Struct, frozen=True):
 
 
 class RequestTemplate(NamedTuple):
-    """A request's bytes around its sequence number. An unnumbered one is all in the first part."""
+    """A serialized load-test request, split where the X-Load-Number header's value goes.
+
+    Without ``--numbered``, `before_number` is the whole request and `after_number` is empty.
+    """
 
     before_number: bytes
     after_number: bytes
@@ -235,9 +238,9 @@ class LoadGenerator:
             self._log.close()
         return self.stats.build_report(self._loop.now_s())
 
-    def build_request(self, target_index: int, number: int) -> bytes:
-        head, rest = self._templates[target_index]
-        return head + b"%d" % number + rest if rest else head
+    def build_request(self, url_index: int, request_number: int) -> bytes:
+        head, rest = self._templates[url_index]
+        return head + b"%d" % request_number + rest if rest else head
 
     # --- LoadConnectionCallbacks ----------------------------------------------------
 
@@ -254,9 +257,9 @@ class LoadGenerator:
         self._send_due_requests()
 
     def on_request_finished(self, connection: LoadConnection, outcome: RequestOutcome) -> None:
-        self.stats.record_outcome(connection.target_index, outcome)
+        self.stats.record_outcome(connection.url_index, outcome)
         if self._log is not None:
-            url = self._settings.targets[connection.target_index].url
+            url = self._settings.targets[connection.url_index].url
             self._log.write_line(outcome.to_log_line(self._unix_offset_s, url))
         if not self._is_sending and self._is_idle():
             self._loop.stop()
@@ -287,7 +290,7 @@ class LoadGenerator:
 
     def _send_request(self, connection: LoadConnection, due_s: float) -> None:
         self._sent += 1
-        connection.send(self.build_request(connection.target_index, self._sent), due_s)
+        connection.send(self.build_request(connection.url_index, self._sent), due_s)
 
     def _is_past_end_of_run(self, due_s: float) -> bool:
         requests = self._settings.requests

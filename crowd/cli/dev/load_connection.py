@@ -35,20 +35,20 @@ class LoadConnection:
         self,
         loop: EpollLoop,
         owner: LoadConnectionCallbacks,
-        target_index: int,
+        url_index: int,
         address: tuple[str, int],
         *,
         capture_ids: bool,
     ) -> None:
         self._loop = loop
         self._owner = owner
-        self.target_index = target_index
+        self.url_index = url_index
         self._address = address
         if capture_ids:  # otherwise llhttp skips the headers, which saves most of the cost
             self.on_header = self._capture_message_id
         self._socket: socket.socket | None = None
         self._unsent = b""
-        self._due_s = 0.0
+        self._scheduled_at_s = 0.0
         self.busy = False
         self.usable = False
         self.last_error = ""
@@ -72,10 +72,10 @@ class LoadConnection:
             return
         self._loop.watch(sock.fileno(), WRITE, self._on_connect_finished)
 
-    def send(self, request: bytes, due_s: float) -> None:
-        """Send a request scheduled for monotonic time `due_s`. The connection must be `usable`."""
+    def send(self, request: bytes, scheduled_at_s: float) -> None:
+        """Send a request scheduled for monotonic time `scheduled_at_s`. The connection must be `usable`."""
         assert self._socket is not None
-        self.busy, self.usable, self._due_s = True, False, due_s
+        self.busy, self.usable, self._scheduled_at_s = True, False, scheduled_at_s
         try:
             sent = self._socket.send(request)
         except BlockingIOError:
@@ -88,7 +88,7 @@ class LoadConnection:
 
     def check_timeout(self, cutoff_s: float) -> None:
         """Time out the request in flight if it was scheduled before monotonic time `cutoff_s`."""
-        if self.busy and self._due_s < cutoff_s:
+        if self.busy and self._scheduled_at_s < cutoff_s:
             self._on_connection_lost("no answer in time")
 
     def close(self) -> None:
@@ -151,7 +151,9 @@ class LoadConnection:
         keep = self._keeps_alive and not self._unsent
         self.busy = False
         now_s = self._loop.now_s()
-        outcome = RequestOutcome(now_s, now_s - self._due_s, status, self._message_id, None)
+        outcome = RequestOutcome(
+            now_s, now_s - self._scheduled_at_s, status, self._message_id, None
+        )
         self._message_id = None
         if not keep:
             self._close_socket()
@@ -171,7 +173,7 @@ class LoadConnection:
         self._loop.call_at(now_s + _RECONNECT_S, self.connect)
         if was_busy:
             self._owner.on_request_finished(
-                self, RequestOutcome(now_s, now_s - self._due_s, 0, None, reason)
+                self, RequestOutcome(now_s, now_s - self._scheduled_at_s, 0, None, reason)
             )
 
     def _close_socket(self) -> None:

@@ -146,17 +146,17 @@ class LoadStats:
         """Mark the end of sending. Idle time after it does not count as a pause."""
         self._end_s = now_s
 
-    def record_outcome(self, target_index: int, outcome: RequestOutcome) -> None:
+    def record_outcome(self, url_index: int, outcome: RequestOutcome) -> None:
         self._statuses[outcome.status] += 1
         if outcome.succeeded:
-            self._succeeded[target_index] += 1
+            self._succeeded[url_index] += 1
             self._latencies.record(int(outcome.latency_s * 1e6))
             self._longest_pause_s = max(
                 self._longest_pause_s, outcome.finished_s - self._last_success_s
             )
             self._last_success_s = outcome.finished_s
             return
-        self._failed[target_index] += 1
+        self._failed[url_index] += 1
         if outcome.error is not None:
             self._errors[outcome.error] += 1
 

@@ -131,7 +131,7 @@ def _parse_status_code(text: str) -> int:
     return int(text)
 
 
-class RespondCallback(Protocol):
+class ParsedRequestHandler(Protocol):
     def __call__(self, status: int, keep_alive: bool, record: RecordedRequest | None) -> None: ...  # noqa: FBT001
 
 
@@ -142,7 +142,7 @@ class RequestReader:
     llhttp callbacks.
     """
 
-    def __init__(self, choose_status: Callable[[], int], respond: RespondCallback) -> None:
+    def __init__(self, choose_status: Callable[[], int], respond: ParsedRequestHandler) -> None:
         self._choose_status = choose_status
         self._respond = respond
         self._parser = HttpRequestParser(self)
@@ -228,7 +228,7 @@ class HTTPSinkServer:
         if self._log is not None:
             self._log.close()
 
-    def create_request_reader(self, respond: RespondCallback) -> RequestReader:
+    def create_request_reader(self, respond: ParsedRequestHandler) -> RequestReader:
         reader_class = RequestReader if self._log is None else RecordingRequestReader
         return reader_class(self._choose_response_status, respond)
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.web.http_headers import Headers
 
-from crowd.http.client.connection import BaseResponse, Exchange
+from crowd.http.client.connection import HTTPExchange, TwistedResponseAdapter
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.lenient_head import normalize_response_head
 from crowd.http.client.proxy_headers import has_header
@@ -50,14 +50,14 @@ class LargeResponseSemaphore:
     def __init__(self) -> None:
         self._queue: list[ClientConnection] = []
 
-    def acquire_slot_or_pause(self, connection: ClientConnection) -> None:
+    def acquire_or_pause_reading(self, connection: ClientConnection) -> None:
         """Let the connection buffer a large response, or pause it until it may. Idempotent."""
         if connection not in self._queue:
             self._queue.append(connection)
             if len(self._queue) > LARGE_RESPONSES_MAX:
                 connection.pause_reading()
 
-    def release_slot(self, connection: ClientConnection) -> None:
+    def release(self, connection: ClientConnection) -> None:
         """Free the connection's slot, or remove the connection from the queue."""
         if connection in self._queue:
             held_slot = self._queue.index(connection) < LARGE_RESPONSES_MAX
@@ -66,7 +66,7 @@ class LargeResponseSemaphore:
                 self._queue[LARGE_RESPONSES_MAX - 1].resume_reading()
 
 
-class BufferedResponse(BaseResponse):
+class BufferedResponse(TwistedResponseAdapter):
     """A buffered response, whose body may be truncated.
 
     `headers` is populated only for a non-2xx status or with Retry-After. `raw_headers` has all
@@ -88,7 +88,7 @@ class BufferedResponse(BaseResponse):
                     self.headers.addRawHeader(name, value)
 
 
-class BufferedExchange(Exchange):
+class BufferedExchange(HTTPExchange):
     """One HTTP request to a consumer; its Deferred fires with a `BufferedResponse`.
 
     Up to `body_max` bytes of the body are kept. With 0, only the start of a non-2xx body is kept.
@@ -115,7 +115,7 @@ class BufferedExchange(Exchange):
         self.awaited = awaited
         self.closes_connection = CONNECTION_CLOSE in head
 
-    def on_data_parsed(self, connection: ClientConnection, data: bytes) -> None:
+    def on_response_bytes_received(self, connection: ClientConnection, data: bytes) -> None:
         if not connection.head_complete:
             self._partial_head += data
             if connection.parser_rejected:
@@ -134,7 +134,7 @@ class BufferedExchange(Exchange):
             reason = f"the response headers exceed {RESPONSE_BYTES_MAX:,} bytes"
             connection.abort_with_error(FailureKind.MALFORMED, reason)
         elif self.slots is not None and self._body_bytes > SMALL_RESPONSE_BYTES:
-            self.slots.acquire_slot_or_pause(connection)
+            self.slots.acquire_or_pause_reading(connection)
 
     def _exceeds_size_limit(self, connection: ClientConnection) -> bool:
         """Return whether so much of the response has arrived that the rest must not be read."""
@@ -177,8 +177,11 @@ class BufferedExchange(Exchange):
         else:
             self.fail(error)
 
-    def on_response_still_pending(self, connection: ClientConnection) -> None:
-        """Report a success or redirect now if only its body is outstanding and is not needed."""
+    def on_slow_response(self, connection: ClientConnection) -> None:
+        """Stop waiting for the slow body of a 2xx or 3xx response, if the caller does not need it.
+
+        If the caller does need the body of a 2xx, `on_slow_body` is called instead.
+        """
         if (
             connection.status < 400
             and not self.awaited
@@ -193,9 +196,9 @@ class BufferedExchange(Exchange):
         return connection.head_complete and is_enough
 
     def _build_response(self, connection: ClientConnection) -> BufferedResponse:
-        """Return the response received so far, and let another connection buffer a large one."""
+        """Return the response received so far, and release its `LargeResponseSemaphore` slot."""
         if self.slots is not None:
-            self.slots.release_slot(connection)
+            self.slots.release(connection)
         body, self._body = b"".join(self._body or ()), None
         return BufferedResponse(
             connection, body, is_complete=connection.is_complete and not self._is_truncated

@@ -7,10 +7,10 @@ change what it forwards, so this module turns them off through treq's public par
 - The cookie jar stores nothing, so one client's cookies never reach another client's request.
 - The URL is passed already serialized, so hyperlink neither rejects nor normalizes it.
 
-The request's bytes travel as its body, in an `Exchange`, and the pool writes them unchanged. They
+The request's bytes travel as its body, in an `HTTPExchange`, and the pool writes them unchanged. They
 cannot travel as treq's other arguments: treq upper-cases the method and adds ``Accept-Encoding``,
 and Twisted's ``Headers`` loses the order and case of header names. treq decodes gzip only if
-``response.headers`` has a ``Content-Encoding``, which it never has here (see `BaseResponse`).
+``response.headers`` has a ``Content-Encoding``, which it never has here (see `TwistedResponseAdapter`).
 
 See docs/internals/decisions/0007-treq-over-own-agent.md.
 """
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.http.client.connection import Exchange
+    from crowd.http.client.connection import HTTPExchange
     from crowd.http.client.pool import Pool
 
 
@@ -68,7 +68,7 @@ class _SerializedURL(EncodedURL):
 
 
 def _parse_method_and_target(head: bytes) -> tuple[str, str]:
-    """Parse a request line for treq, percent-encoding non-ASCII bytes. `head` is sent as it is."""
+    """Return a request head's method and target, percent-encoded to ASCII as treq requires."""
     line = head[: head.index(b" HTTP/1.1\r\n")]
     text = line.decode() if line.isascii() else quote_from_bytes(line, string.punctuation + " ")
     method, _, target = text.partition(" ")
@@ -85,7 +85,7 @@ class Client:
         self._cookies = _NullCookieJar()
         self._treq = HTTPClient(agent, self._cookies, data_to_body_producer=lambda data: data)
 
-    def send_request(self, exchange: Exchange) -> Deferred[Any]:
+    def send_request(self, exchange: HTTPExchange) -> Deferred[Any]:
         """Send a request; fire with treq's response, whose ``original`` is the exchange's.
 
         Fails with AttemptFailedError. Cancelling the Deferred aborts the exchange.

@@ -39,7 +39,7 @@ TRANSFER_ENCODING: Final = b"transfer-encoding"
 _FRAMING: Final = frozenset({b"content-length", TRANSFER_ENCODING})
 
 
-class _DiscardingHeaders(Headers):
+class _AlwaysEmptyHeaders(Headers):
     """Always-empty Twisted `Headers`, so that one instance serves every request and response."""
 
     def copy(self) -> Headers:
@@ -56,12 +56,12 @@ class _DiscardingHeaders(Headers):
     def addRawHeader(self, name: Any, value: Any) -> None: ...
 
 
-NO_HEADERS: Final[Headers] = _DiscardingHeaders()
+NO_HEADERS: Final[Headers] = _AlwaysEmptyHeaders()
 """What treq gets in place of the real headers, which crowd forwards unchanged."""
 
 
 @implementer(IResponse)
-class BaseResponse:
+class TwistedResponseAdapter:
     """The part of ``IResponse`` that buffered and streamed responses share.
 
     `headers` must never contain Content-Encoding, or treq would decode a gzip body. Subclasses keep
@@ -88,7 +88,7 @@ class BaseResponse:
         raise NotImplementedError("redirects are not followed")
 
 
-class Exchange:
+class HTTPExchange:
     """One HTTP request and its response. `head` is the serialized request head, with blank line."""
 
     head: bytes
@@ -116,13 +116,13 @@ class Exchange:
     def on_request_sent(self, connection: ClientConnection) -> None:
         """Start streaming the rest of the request after `head` and `body`, if `is_duplex`."""
 
-    def on_data_parsed(self, connection: ClientConnection, data: bytes) -> None:
+    def on_response_bytes_received(self, connection: ClientConnection, data: bytes) -> None:
         raise NotImplementedError
 
     def on_connection_error(self, connection: ClientConnection, error: AttemptFailedError) -> None:
         raise NotImplementedError
 
-    def on_response_still_pending(self, connection: ClientConnection) -> None:
+    def on_slow_response(self, connection: ClientConnection) -> None:
         """React to a slow response. Called at least twice a second until it ends or times out."""
 
     def succeed(self, response: Any) -> None:
@@ -146,10 +146,10 @@ class ClientConnectionPool(Protocol):
 
     def on_connection_ready(self, connection: ClientConnection) -> None: ...
     def on_connection_released(
-        self, connection: ClientConnection, exchange: Exchange | None
+        self, connection: ClientConnection, exchange: HTTPExchange | None
     ) -> None: ...
     def on_connection_broken(
-        self, connection: ClientConnection, exchange: Exchange, error: AttemptFailedError
+        self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
     ) -> None: ...
     def remove_connection(self, connection: ClientConnection) -> None: ...
 
@@ -170,8 +170,8 @@ class ClientConnection(DirectWriteProtocol):
     closing = False
     """Whether it is sending its last buffered bytes; see `close_after_writes`."""
 
-    def __init__(self, pool: ClientConnectionPool, first_exchange: Exchange) -> None:
-        self.exchange: Exchange | None = first_exchange
+    def __init__(self, pool: ClientConnectionPool, first_exchange: HTTPExchange) -> None:
+        self.exchange: HTTPExchange | None = first_exchange
         self.deadline_s = self.reusable_until_s = 0.0
         self.is_ready = self.is_closed = False
         self.pool = pool
@@ -201,13 +201,13 @@ class ClientConnection(DirectWriteProtocol):
         self.is_ready = True
         self.pool.on_connection_ready(self)
 
-    def assign_exchange(self, exchange: Exchange) -> None:
+    def assign_exchange(self, exchange: HTTPExchange) -> None:
         self._reset_response_state()
         self.exchange = exchange
         self._request_sent = False
         self.deadline_s = exchange.deadline_s
 
-    def send_request(self, exchange: Exchange) -> None:
+    def send_request(self, exchange: HTTPExchange) -> None:
         self._request_sent = True
         if self._write_some is None:
             self.transport.writeSequence((exchange.head, exchange.body))
@@ -233,7 +233,7 @@ class ClientConnection(DirectWriteProtocol):
         started_s = 0.0 if record_time is None else self._seconds()
         self.received += len(data)
         self._feed_parser(data)
-        exchange.on_data_parsed(self, data)
+        exchange.on_response_bytes_received(self, data)
         if record_time is not None:
             record_time(self._seconds() - started_s)
 

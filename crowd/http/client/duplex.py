@@ -47,7 +47,7 @@ class RequestBodySource(Protocol):
 
     def stop_forwarding(self) -> None: ...
 
-    def send_continue(self) -> None:
+    def send_100_continue(self) -> None:
         """Send 100 (Continue) if the client is waiting for it."""
 
     def pause(self) -> None: ...
@@ -93,7 +93,10 @@ class FullDuplexExchange(PassThroughExchange):
 
     @property
     def awaits_request_body(self) -> bool:
-        """Whether the client must send more of the body. False for a WebSocket, which times out."""
+        """Whether the upstream's timeout is suspended until the client sends more of the body.
+
+        Never for a WebSocket, so that an idle one still times out.
+        """
         return (
             not self.is_websocket and self._source is not None and self._source.awaits_request_body
         )
@@ -105,12 +108,12 @@ class FullDuplexExchange(PassThroughExchange):
         if not self.is_websocket:
             self._attach_body_source(connection)
 
-    def on_response_still_pending(self, connection: ClientConnection) -> None:
+    def on_slow_response(self, connection: ClientConnection) -> None:
         """Send 100 (Continue) to the client if the upstream has not sent it in time."""
         if self._connection is connection and self._source is not None and self._response is None:
             self._checks_waited += 1
             if self._checks_waited >= CONTINUE_AFTER_CHECKS:
-                self._source.send_continue()
+                self._source.send_100_continue()
 
     def write(self, data: bytes) -> None:
         connection = self._connection
@@ -167,11 +170,11 @@ class FullDuplexExchange(PassThroughExchange):
 
     # --- The response -----------------------------------------------------------------------------
 
-    def on_data_parsed(self, connection: ClientConnection, data: bytes) -> None:
+    def on_response_bytes_received(self, connection: ClientConnection, data: bytes) -> None:
         if self._response_complete:
             return
         if self._response is None and connection.got_continue and self._source is not None:
-            self._source.send_continue()
+            self._source.send_100_continue()
         if self._response is None and connection.status == 101:
             protocols = [
                 value.strip().lower()
@@ -184,7 +187,7 @@ class FullDuplexExchange(PassThroughExchange):
                 )
                 return
             self._attach_body_source(connection)
-        super().on_data_parsed(connection, data)
+        super().on_response_bytes_received(connection, data)
 
     def on_connection_error(self, connection: ClientConnection, error: AttemptFailedError) -> None:
         self._detach_body_source()

@@ -63,7 +63,10 @@ def _containing_network(networks: Iterable[Network], address: Address) -> Networ
 
 
 def _embedded_addresses(address: Address) -> list[Address]:
-    """Return the addresses that `address` may be routed to: embedded IPv4, or loopback."""
+    """Return the other addresses that a connection to `address` may really reach.
+
+    NAT64, 6to4 and Teredo addresses embed IPv4 addresses; 0.0.0.0 and ``::`` reach loopback.
+    """
     if isinstance(address, IPv4Address):
         return [_LOOPBACK_4] if address.is_unspecified else []
     if address.is_unspecified:

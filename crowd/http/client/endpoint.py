@@ -77,7 +77,7 @@ class _SharedDnsLookup:
 
 
 @implementer(IReactorPluggableNameResolver, IHostnameResolver, IHostResolution)
-class _ReactorWithFixedAddresses:
+class _ReactorWithPreResolvedDns:
     """A reactor proxy whose resolver returns a fixed list of permitted addresses."""
 
     def __init__(self, reactor: Any, host: str, addresses: list[Any]) -> None:
@@ -173,7 +173,7 @@ class FilteredEndpoint:
         return allowed[:ADDRESSES_MAX]
 
     def _connect_to_addresses(self, addresses: list[Any], factory: Any) -> Deferred[Any]:
-        reactor = _ReactorWithFixedAddresses(self._reactor, self._host, addresses)
+        reactor = _ReactorWithPreResolvedDns(self._reactor, self._host, addresses)
         # Pass an address, because Twisted rejects names with an underscore.
         host = addresses[0].host
         endpoint: Any = HostnameEndpoint(reactor, host, self._port, timeout=CONNECT_TIMEOUT_S)

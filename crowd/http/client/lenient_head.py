@@ -41,9 +41,9 @@ def normalize_response_head(received: bytes) -> bytes | None:
             return heads + received
 
 
-def _rebuild_head(status: bytes, rest: bytes) -> bytes:
-    """Return a normalized head, including the blank line, without invalid header lines."""
-    _, _, lines = rest.partition(b"\n")
+def _rebuild_head(version_and_status: bytes, reason_and_headers: bytes) -> bytes:
+    """Return a valid HTTP response head, with its blank line, dropping malformed header lines."""
+    _, _, lines = reason_and_headers.partition(b"\n")
     headers: list[tuple[bytes, bytes]] = []
     lengths: set[bytes] = set()
     has_transfer_encoding = False
@@ -64,4 +64,5 @@ def _rebuild_head(status: bytes, rest: bytes) -> bytes:
     # when the connection closes.
     if not has_transfer_encoding and len(lengths) == 1 and _LENGTH.match(length := lengths.pop()):
         headers.append((b"Content-Length", length))
-    return b"\r\n".join([status + b" -", *[b"%b: %b" % pair for pair in headers], b"\r\n"])
+    header_lines = [b"%b: %b" % pair for pair in headers]
+    return b"\r\n".join([version_and_status + b" -", *header_lines, b"\r\n"])

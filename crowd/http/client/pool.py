@@ -1,6 +1,6 @@
 """Connection pool for one consumer or upstream: the IAgent under treq.
 
-It enforces connect, response and idle timeouts, and sends an `Exchange`'s bytes unchanged (invariant I9;
+It enforces connect, response and idle timeouts, and sends an `HTTPExchange`'s bytes unchanged (invariant I9;
 docs/internals/decisions/0007-treq-over-own-agent.md).
 
 NTLM and Negotiate authenticate the connection (RFC 4559, section 6), so any later request on it
@@ -21,7 +21,7 @@ from twisted.internet.protocol import Factory
 from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
-from crowd.http.client.connection import ClientConnection, Exchange
+from crowd.http.client.connection import ClientConnection, HTTPExchange
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
 from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError
@@ -68,7 +68,7 @@ class _ClientConnectionFactory(Factory):
 
 @implementer(IAgent)
 class Pool:
-    """HTTP/1.1 connection pool for one server, which runs `Exchange`s and times them out."""
+    """HTTP/1.1 connection pool for one server, which runs `HTTPExchange`s and times them out."""
 
     def __init__(
         self,
@@ -100,9 +100,9 @@ class Pool:
         self._open: set[ClientConnection] = set()
         self._idle: list[ClientConnection] = []  # subset of `_open`
         self._auth_connections: dict[object, ClientConnection] = {}  # subset of `_open`
-        self._connecting: dict[Exchange, Deferred[Any]] = {}
-        self._queued: deque[Exchange] = deque()
-        self._unsent: list[tuple[ClientConnection, Exchange]] = []  # for the next iteration
+        self._connecting: dict[HTTPExchange, Deferred[Any]] = {}
+        self._queued: deque[HTTPExchange] = deque()
+        self._unsent: list[tuple[ClientConnection, HTTPExchange]] = []  # for the next iteration
         self._check_timer: Timer | None = None
         self._closed = False
 
@@ -120,13 +120,13 @@ class Pool:
         headers: Any = None,  # noqa: ARG002  only treq's Accept-Encoding, which is not sent
         bodyProducer: Any = None,  # noqa: N803  Twisted's name
     ) -> Deferred[Any]:
-        """Send an `Exchange`. Fires with its response, or fails with AttemptFailedError.
+        """Send an `HTTPExchange`. Fires with its response, or fails with AttemptFailedError.
 
         Fires within the timeout plus `TIMEOUT_CHECK_S`. The timeout starts when the exchange leaves
         the queue, where it waits at most one further timeout. Cancelling aborts the exchange.
         """
         exchange = bodyProducer
-        if not isinstance(exchange, Exchange):
+        if not isinstance(exchange, HTTPExchange):
             raise TypeError(f"expected an Exchange, found {exchange!r}")
         deferred = exchange.deferred = Deferred(self._cancel_exchange)
         if self._closed:
@@ -142,7 +142,7 @@ class Pool:
         in_flight = len(self._connecting) + len(self._open) - len(self._idle)
         return in_flight >= self.concurrency_max
 
-    def _start_exchange(self, exchange: Exchange) -> None:
+    def _start_exchange(self, exchange: HTTPExchange) -> None:
         now_s = self.clock.seconds()
         exchange.deadline_s = now_s + self.timeout_s
         if exchange.auth_client is not None:
@@ -161,7 +161,7 @@ class Pool:
         exchange.reused = True
         connection.assign_exchange(exchange)
         if len(self._open) - len(self._idle) <= IMMEDIATE_WRITES_MAX:
-            self._write_request_if_permitted(connection, exchange)
+            self._send_unless_lease_expired(connection, exchange)
             return
         if not self._unsent:
             self.clock.callLater(0, self._flush_unsent_requests)
@@ -171,9 +171,11 @@ class Pool:
         unsent, self._unsent = self._unsent, []
         for connection, exchange in unsent:
             if connection.exchange is exchange:  # otherwise the connection has closed
-                self._write_request_if_permitted(connection, exchange)
+                self._send_unless_lease_expired(connection, exchange)
 
-    def _write_request_if_permitted(self, connection: ClientConnection, exchange: Exchange) -> None:
+    def _send_unless_lease_expired(
+        self, connection: ClientConnection, exchange: HTTPExchange
+    ) -> None:
         # The leader lease may have expired since the attempt began, if the process was suspended.
         if self._may_send is None or self._may_send():
             connection.send_request(exchange)
@@ -214,7 +216,7 @@ class Pool:
                 self._fail_unconnected_exchange(exchange, FailureKind.STOPPED, "cancelled")
 
     def _fail_unconnected_exchange(
-        self, exchange: Exchange, kind: FailureKind, reason: str
+        self, exchange: HTTPExchange, kind: FailureKind, reason: str
     ) -> None:
         exchange.fail(AttemptFailedError(kind, reason))
         connecting = self._connecting.get(exchange)
@@ -225,7 +227,7 @@ class Pool:
 
     # --- Connecting -------------------------------------------------------------------------------
 
-    def _connect(self, exchange: Exchange) -> None:
+    def _connect(self, exchange: HTTPExchange) -> None:
         now_s = self.clock.seconds()
         exchange.reused = False
         exchange.connect_until_s = min(exchange.deadline_s, now_s + CONNECT_TIMEOUT_S)
@@ -238,12 +240,12 @@ class Pool:
         connecting.addErrback(self._on_connect_failed, exchange)
         self._schedule_timeout_check()
 
-    def _on_connected(self, connection: ClientConnection, exchange: Exchange) -> None:
+    def _on_connected(self, connection: ClientConnection, exchange: HTTPExchange) -> None:
         del self._connecting[exchange]
         if not connection.is_closed:
             self._open.add(connection)
 
-    def _on_connect_failed(self, reason: Failure, exchange: Exchange) -> None:
+    def _on_connect_failed(self, reason: Failure, exchange: HTTPExchange) -> None:
         del self._connecting[exchange]
         error = reason.value
         if not isinstance(error, AttemptFailedError):
@@ -256,12 +258,12 @@ class Pool:
             connection.abort()
         else:
             connection.assign_exchange(exchange)
-            self._write_request_if_permitted(connection, exchange)
+            self._send_unless_lease_expired(connection, exchange)
 
     # --- Connection reuse -------------------------------------------------------------------------
 
     def on_connection_released(
-        self, connection: ClientConnection, exchange: Exchange | None
+        self, connection: ClientConnection, exchange: HTTPExchange | None
     ) -> None:
         now_s = self.clock.seconds()
         connection.deadline_s = now_s + IDLE_S
@@ -293,7 +295,7 @@ class Pool:
         self._auth_connections[auth_client] = connection
 
     def on_connection_broken(
-        self, connection: ClientConnection, exchange: Exchange, error: AttemptFailedError
+        self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
     ) -> None:
         """Retry once on a new connection if a reused one broke before any response byte.
 
@@ -345,7 +347,7 @@ class Pool:
                 elif connection.deadline_s <= now_s:
                     connection.close_idle()
             elif connection.deadline_s > now_s or active.awaits_request_body:
-                active.on_response_still_pending(connection)
+                active.on_slow_response(connection)
             elif connection.is_ready:
                 reason = f"{active.timeout_text} within {self.timeout_s:g} s"
                 connection.abort_with_error(FailureKind.TIMEOUT, reason)

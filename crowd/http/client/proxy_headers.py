@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.http.client.failure import FailureKind
+from crowd.http.client.header_templates import OMITTED, HeaderTemplateCache, header_line_format
 from crowd.http.client.request import build_forwarded_head
-from crowd.http.client.rewrite_plans import OMITTED, HeaderRewritePlanCache, header_line_format
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from crowd.http.client.header_templates import HeaderNames
     from crowd.http.client.request import HeadAndUsesConnectionAuth, HTTPAddress
-    from crowd.http.client.rewrite_plans import HeaderNames
     from crowd.model.message import Message
 
 Header = tuple[bytes, bytes]
@@ -53,8 +53,8 @@ _VIA_ELEMENTS: Final = {"1.1": b"1.1 crowd", "1.0": b"1.0 crowd"}
 _NAME: Final = itemgetter(0)
 
 
-def has_header(headers: Iterable[Header], lowered_name: bytes) -> bool:
-    return lowered_name in map(bytes.lower, map(_NAME, headers))
+def has_header(headers: Iterable[Header], lowercase_name: bytes) -> bool:
+    return lowercase_name in map(bytes.lower, map(_NAME, headers))
 
 
 def parse_crowd_through_header(headers: Iterable[Header]) -> list[bytes]:
@@ -134,8 +134,8 @@ def serialize_headers(headers: Iterable[Header]) -> bytes:
     return b"".join([b"%b: %b\r\n" % header for header in headers])
 
 
-class _ResponseRewritePlan(msgspec.Struct, frozen=True):
-    """How to rewrite the headers of all responses that have the same sequence of header names.
+class _ResponseHeaderTemplate(msgspec.Struct, frozen=True):
+    """A template that serializes the headers of any response with a given list of header names.
 
     `lines_format` is a ``%`` template for the output. Its arguments are the header values, and one
     more for a new Via header if the response has none. `fixed_bytes` is the size of the received
@@ -151,15 +151,17 @@ class _ResponseRewritePlan(msgspec.Struct, frozen=True):
     transfer_encoding_indexes: tuple[int, ...]
 
 
-def _plan_response_header_rewrite(
-    names: HeaderNames, dropped: frozenset[bytes] = _HOP_BY_HOP
-) -> _ResponseRewritePlan:
+def _build_response_header_template(
+    names: HeaderNames, dropped_names: frozenset[bytes] = _HOP_BY_HOP
+) -> _ResponseHeaderTemplate:
     lowered = [name.lower() for name in names]
-    last = {name: index for index, name in enumerate(lowered) if name not in dropped}
-    lines = [OMITTED if name.lower() in dropped else header_line_format(name) for name in names]
+    last = {name: index for index, name in enumerate(lowered) if name not in dropped_names}
+    lines = [
+        OMITTED if name.lower() in dropped_names else header_line_format(name) for name in names
+    ]
     if b"via" not in last:
         lines.append(header_line_format(b"Via"))
-    return _ResponseRewritePlan(
+    return _ResponseHeaderTemplate(
         b"".join(lines),
         sum(map(len, names)) + len(b": \r\n") * len(names),
         b"date" in last,
@@ -170,7 +172,7 @@ def _plan_response_header_rewrite(
     )
 
 
-_PLANS: Final = HeaderRewritePlanCache(_plan_response_header_rewrite)
+_TEMPLATES: Final = HeaderTemplateCache(_build_response_header_template)
 
 
 def build_proxied_response_head(
@@ -187,34 +189,36 @@ def build_proxied_response_head(
             FailureKind.MALFORMED, f"unsupported version HTTP/{version}; expected 1.1 or 1.0"
         )
     names, untrimmed = zip(*headers) if headers else ((), ())  # noqa: B905  all pairs
-    plan, values = _PLANS[names], [*map(bytes.rstrip, untrimmed)]
-    size = plan.fixed_bytes + sum(map(len, values))
+    template, values = _TEMPLATES[names], [*map(bytes.rstrip, untrimmed)]
+    size = template.fixed_bytes + sum(map(len, values))
     if size > HEAD_BYTES_MAX or len(names) > HEADERS_MAX:
         detail = f"the response headers are too large: {size:,} bytes in {len(names)} headers"
         raise AttemptFailedError(FailureKind.LARGE, detail)
-    codings = plan.transfer_encoding_indexes
+    codings = template.transfer_encoding_indexes
     if codings and (len(codings) > 1 or values[codings[0]].lstrip().lower() != b"chunked"):
         detail = "unsupported Transfer-Encoding in the response; expected chunked or none"
         raise AttemptFailedError(FailureKind.MALFORMED, detail)
-    dropped = _HOP_BY_HOP
-    for index in plan.connection_indexes:
+    dropped_names = _HOP_BY_HOP
+    for index in template.connection_indexes:
         if values[index].lower() not in _PROTECTED_OPTIONS:
             options = {option.strip() for option in values[index].lower().split(b",")}
-            dropped |= options - _PROTECTED_OPTIONS
-    if status in {101, 204} and plan.length_index is not None:
-        dropped |= {b"content-length"}  # forbidden by RFC 9110, 8.6
-    if dropped is not _HOP_BY_HOP:
-        plan = _plan_response_header_rewrite(names, dropped)
-    if plan.via_index is None:
+            dropped_names |= options - _PROTECTED_OPTIONS
+    if status in {101, 204} and template.length_index is not None:
+        dropped_names |= {b"content-length"}  # forbidden by RFC 9110, 8.6
+    if dropped_names is not _HOP_BY_HOP:
+        template = _build_response_header_template(names, dropped_names)
+    if template.via_index is None:
         values.append(via)
     else:
-        values[plan.via_index] += b", " + via if values[plan.via_index] else via
+        values[template.via_index] += b", " + via if values[template.via_index] else via
     return ProxiedResponseHead(
         status,
         phrase if _PHRASE.match(phrase) else b"",
-        plan.lines_format % tuple(values),
+        template.lines_format % tuple(values),
         # Any number of leading zeros is valid, but int() limits the number of digits.
-        None if plan.length_index is None else int(values[plan.length_index].lstrip(b"0") or b"0"),
+        None
+        if template.length_index is None
+        else int(values[template.length_index].lstrip(b"0") or b"0"),
         is_head_request or status in {204, 304},
-        plan.has_date,
+        template.has_date,
     )

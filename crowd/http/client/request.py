@@ -14,14 +14,14 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from crowd.http.client.rewrite_plans import OMITTED, HeaderRewritePlanCache, header_line_format
+from crowd.http.client.header_templates import OMITTED, HeaderTemplateCache, header_line_format
 from crowd.model.message import INTERNAL_HEADER_NAMES, VERSION_HEADER
 from crowd.model.units import format_timestamp
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.http.client.rewrite_plans import HeaderNames
+    from crowd.http.client.header_templates import HeaderNames
     from crowd.model.message import Message, Position
 
 HeadAndUsesConnectionAuth: TypeAlias = tuple[bytes, bool]
@@ -50,11 +50,12 @@ _HEAD_FORMAT: Final = (
 
 
 class HTTPAddress(msgspec.Struct, frozen=True):
-    """An HTTP consumer's address. `authority` is the value of its Host header.
+    """Where requests to an HTTP consumer are sent, and how their target and Host are rewritten.
 
-    `prefix` is prepended to a message's target. `path`, if set, replaces the target's path, and
-    also its query if `path` has one. With `preserves_host_header`, the producer's Host header, if
-    any, is sent instead of `authority`.
+    - `authority`: the Host header to send. With `preserves_host_header`, the producer's own Host
+      header is sent instead, if it has one.
+    - `prefix`: the path of the consumer's URL, which is prepended to every target.
+    - `path`: if set, replaces the producer's path, and also the query if `path` contains one.
     """
 
     scheme: str
@@ -146,13 +147,16 @@ def build_request_head(
     )  # fmt: skip
 
 
-class _RequestRewritePlan(msgspec.Struct, frozen=True):
-    """How to rewrite the headers of all requests that have the same sequence of header names.
+class _RequestHeaderTemplate(msgspec.Struct, frozen=True):
+    """``%`` templates that serialize the headers of any request with a given list of header names.
 
-    The two formats are ``%`` templates. `lines_format` takes the header values. `added_format`
-    takes crowd's elements of the `_LIST_HEADERS`, the X-Forwarded-Host line and the scheme, and
-    omits each header that the request already has. Indexes refer to the request's header list;
-    `appended` pairs that of an existing list header with its index in `_LIST_HEADERS`.
+    - `lines_format`: the request's own header lines. It takes their values.
+    - `added_format`: the headers that crowd adds unless the request has them. It takes crowd's
+      element of each of the `_LIST_HEADERS`, the X-Forwarded-Host line and the scheme.
+    - `appended`: for each of the `_LIST_HEADERS` that the request has, its index in the request's
+      headers and in `_LIST_HEADERS`.
+
+    The other indexes locate headers in the request's header list.
     """
 
     lines_format: bytes
@@ -164,7 +168,7 @@ class _RequestRewritePlan(msgspec.Struct, frozen=True):
     authorization_indexes: tuple[int, ...]
 
 
-def _plan_request_header_rewrite(names: HeaderNames) -> _RequestRewritePlan:
+def _build_request_header_template(names: HeaderNames) -> _RequestHeaderTemplate:
     lowered = [name.lower() for name in names]
     last = {name: index for index, name in enumerate(lowered)}
     length = lowered.index(b"content-length") if b"content-length" in last else None
@@ -181,7 +185,7 @@ def _plan_request_header_rewrite(names: HeaderNames) -> _RequestRewritePlan:
     # which saw the producer's own request.
     added.append(OMITTED if b"x-forwarded-host" in last else b"%b")
     added.append(OMITTED if b"x-forwarded-proto" in last else b"X-Forwarded-Proto: %b\r\n")
-    return _RequestRewritePlan(
+    return _RequestHeaderTemplate(
         b"".join(lines),
         b"".join(added),
         tuple((index, element) for element, index in enumerate(lists) if index is not None),
@@ -192,7 +196,7 @@ def _plan_request_header_rewrite(names: HeaderNames) -> _RequestRewritePlan:
     )
 
 
-_PLANS: Final = HeaderRewritePlanCache(_plan_request_header_rewrite)
+_TEMPLATES: Final = HeaderTemplateCache(_build_request_header_template)
 
 
 def build_forwarded_head(
@@ -204,30 +208,34 @@ def build_forwarded_head(
     header only with `always_content_length`.
     """
     names, values = zip(*message.headers) if message.headers else ((), ())  # noqa: B905  all pairs
-    plan = _PLANS[names]
-    host = b"" if plan.host_index is None else values[plan.host_index]
+    template = _TEMPLATES[names]
+    host = b"" if template.host_index is None else values[template.host_index]
     client, scheme = message.client or b"unknown", message.scheme
     node = client if _TOKEN.match(client) else _format_forwarded_for_value(client)
     host_and_proto, host_line = _forwarded_parameters_and_host_line(host, scheme)
-    via = b"1.1 crowd" if plan.version_index is None else values[plan.version_index] + b" crowd"
+    via = (
+        b"1.1 crowd"
+        if template.version_index is None
+        else values[template.version_index] + b" crowd"
+    )
     elements = client, b"for=" + node + host_and_proto, via, host_line, scheme
     rewritten, length_line = [*values], b""
-    if plan.length_index is not None:
-        rewritten[plan.length_index] = b"%d" % len(message.body)
+    if template.length_index is not None:
+        rewritten[template.length_index] = b"%d" % len(message.body)
     elif always_content_length or message.body:
         length_line = b"Content-Length: %d\r\n" % len(message.body)
-    for index, element in plan.appended:
+    for index, element in template.appended:
         earlier = values[index]
         rewritten[index] = earlier + b", " + elements[element] if earlier else elements[element]
     head = b"%b %b HTTP/1.1\r\nHost: %b\r\n%b%b%b" % (
         message.method,
         rewrite_target(destination, message.target),
         host if destination.preserves_host_header and host else destination.authority,
-        plan.lines_format % tuple(rewritten),
+        template.lines_format % tuple(rewritten),
         length_line,
-        plan.added_format % elements,
+        template.added_format % elements,
     )
-    for index in plan.authorization_indexes:
+    for index in template.authorization_indexes:
         if _CONNECTION_AUTH.match(values[index]):
             return head, True
     return head, False

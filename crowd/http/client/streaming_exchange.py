@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from twisted.web.client import ResponseDone
 from zope.interface import implementer
 
-from crowd.http.client.connection import TRANSFER_ENCODING, BaseResponse, Exchange
+from crowd.http.client.connection import TRANSFER_ENCODING, HTTPExchange, TwistedResponseAdapter
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.proxy_headers import HEAD_BYTES_MAX, build_proxied_response_head, has_header
 from crowd.model.errors import AttemptFailedError
@@ -33,7 +33,7 @@ Linux start at 16 and 64 KiB.
 """
 
 
-class CompleteResponse(BaseResponse):
+class CompleteResponse(TwistedResponseAdapter):
     """An upstream response that was received in full, so its body needs no streaming."""
 
     def __init__(self, head: ProxiedResponseHead, body: bytes) -> None:
@@ -44,7 +44,7 @@ class CompleteResponse(BaseResponse):
 
 
 @implementer(IPushProducer)
-class StreamedResponse(BaseResponse):
+class StreamedResponse(TwistedResponseAdapter):
     """A streamed response, which also acts as the transport of the body's protocol.
 
     The protocol's ``connectionLost`` gets ResponseDone for a complete body, and otherwise the
@@ -116,7 +116,7 @@ class StreamedResponse(BaseResponse):
     loseConnection = stopProducing  # noqa: N815
 
 
-class StreamedResponseExchange(Exchange):
+class StreamedResponseExchange(HTTPExchange):
     """One request to an upstream; its Deferred fires as soon as the response head is received."""
 
     _streams_request = False
@@ -132,7 +132,7 @@ class StreamedResponseExchange(Exchange):
         self.closes_connection = len(head) + len(body) > SENT_BYTES_MAX
         self._is_head_request = head.startswith(b"HEAD ")
 
-    def on_data_parsed(self, connection: ClientConnection, data: bytes) -> None:
+    def on_response_bytes_received(self, connection: ClientConnection, data: bytes) -> None:
         if connection.head_complete and self._is_head_request:
             self._finish_response_to_head_method(connection, data)
         response = self._response
@@ -207,7 +207,7 @@ class StreamedResponseExchange(Exchange):
         response.on_body_end(None)
 
     def _abandon_response(self, connection: ClientConnection) -> None:
-        """Close the connection, because the client has discarded the response."""
+        """Abort the upstream connection, because nobody will read the rest of the response."""
         connection.abort()
 
     def on_connection_error(self, connection: ClientConnection, error: AttemptFailedError) -> None:

@@ -110,11 +110,11 @@ class _VerifyingConnectionCreator:
 
 
 class ConsumerTLS:
-    """TLS client configuration for one consumer, whose URL names `host`.
+    """TLS for connections to one consumer: verifies `host`, and presents any client certificate.
 
-    `wrap_factory` reads new and changed files (a few kilobytes) on the reactor thread, so they
-    should not be on a network file system. Loading the system CAs takes a few milliseconds on the
-    first connection.
+    Certificate files (a few kilobytes) are read on the reactor thread when first used or changed,
+    so they should not be on a network file system. Loading the system CAs takes a few milliseconds
+    on the first connection.
     """
 
     def __init__(self, clock: Clock, host: str, files: TlsFiles) -> None:

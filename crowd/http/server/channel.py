@@ -85,10 +85,10 @@ class RequestRouter(Protocol):
     def handle(self, request: Request) -> None: ...
 
     def early_rejection(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
-        """Return the rejection that can be determined before the body is read, if any."""
+        """Return the error response if no route matches, so that the body need not be read."""
 
 
-class SharedChannelState(RequestRouter, Protocol):
+class HTTPServerState(RequestRouter, Protocol):
     """What all server connections share. Times are reactor seconds, updated every 0.5 s."""
 
     limits: HTTPServerLimits
@@ -123,7 +123,10 @@ class ReadPauseReason(enum.Enum):
 
 
 class BodyProgress(NamedTuple):
-    """How much of a request body has arrived. Its read deadline tells it from the next body."""
+    """How much of a request body has arrived, for detecting a stalled upload.
+
+    `deadline_s`, the body's read deadline, distinguishes successive bodies on one connection.
+    """
 
     deadline_s: float
     received_bytes: int
@@ -131,15 +134,15 @@ class BodyProgress(NamedTuple):
 
 @implementer(IHalfCloseableProtocol, IHandshakeListener)
 class HTTPChannel(DirectWriteProtocol):
-    """State machine of one producer's HTTP/1.1 connection.
+    """Server side of one HTTP/1.1 connection: reads pipelined requests and responds in order.
 
-    The listener calls `on_deadline_expired` at `deadline_s`.
+    It has no timer of its own: `HTTPChannelFactory` calls `on_deadline_expired` at `deadline_s`.
 
     It is one class because reading, responding and timing out all change the same request queue,
-    pause flags and deadline. Input is parsed in segments of at most `PARSE_BYTES_MAX`.
+    pause flags and deadline. At most `PARSE_BYTES_MAX` of input is parsed at a time.
     """
 
-    def __init__(self, server: SharedChannelState) -> None:
+    def __init__(self, server: HTTPServerState) -> None:
         self._server = server
         self.limits = server.limits
         self._budget = server.budget
@@ -270,7 +273,7 @@ class HTTPChannel(DirectWriteProtocol):
 
     # --- Request parser callbacks -----------------------------------------------------------------
 
-    def on_request_head(
+    def check_request_head(
         self,
         body_bytes_max: int,
         method: bytes,
@@ -375,7 +378,7 @@ class HTTPChannel(DirectWriteProtocol):
             self._pause_reasons.discard(ReadPauseReason.STREAMED_BODY)
             self._server.schedule_flush(self)
 
-    def send_continue(self) -> None:
+    def send_100_continue(self) -> None:
         self.write(_CONTINUE)
         self._server.schedule_flush(self)  # this starts the body's deadline
 
@@ -437,9 +440,9 @@ class HTTPChannel(DirectWriteProtocol):
         elif parser.stage is IDLE:
             self.deadline_s = self._server.idle_deadline_s
         if parser.stage is HEAD or parser.stage is BODY:
-            self._track_incomplete_request(parser.stage)
+            self._on_request_partly_received(parser.stage)
         if queue and self._budget.used > self._budget.bytes_max and self.streamed_body is None:
-            self._wait_for_budget()
+            self._pause_until_memory_is_free()
 
     def _parse_buffered_input(self) -> None:
         rest = self._unparsed
@@ -466,8 +469,12 @@ class HTTPChannel(DirectWriteProtocol):
         else:
             self._close_after_flush()
 
-    def _track_incomplete_request(self, stage: ParserStage) -> None:
-        """Set a partly read request's deadline, and forward its body or count it as memory used."""
+    def _on_request_partly_received(self, stage: ParserStage) -> None:
+        """Start the read timeout of a request whose remainder has yet to arrive.
+
+        The body bytes so far are forwarded if the body is streamed, and otherwise counted against
+        the memory budget.
+        """
         if self.streamed_body is not None:
             self._timer.stage = BODY
             self._timer.restart_body_timeout(self._server.now_s)
@@ -506,15 +513,16 @@ class HTTPChannel(DirectWriteProtocol):
 
     # --- Backpressure -----------------------------------------------------------------------------
 
-    def on_budget_granted(self) -> None:
+    def on_body_memory_reserved(self) -> None:
         """Resume reading: memory has been reserved for the whole body."""
         self._budget_bytes = self._declared_bytes + self.limits.request_bytes
         self._resume_after_memory_wait()
 
     def _charge_memory_budget(self) -> None:
-        """Count the request body received so far against the server's memory budget.
+        """Count the part of a request body received so far against the server's memory budget.
 
-        Once half the budget is used, a large body must reserve memory for its remainder, or wait.
+        If over half of the budget is in use, memory for the rest of a large body is reserved in
+        advance, and reading pauses until that succeeds.
         """
         budget, received = self._budget, self._parser.body_bytes
         total_bytes = self._declared_bytes + self.limits.request_bytes
@@ -530,15 +538,15 @@ class HTTPChannel(DirectWriteProtocol):
             if budget.reserve_bytes_or_enqueue(self, total_bytes - budget_bytes):
                 self._budget_bytes = total_bytes
             else:
-                self._wait_for_budget()
+                self._pause_until_memory_is_free()
 
     def _release_partial_body_memory(self, request: Request) -> None:
-        """Free the memory budget held while a body was read; `request` takes over any overdraft."""
+        """Release the memory reserved for reading a body, now that `request` accounts for it."""
         budget_bytes, self._budget_bytes = self._budget_bytes, 0
-        self._budget.transfer_overdraft(self, request)
+        self._budget.transfer_body_ownership(self, request)
         self._budget.release(budget_bytes, self)
 
-    def _wait_for_budget(self) -> None:
+    def _pause_until_memory_is_free(self) -> None:
         """Pause reading until budget is free. The wait does not count against the read deadline."""
         if ReadPauseReason.BUDGET not in self._pause_reasons:
             self._pause_reading(ReadPauseReason.BUDGET)
@@ -553,7 +561,7 @@ class HTTPChannel(DirectWriteProtocol):
 
     @property
     def large_body_progress(self) -> BodyProgress | None:
-        """Progress of the request body being read; None unless it holds a large memory charge."""
+        """Progress of the request body being read; None if under 16 KiB or reading is paused."""
         if self._pause_reasons or self._budget_bytes <= PARSE_BYTES_MAX + self.limits.request_bytes:
             return None
         return BodyProgress(self._timer.deadline_s, self._parser.body_bytes)
@@ -580,7 +588,7 @@ class HTTPChannel(DirectWriteProtocol):
             return
         stage = self._parser.stage
         if stage is HEAD or stage is BODY:
-            self._track_incomplete_request(stage)
+            self._on_request_partly_received(stage)
         self._parse_buffered_input()
         if not (paused or self._is_half_closed or self._is_closing):
             self.transport.resumeProducing()
@@ -628,7 +636,7 @@ class HTTPChannel(DirectWriteProtocol):
             if self._parser.stage is IDLE:
                 self.deadline_s = self._server.idle_deadline_s
             elif self._awaits_continue is not None:
-                self._track_incomplete_request(self._parser.stage)
+                self._on_request_partly_received(self._parser.stage)
 
     # --- Streamed responses (`stream.ResponseStream`) ---------------------------------------------
 
@@ -738,7 +746,7 @@ class HTTPChannel(DirectWriteProtocol):
                 self._parser.reject(problems.problem_reply(problems.TOO_SLOW))
         elif stage is HEAD or stage is BODY:
             self._set_deadline(self._server.response_deadline_s)
-            self._track_incomplete_request(stage)
+            self._on_request_partly_received(stage)
         elif stream is not None:  # the upstream request has its own timeouts
             self._set_deadline(self._server.response_deadline_s)
         else:

@@ -86,8 +86,8 @@ class ConnectionLimit:
         self._is_lagging = lag_s > REACTOR_LAG_MAX_S
         self._update_is_accepting()
 
-    def record_descriptor_shortage(self, *, lacks_descriptors: bool) -> None:
-        self.lacks_descriptors = lacks_descriptors
+    def set_low_on_file_descriptors(self, *, is_low: bool) -> None:
+        self.lacks_descriptors = is_low
         self._update_is_accepting()
 
     def _update_is_accepting(self) -> None:
@@ -100,7 +100,7 @@ class ConnectionLimit:
 
 @implementer(IProtocolNegotiationFactory)
 class HTTPChannelFactory(Factory):
-    """Factory of the server's connections, and the state they share (`SharedChannelState`)."""
+    """Factory of the server's connections, and the state they share (`HTTPServerState`)."""
 
     noisy = False
     log = Logger()
@@ -185,7 +185,7 @@ class HTTPChannelFactory(Factory):
         now_s = self.now_s
         self.connection_limit.record_reactor_lag(now_s - self._last_check_s - TIMEOUT_CHECK_S)
         if self.connection_limit.lacks_descriptors and self.descriptors.may_resume_accepting():
-            self.connection_limit.record_descriptor_shortage(lacks_descriptors=False)
+            self.connection_limit.set_low_on_file_descriptors(is_low=False)
         self._last_check_s = now_s
         for channel in [each for each in self._open if each.deadline_s <= now_s]:
             channel.on_deadline_expired()
@@ -221,7 +221,7 @@ class HTTPChannelFactory(Factory):
         limit.record_connection_count(len(self._open))
         if limit.lacks_descriptors or not self.descriptors.should_pause_accepting():
             return
-        limit.record_descriptor_shortage(lacks_descriptors=True)
+        limit.set_low_on_file_descriptors(is_low=True)
         if not self._logged_shortage:
             self._logged_shortage = True
             self.log.warn(  # noqa: G010  Twisted's logger
@@ -284,7 +284,7 @@ class ProducerListener(Service):
 
     def startService(self) -> None:
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
-        self.producers.connection_limit.on_change = self._pause_or_resume_listening
+        self.producers.connection_limit.on_change = self._enforce_connection_limit
         self.producers.start()
         opening = [endpoint.listen(self.producers) for endpoint in self._endpoints]
         for each in opening:
@@ -298,7 +298,7 @@ class ProducerListener(Service):
         return Deferred.fromCoroutine(self._close_ports_and_drain(accept_queued=True))
 
     def shut_down_within(self, within_s: float) -> Deferred[None]:
-        """Close the ports now, send the ready responses, and disconnect within `within_s`."""
+        """Stop listening at once, and abort requests that are unfinished after `within_s`."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         self._drain_s = within_s
         return Deferred.fromCoroutine(self._close_ports_and_drain(accept_queued=False))
@@ -317,7 +317,7 @@ class ProducerListener(Service):
             abort_timer.cancel()
         self.producers.stop()
 
-    def _pause_or_resume_listening(self) -> None:
+    def _enforce_connection_limit(self) -> None:
         """Pause or resume accepting. While paused, new connections wait in the kernel's queue."""
         for port in self._ports:
             if self.producers.connection_limit.is_accepting:
@@ -335,8 +335,8 @@ class ProducerListener(Service):
         return port
 
 
-def set_zero_listen_backlog(port: Any) -> None:
+def set_zero_listen_backlog(listening_port: Any) -> None:
     """Make the kernel ignore new handshakes, so that clients retry and find the port closed."""
-    listening = getattr(port, "socket", None)
+    listening = getattr(listening_port, "socket", None)
     if listening is not None:
         listening.listen(0)

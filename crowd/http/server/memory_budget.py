@@ -5,7 +5,7 @@ most `PARSE_BYTES_MAX` never waits. A larger body is read freely while half of t
 Beyond that it reserves its whole remainder, in FIFO order, and can then always finish.
 
 Partial bodies could fill the budget and deadlock. To prevent that, one body at a time may exceed
-the limit (the overdraft); the next may do so once that request has its response.
+the limit; the next may do so once that request has its response.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ is 8 KiB/s: half the rate that a body of the smallest default size limit needs t
 
 
 class MemoryReservationWaiter(Protocol):
-    def on_budget_granted(self) -> None:
+    def on_body_memory_reserved(self) -> None:
         """Resume reading the body: the memory that it waited for is now reserved."""
 
 
@@ -34,15 +34,15 @@ class BodyMemoryBudget:
     """Byte accounting for request bodies, with a FIFO queue of pending reservations.
 
     `used` exceeds `bytes_max` by at most one body, plus twice `PARSE_BYTES_MAX` per connection.
-    Invariant: reservations wait only while one body exceeds the limit (`overdraft_holder`), and
+    Invariant: reservations wait only while one body exceeds the limit (`over_limit_body_owner`), and
     releasing that body admits the first of them.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.used = 0
-        self.overdraft_holder: object | None = None
-        """The one holder that may exceed the limit: a connection, and later its request."""
+        self.over_limit_body_owner: object | None = None
+        """Owner of the one body that may exceed the limit: a connection, and later its request."""
         self.waiting: dict[MemoryReservationWaiter, int] = {}
         """Bytes requested by each waiter, in arrival order."""
 
@@ -55,13 +55,13 @@ class BodyMemoryBudget:
         """Count `size_bytes` as used, regardless of the limit."""
         self.used += size_bytes
 
-    def release(self, size_bytes: int, connection_or_request: object) -> None:
+    def release(self, size_bytes: int, body_owner: object) -> None:
         """Free all the bytes that one body holds, and grant the reservations that now fit."""
         self.used -= size_bytes
         assert self.used >= 0, "more bytes were released than were reserved from the memory budget"
-        if self.overdraft_holder is not None:
-            if self.overdraft_holder is connection_or_request:
-                self.overdraft_holder = None
+        if self.over_limit_body_owner is not None:
+            if self.over_limit_body_owner is body_owner:
+                self.over_limit_body_owner = None
             self._grant_queued_reservations()
 
     def reserve_bytes_or_enqueue(self, waiter: MemoryReservationWaiter, size_bytes: int) -> bool:
@@ -70,19 +70,22 @@ class BodyMemoryBudget:
         self.waiting[waiter] = size_bytes
         return False
 
-    def transfer_overdraft(self, connection: object, request: object) -> None:
-        """If `connection` read the one body that may exceed the budget, let `request` hold it."""
-        if self.overdraft_holder is connection:
-            self.overdraft_holder = request
+    def transfer_body_ownership(self, old_owner: object, new_owner: object) -> None:
+        """Record that a body has passed from its connection to its request, which will release it.
+
+        This matters only for the one body that is allowed to exceed the memory limit.
+        """
+        if self.over_limit_body_owner is old_owner:
+            self.over_limit_body_owner = new_owner
 
     def remove_waiter(self, waiter: MemoryReservationWaiter) -> None:
         self.waiting.pop(waiter, None)
 
     def _try_reserve_bytes(self, waiter: MemoryReservationWaiter, size_bytes: int) -> bool:
         if self.used + size_bytes > self.bytes_max:
-            if self.overdraft_holder is not None:
+            if self.over_limit_body_owner is not None:
                 return False
-            self.overdraft_holder = waiter
+            self.over_limit_body_owner = waiter
         self.used += size_bytes
         return True
 
@@ -92,7 +95,7 @@ class BodyMemoryBudget:
             if not self._try_reserve_bytes(waiter, size_bytes):
                 return
             del self.waiting[waiter]
-            waiter.on_budget_granted()
+            waiter.on_body_memory_reserved()
 
 
 class StalledBodyDetector(Generic[Body]):

@@ -30,10 +30,10 @@ class ReadTimer:
             wait_s, self._time_left_s = self._time_left_s, None
         self.deadline_s = now_s + wait_s
 
-    def suspend(self, now_s: float, until_s: float) -> None:
-        """Pause the read timeout until the next `start`; meanwhile, expire at `until_s`."""
+    def suspend(self, now_s: float, pause_expires_s: float) -> None:
+        """Stop the timeout's clock until `start`. The pause times out at `pause_expires_s`."""
         self._time_left_s = self.deadline_s - now_s
-        self.deadline_s = until_s
+        self.deadline_s = pause_expires_s
 
     def restart_body_timeout(self, now_s: float) -> None:
         self.deadline_s = now_s + self._limits.body_s

@@ -19,7 +19,7 @@ CLOSE_HEADER = b"Connection: close\r\n\r\n"
 
 
 class RequestConnection(Protocol):
-    """A client's connection, as used by request handlers and streamed responses."""
+    """The connection that a request arrived on: the client's address, and ways to respond."""
 
     transport: Any
     client: bytes

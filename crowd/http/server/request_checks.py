@@ -92,7 +92,7 @@ def check_head_size(target: bytes, headers: list[Header], limits: HTTPServerLimi
         reject_over_limit(problems.HEAD_TOO_LARGE, limits.headers_max, "headers")
 
 
-def check_target_without_slash(method: bytes, target: bytes) -> None:
+def check_non_origin_form_target(method: bytes, target: bytes) -> None:
     if method != b"CONNECT" and not _ABSOLUTE_OR_ASTERISK_FORM.match(target):
         reject(problems.BAD_REQUEST, "The request target must start with a slash")
 
@@ -131,7 +131,7 @@ class ChunkOverheadLimit:
         self._body_bytes = 0
         self._wire_bytes_at_last_growth = 0
 
-    def check(self, wire_bytes: int, body_bytes: int) -> None:
+    def reject_if_exceeded(self, wire_bytes: int, body_bytes: int) -> None:
         """Reject the request if chunk framing (`wire_bytes`) far exceeds its `body_bytes`."""
         if body_bytes != self._body_bytes:
             self._body_bytes, self._wire_bytes_at_last_growth = body_bytes, wire_bytes

@@ -99,7 +99,7 @@ class PartialRequest(NamedTuple):
 class ParserCallbacks(Protocol):
     """Parser callbacks, invoked only from `RequestParser.feed` and `RequestParser.reject`."""
 
-    def on_request_head(
+    def check_request_head(
         self,
         body_bytes_max: int,
         method: bytes,
@@ -129,7 +129,7 @@ class _StopParsingError(Exception):
 
 
 class _NoOpParserCallbacks:
-    def on_request_head(self, *_: object, **__: object) -> None: ...
+    def check_request_head(self, *_: object, **__: object) -> None: ...
 
     def on_request(self, *_: object) -> None: ...
 
@@ -210,7 +210,7 @@ class RequestParser:
     def _feed_head(self, data: bytes, start: int) -> int:
         """Parse `data` from `start` up to the end of the head; return the bytes consumed."""
         if self._raw:
-            chunk = data[start : _offset_after_empty_line(self._raw[-3:], data, start)]
+            chunk = data[start : _end_of_empty_line_or_data(self._raw[-3:], data, start)]
             self._raw += chunk
         else:
             end = data.find(_HEAD_TERMINATOR, start)
@@ -219,7 +219,7 @@ class RequestParser:
         if llhttp_input:
             # `translate` finds control characters ten times as fast as a regex.
             if self._lenient or len(llhttp_input.translate(None, _CONTROLS)) != len(llhttp_input):
-                self._allow_control_characters(unchecked_bytes=len(chunk))
+                self._allow_control_characters(new_head_bytes=len(chunk))
             try:
                 self._parser.feed_data(llhttp_input)
             except httptools.HttpParserUpgrade:
@@ -235,7 +235,7 @@ class RequestParser:
             chunk = data[start : start + (fields.length or 0) - self.body_bytes]
             assert chunk, "an unfinished request body must have at least one byte left to read"
         else:
-            chunk = data[start : _offset_after_empty_line(self._tail, data, start)]
+            chunk = data[start : _end_of_empty_line_or_data(self._tail, data, start)]
             self._tail = (self._tail + chunk)[-3:]
         try:
             self._parser.feed_data(chunk)
@@ -245,13 +245,16 @@ class RequestParser:
             self._limit_partial_request_size(len(chunk))
         return len(chunk)
 
-    def _allow_control_characters(self, unchecked_bytes: int) -> None:
-        """Make llhttp lenient; reject ambiguous syntax in the head's last `unchecked_bytes`."""
+    def _allow_control_characters(self, new_head_bytes: int) -> None:
+        """Make llhttp accept control characters in this request's headers.
+
+        It then also accepts ambiguous syntax, so the bytes just received are checked for that here.
+        """
         if not self._lenient:
             self._lenient = True
             self._parser.set_dangerous_leniencies(lenient_headers=True)
         # Earlier bytes are already checked. A trailing CR may get its LF in the next read.
-        new = self._raw[-unchecked_bytes - 3 :]
+        new = self._raw[-new_head_bytes - 3 :]
         checks.check_unambiguous_header_syntax(new.removeprefix(b"\n").removesuffix(b"\r"))
 
     def _parse_request_line(self) -> bytes:
@@ -354,7 +357,7 @@ class RequestParser:
             checks.check_head_size(self._target, self._head, self._limits)
         self._partial_bytes = 0
         if self._target[:1] != b"/":
-            checks.check_target_without_slash(self._method, self._target)
+            checks.check_non_origin_form_target(self._method, self._target)
             self._target, self._head = absolute_to_origin_form(self._target, self._head)
         fields = self._fields = classify_headers(self._head)
         self._keep_alive = self._parser.should_keep_alive() and self._method != b"CONNECT"
@@ -368,7 +371,7 @@ class RequestParser:
                 expects_continue = not self.is_http_10 and b"100-continue" in expectations
         length = fields.length or 0
         if length > self._buffered_bytes_max or expects_continue or fields.transfer is not None:
-            self._start_streaming_if_route_allows(expects_continue=expects_continue)
+            self._stream_body_if_route_allows(expects_continue=expects_continue)
             if self._streamed_body is not None:
                 return
             bytes_max = self._limits.body_bytes_max
@@ -376,7 +379,7 @@ class RequestParser:
                 length = bytes_max
             elif length > bytes_max:
                 checks.reject_over_limit(problems.BODY_TOO_LARGE, bytes_max)
-        reply = self._callbacks.on_request_head(
+        reply = self._callbacks.check_request_head(
             length, self._method, self._target, fields, expects_continue=expects_continue
         )
         if reply is not None:
@@ -429,7 +432,7 @@ class RequestParser:
 
     # --- Off the hot path ----------------------------------------------------------------------
 
-    def _start_streaming_if_route_allows(self, *, expects_continue: bool) -> None:
+    def _stream_body_if_route_allows(self, *, expects_continue: bool) -> None:
         if self._stream_body is not None:
             self._streamed_body = self._stream_body(
                 self._method, self._target, self._head, self._fields,
@@ -457,7 +460,7 @@ class RequestParser:
                 checks.reject(problems.BAD_REQUEST, "Too many empty lines")
         elif self._chunk_overhead is not None:
             checks.check_trailer_count(self._headers, limits)
-            self._chunk_overhead.check(self._partial_bytes, self.body_bytes)
+            self._chunk_overhead.reject_if_exceeded(self._partial_bytes, self.body_bytes)
 
     def _stop_llhttp(self, rejection: Reply) -> Never:
         """Reject the request from a callback, whose exception httptools replaces with its own."""
@@ -488,7 +491,7 @@ class RequestParser:
             self._parser = _new_llhttp_parser(self)
             return
         self._upgrading = False
-        self._parser = _new_llhttp_parser(_SkipFirstHeadCallbacks(self))
+        self._parser = _new_llhttp_parser(_SyntheticHeadSkippingCallbacks(self))
         if self._fields.transfer is not None:
             framing = b"Transfer-Encoding: chunked"
         else:
@@ -496,14 +499,14 @@ class RequestParser:
         self._parser.feed_data(b"POST / HTTP/1.1\r\n%s\r\n\r\n" % framing)
 
 
-def _offset_after_empty_line(previous_tail: bytes, data: bytes, start: int) -> int:
+def _end_of_empty_line_or_data(preceding_bytes: bytes, data: bytes, start: int) -> int:
     """Return the offset after the first CRLF CRLF in `data[start:]`, or `len(data)` if none.
 
-    `previous_tail` holds up to three preceding bytes, because the sequence may span two reads.
+    `preceding_bytes` holds up to three preceding bytes, because the sequence may span two reads.
     """
-    across = (previous_tail + data[start : start + 3]).find(_HEAD_TERMINATOR)
+    across = (preceding_bytes + data[start : start + 3]).find(_HEAD_TERMINATOR)
     if across >= 0:
-        return start + across + 4 - len(previous_tail)
+        return start + across + 4 - len(preceding_bytes)
     end = data.find(_HEAD_TERMINATOR, start)
     return len(data) if end < 0 else end + 4
 
@@ -515,7 +518,7 @@ def _new_llhttp_parser(callbacks: Any) -> Any:
     return parser
 
 
-class _SkipFirstHeadCallbacks:
+class _SyntheticHeadSkippingCallbacks:
     """llhttp callbacks that skip the first, synthetic head and forward everything after it."""
 
     def __init__(self, request_parser: RequestParser) -> None:

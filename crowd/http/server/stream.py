@@ -85,7 +85,8 @@ class ResponseStream:
     def call_when_first_in_pipeline(self, start: Callable[[], None]) -> None:
         """Call `start` once all earlier requests have their responses (RFC 9112, 9.3.2).
 
-        From then on the request is outside the memory budget; the caller limits concurrency.
+        The request's body then stops counting against the server's memory budget, so the caller
+        must limit how many requests it has started.
         """
         self._start = start
         if self._channel.is_first_in_pipeline(self._request):

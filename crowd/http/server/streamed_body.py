@@ -16,7 +16,7 @@ class StreamedBodyConnection(Protocol):
 
     def pause_streamed_body(self) -> None: ...
     def resume_streamed_body(self) -> None: ...
-    def send_continue(self) -> None: ...
+    def send_100_continue(self) -> None: ...
     def on_streamed_body_complete(self, *, keep_alive: bool) -> None: ...
 
 
@@ -91,11 +91,11 @@ class StreamedRequestBody:
         """Stop passing the body to the sink. The rest is discarded once the response is sent."""
         self._sink = None
 
-    def send_continue(self) -> None:
+    def send_100_continue(self) -> None:
         """Send 100 (Continue) if the client is waiting for it."""
         if self.expects_continue and self._channel.streamed_body is self:
             self.expects_continue = False
-            self._channel.send_continue()
+            self._channel.send_100_continue()
 
     def pause(self) -> None:
         self._paused = True

@@ -55,19 +55,22 @@ class ProducerTLS:
     def __init__(
         self,
         files: ProducerPortTLS,
-        wall: Callable[[], datetime],
+        utc_now: Callable[[], datetime],
         read_path: Callable[[str], bytes] = _read_pem_file,
     ) -> None:
-        """Load the files. `read_path` returns the content of a path, or raises OSError."""
+        """Load the certificate, private key and client CA that `files` names.
+
+        `read_path` returns the content of a path, or raises OSError.
+        """
         self._files = files
-        self._wall = wall
+        self._utc_now = utc_now
         self._read_path = read_path
         self.contents: dict[str, bytes] = {}
         """Contents of the files in use, by path. This includes the private key."""
         self.expires: datetime
         """Expiry time of the certificate presented to new connections."""
         self._load_files(valid_at=None)
-        if self.expires <= wall():
+        if self.expires <= utc_now():
             self._log.error(
                 "{key} has expired; producers will reject it until it is renewed", key=_CERTIFICATE
             )
@@ -75,7 +78,7 @@ class ProducerTLS:
     def reload(self) -> None:
         """Reload the files. On error, log the problems and keep the current context."""
         try:
-            self._load_files(valid_at=self._wall())
+            self._load_files(valid_at=self._utc_now())
         except ConfigurationError as error:
             for problem in error.problems:
                 self._log.error(
@@ -87,7 +90,11 @@ class ProducerTLS:
         )
 
     def _load_files(self, valid_at: datetime | None) -> None:
-        """Use the files for new connections, or raise ConfigurationError and change nothing."""
+        """Load the certificate, key and client CA for new connections, or change nothing.
+
+        Raises ConfigurationError if a file is invalid, or if `valid_at` is given and is outside the
+        certificate's validity period.
+        """
         files = self._files
         contents: dict[str, bytes] = {}
         problems: list[str] = []

@@ -56,7 +56,7 @@ class TrustedProxies:
         ]
         self._trusts_unix = UNIX in networks
         # Behind a load balancer, all connections come from a few addresses.
-        self._look_up_peer = lru_cache(maxsize=256)(self._look_up_peer_uncached)
+        self._look_up_peer = lru_cache(maxsize=256)(self._parse_peer_and_check_trust)
         self._header = header.lower().encode("ascii")
         self._elements = _parse_forwarded if header == FORWARDED else _parse_x_forwarded_for
 
@@ -67,7 +67,7 @@ class TrustedProxies:
             return peer
         text = b",".join([value for name, value in headers if name.lower() == self._header])
         for element in self._elements(text.decode("latin-1")):
-            hop = self._look_up_address(element)
+            hop = self._parse_address_and_check_trust(element)
             if hop is None:
                 break
             found, is_trusted = hop
@@ -88,12 +88,12 @@ class TrustedProxies:
     def is_trusted_peer(self, peer: bytes) -> bool:
         return self._look_up_peer(peer)[1]
 
-    def _look_up_peer_uncached(self, peer: bytes) -> _AddressAndIsTrusted:
+    def _parse_peer_and_check_trust(self, peer: bytes) -> _AddressAndIsTrusted:
         """Return the peer's canonical IP (empty on a UNIX socket) and whether it is trusted."""
-        hop = self._look_up_address(peer.decode("ascii", "replace").partition("%")[0])
+        hop = self._parse_address_and_check_trust(peer.decode("ascii", "replace").partition("%")[0])
         return hop or (b"", self._trusts_unix and not peer)
 
-    def _look_up_address(self, text: str) -> _AddressAndIsTrusted | None:
+    def _parse_address_and_check_trust(self, text: str) -> _AddressAndIsTrusted | None:
         """Return an address in canonical form and whether it is trusted; None if it is invalid."""
         if ipv4 := _IPV4.fullmatch(text):
             packed = bytes(map(int, ipv4.groups()))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 
 from crowd.delivery.client_response import report_with_response
+from crowd.http.client.header_templates import NAMES_BYTES_MAX, TEMPLATES_MAX, HeaderTemplateCache
 from crowd.http.client.proxy_headers import build_proxied_response_head
 from crowd.http.client.request import build_forwarded_head, parse_destination
-from crowd.http.client.rewrite_plans import NAMES_BYTES_MAX, PLANS_MAX, HeaderRewritePlanCache
 from crowd.model.message import HTTP_1_0_MARK, Message
 
 ORDINARY = [b"Accept", b"X-A", b"100%b", b"%", b"Cookie", b"Date"]
@@ -131,11 +131,11 @@ def test_headers_for_a_waiting_client_agree_with_reference():
 
 
 def test_layout_cache_is_limited_in_entries_and_bytes():
-    cache = HeaderRewritePlanCache(len)
+    cache = HeaderTemplateCache(len)
     assert cache[(b"x" * (NAMES_BYTES_MAX + 1),)] == 1
     assert not cache
-    for number in range(3 * PLANS_MAX):
+    for number in range(3 * TEMPLATES_MAX):
         names = b"a", b"%d" % number
         assert cache[names] == 2
         assert names in cache
-        assert len(cache) <= PLANS_MAX
+        assert len(cache) <= TEMPLATES_MAX

@@ -28,7 +28,7 @@ class Parsed:
         self.requests: list[Seen] = []
         self.refusals: list[int] = []
 
-    def on_request_head(self, *_: Any, **__: Any) -> None:
+    def check_request_head(self, *_: Any, **__: Any) -> None:
         pass
 
     def on_request(

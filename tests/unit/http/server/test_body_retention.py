@@ -43,7 +43,7 @@ def whole(kind):
 class Callbacks:
     """A receiver that discards everything."""
 
-    def on_request_head(self, *_, **__):
+    def check_request_head(self, *_, **__):
         return None
 
     def on_request(self, *_):

@@ -181,10 +181,10 @@ def test_over_budget_slot_passes_on_when_its_connection_closes(server):
     stalled = fill(server)
     budget = server.producers.budget
     seen = set()
-    while budget.overdraft_holder is not None:
-        assert budget.overdraft_holder not in seen
-        seen.add(budget.overdraft_holder)
-        budget.overdraft_holder.connectionLost(Failure(ConnectionDone()))
+    while budget.over_limit_body_owner is not None:
+        assert budget.over_limit_body_owner not in seen
+        seen.add(budget.over_limit_body_owner)
+        budget.over_limit_body_owner.connectionLost(Failure(ConnectionDone()))
     assert not budget.waiting
     for each in stalled:
         if each.channel not in seen:

@@ -68,7 +68,7 @@ class RecordingCallbacks:
     def __init__(self):
         self.calls = []
 
-    def on_request_head(self, body_bytes, method, target, fields, *, expects_continue):
+    def check_request_head(self, body_bytes, method, target, fields, *, expects_continue):
         self.calls.append((body_bytes, method, target, fields, expects_continue))
         return problem_reply(BAD_TARGET) if target.startswith(b"/no") else None
 
@@ -130,8 +130,8 @@ def test_head_size_limit_does_not_depend_on_segmentation(data, length):
 
 def test_pipelined_head_can_be_rejected_by_receiver():
     class Rejecting(RecordingCallbacks):
-        def on_request_head(self, *head, **expects_continue):
-            super().on_request_head(*head, **expects_continue)
+        def check_request_head(self, *head, **expects_continue):
+            super().check_request_head(*head, **expects_continue)
             return problem_reply(BAD_TARGET) if len(self.calls) > 2 else None
 
     receivers = Rejecting(), Rejecting()

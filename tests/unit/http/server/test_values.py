@@ -162,7 +162,7 @@ class _Waiter:
     def __init__(self) -> None:
         self.is_admitted = False
 
-    def on_budget_granted(self) -> None:
+    def on_body_memory_reserved(self) -> None:
         self.is_admitted = True
 
 

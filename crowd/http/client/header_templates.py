@@ -1,4 +1,4 @@
-"""Cache of header rewriting plans, keyed by the sequence of header names.
+"""Cache of header serialization templates, keyed by the sequence of header names.
 
 Header values change with every request, but each client or server program sends its names in a few
 fixed sequences. Deciding once per sequence which headers to keep or rewrite leaves only a format
@@ -13,30 +13,30 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 HeaderNames: TypeAlias = tuple[bytes, ...]
-_Plan = TypeVar("_Plan")
+_Template = TypeVar("_Template")
 
-PLANS_MAX: Final = 512
+TEMPLATES_MAX: Final = 512
 NAMES_BYTES_MAX: Final = 1_024
-"""Longer sequences are not cached. With `PLANS_MAX`, a cache stays within a few MiB."""
+"""Longer sequences are not cached. With `TEMPLATES_MAX`, a cache stays within a few MiB."""
 
 OMITTED: Final = b"%.0b"
 """A format that consumes a value and prints nothing."""
 
 
-class HeaderRewritePlanCache(dict[HeaderNames, _Plan]):
+class HeaderTemplateCache(dict[HeaderNames, _Template]):
     """Cache of ``build(header names)``. Cleared when full, so junk names cannot stay forever."""
 
-    def __init__(self, build: Callable[[HeaderNames], _Plan]) -> None:
+    def __init__(self, build: Callable[[HeaderNames], _Template]) -> None:
         super().__init__()
         self._build = build
 
-    def __missing__(self, names: HeaderNames) -> _Plan:
-        plan = self._build(names)
+    def __missing__(self, names: HeaderNames) -> _Template:
+        template = self._build(names)
         if len(b": \r\n".join(names)) <= NAMES_BYTES_MAX:
-            if len(self) >= PLANS_MAX:
+            if len(self) >= TEMPLATES_MAX:
                 self.clear()
-            self[names] = plan
-        return plan
+            self[names] = template
+        return template
 
 
 def header_line_format(name: bytes) -> bytes:

@@ -354,7 +354,8 @@ class Journal:
     def overwrite_entry(self, entry: Entry, report_success: Callable[[bool], object]) -> None:
         """Replace an intact entry with another of the same length, to erase its content.
 
-        Readers see the new entry immediately. The result is reported as by `repair_entry`.
+        The result is reported as by `repair_entry`. Until then, reads from this journal return
+        either the old or the new entry, and do not mistake the half-written record for corruption.
         """
         index = entry[1]
         if not self.first_index <= index <= self.durable_index or self._stopped:
@@ -415,8 +416,9 @@ class Journal:
         """Flush, wait for the writer thread, and release the directory lock.
 
         Blocks for one or two writes. Entries buffered behind an in-flight write are dropped; they
-        were never acknowledged. No callback fires afterwards. Raises StorageFailedError if the
-        journal failed without `on_fatal` being called; the lock is released regardless.
+        were never acknowledged. Neither `on_durable` nor `on_fatal` is called from here on. Raises
+        StorageFailedError if a log write failed without `on_fatal` being called; the lock is
+        released regardless.
         """
         if self._closed:
             return
@@ -558,6 +560,9 @@ class Journal:
 
     def _on_fatal_error(self, error: BaseException) -> None:
         if self._failed:
+            return
+        if self._closed:  # the log is intact, and startup rebuilds or deletes index files
+            self._log.error("a disk job failed while the log was closing: {error}", error=error)
             return
         self._failed = self._stopped = True
         self._maintenance.stop()

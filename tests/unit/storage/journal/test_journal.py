@@ -721,3 +721,20 @@ def test_uncreatable_directory_raises_directory_error():
         DataDirectoryError, match=f"{DIRECTORY}: user {os.geteuid()} has no write permission"
     ):
         rig.open()
+
+
+def test_background_failure_during_close_is_not_reported_as_fatal():
+    """The index file that could not be written is rebuilt at the next startup."""
+    rig = Rig(segment_bytes=400)
+    while len(rig.segments()) < 2:
+        rig.add(b"x" * 100)
+        rig.write()
+    assert rig.background.waiting, "the first segment's index file is not written yet"
+    log = rig.log
+    rig.system.fail("write", errno.EIO)
+    rig.journal.close()
+    assert rig.fatal == []
+    rig.open()
+    rig.settle()
+    assert rig.log == log
+    assert len(rig.indexes()) == 1

@@ -61,6 +61,17 @@ def test_read_during_replacement_returns_new_entry():
     rig.settle()
 
 
+def test_range_read_during_replacement_stops_before_a_torn_record():
+    rig = filled()
+    model, index = rig.log, index_of_secret(rig)
+    rig.journal.overwrite_entry((bytes(30), index, 1), lambda _: None)
+    name = next(name for name in rig.segments() if SECRET in bytes(rig.inode(name).seen))
+    rig.damage(name, bytes(rig.inode(name).seen).index(SECRET), bytes(10))
+    assert rig.journal.entries(index - 1, 1 << 20) == [model[index - 2]]
+    assert rig.journal.entries(index, 1 << 20) == [(bytes(30), index, 1), *model[index:]]
+    rig.settle()
+
+
 def test_entry_in_last_batch_is_not_replaced():
     """A tear there would look like a torn append. Another batch follows within a second."""
     rig = filled()

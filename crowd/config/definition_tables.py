@@ -106,7 +106,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
 
 
 def warn_if_batches_drop_get_queries(
-    table: TableReader, consumer: ConsumerDefinition, get_route_paths: Iterable[str]
+    table: TableReader, consumer: ConsumerDefinition, routes_storing_gets: Iterable[str]
 ) -> None:
     """Warn if a consumer gets batches of request bodies from a route that stores GET requests.
 
@@ -117,7 +117,7 @@ def warn_if_batches_drop_get_queries(
     has_template = table.has("body") and not table.unvalidated_string("body")
     if has_template or consumer.form != "request" or consumer.batch.form == "cloudevents":
         return
-    for path in get_route_paths:
+    for path in routes_storing_gets:
         if not consumer.routes or path in consumer.routes:
             table.report.warnings.append(
                 f"{table.qualified_key('batch')}: the GET requests of {path} arrive as empty "
@@ -126,7 +126,10 @@ def warn_if_batches_drop_get_queries(
 
 
 def read_notify_table(root: TableReader) -> ConsumerDefinition | None:
-    """Read ``[notify]`` as a consumer definition, so it shares the consumers' client and limits."""
+    """Read ``[notify]``, the webhook to which alerts are posted; None if the file has none.
+
+    It is returned as a consumer definition, so that it shares the consumers' client and limits.
+    """
     if not root.has("notify"):
         root.record_unset_key("notify")
         return None
@@ -160,21 +163,23 @@ def _check_tls_and_egress_settings(
 
 def _check_credentials(
     table: TableReader,
-    keys: options.CredentialOptions,
+    auth_keys: options.CredentialOptions,
     definition: ConsumerDefinition | RouteDefinition,
 ) -> None:
     """Report incomplete or conflicting credentials. A request has one Authorization header."""
-    user, password = keys.user.value_in(definition), keys.password.value_in(definition)
-    bearer, headers = keys.bearer.value_in(definition), keys.headers.value_in(definition)
-    both = f"{keys.user.name} and {keys.password.name}"
+    user, password = auth_keys.user.value_in(definition), auth_keys.password.value_in(definition)
+    bearer, headers = auth_keys.bearer.value_in(definition), auth_keys.headers.value_in(definition)
+    both = f"{auth_keys.user.name} and {auth_keys.password.name}"
     if (user is None) != (password is None):
         missing = "password" if password is None else "user"
-        table.subtable(keys.auth).add_problem(missing, f"both {both}, or neither")
+        table.subtable(auth_keys.auth).add_problem(missing, f"both {both}, or neither")
     if bearer is not None and (user or password):
-        table.subtable(keys.auth).add_problem("bearer", f"either a bearer token or {both}")
+        table.subtable(auth_keys.auth).add_problem("bearer", f"either a bearer token or {both}")
     names = {value_types.normalize_header_name(name) for name, _ in headers}
     if (user or password or bearer) and "authorization" in names:
-        table.add_problem(keys.headers.name, f"no Authorization header, because {keys.auth} is set")
+        table.add_problem(
+            auth_keys.headers.name, f"no Authorization header, because {auth_keys.auth} is set"
+        )
 
 
 def _check_oauth2(table: TableReader, consumer: ConsumerDefinition) -> None:
@@ -197,7 +202,10 @@ def _check_oauth2(table: TableReader, consumer: ConsumerDefinition) -> None:
 def _check_filter_order_and_body(
     table: TableReader, consumer: ConsumerDefinition, route_paths: Collection[str] | None
 ) -> None:
-    """Report references to path variables that no route has, and a filter that matches nothing."""
+    """Check the request values that a consumer's filter, ordering key and body template select.
+
+    It reports a path variable that none of `route_paths` has, and a filter that matches nothing.
+    """
 
     def check_path_variables(key: str, selectors: Iterable[Selector]) -> None:
         for name in sorted({each.name for each in selectors if each.source == "path"}):

@@ -3,7 +3,7 @@
 A queue or table gets each message with a key, such as a Kafka partition key. If that comes from a
 JSON string, crowd 0.2.0 keeps the quotes (``"json"``) and later versions omit them. If old and new
 leaders took turns with different keys, one key's records would alternate between two partitions. So
-the replicated definition stores the opposite of what the file says:
+an absent ``key_format`` means ``"text"`` in a file, but ``"json"`` in the replicated definition:
 
 - The default, ``"text"``, is stored explicitly. That needs log format 3, so keys change once, when
   no older member is left.
@@ -29,9 +29,10 @@ _TEXT_KEYS: Final = KEY_FORMAT.name, '"text"'
 def encode_key_format_option(
     table: TableReader, consumer: ConsumerDefinition
 ) -> ConsumerDefinition:
-    """Return `consumer` in its replicated form, where an absent ``key_format`` means "json".
+    """Return `consumer` with ``key_format`` as it is replicated: "text" stored, "json" omitted.
 
-    In a file, it means "text". This also warns if the option cannot apply to the consumer.
+    The option says whether a message key that comes from a JSON string keeps its quotes. This warns
+    if it is set for a consumer that has no such keys.
     """
     stored = [option for option in consumer.options if option[0] != KEY_FORMAT.name]
     if destination_of(consumer.url) in (None, VOID) or not consumer.order.startswith("json:"):

@@ -270,7 +270,7 @@ def _read_routes(
     if not root.has("route"):
         rest = RouteDefinition(CATCH_ALL_PATH, tuple(options.METHODS_DEFAULT), "refuse", None)
         root.record_unset_key(
-            "route", shown_as=f"{CATCH_ALL_PATH}, because the file has no [[route]]"
+            "route", value_text=f"{CATCH_ALL_PATH}, because the file has no [[route]]"
         )
         return _RoutesAndPolicies((rest,))
     stored, pass_through, policies = [], [], []
@@ -326,10 +326,14 @@ def _read_consumers(
 
 
 def _report_duplicate_definitions(
-    report: ConfigReport, table: str, key: str, values: list[str]
+    report: ConfigReport, table_name: str, unique_key: str, values_of_key: list[str]
 ) -> None:
-    for value in repeated_strings(values):
-        report.add_problem(f"{table}.{key}", f"{format_for_error(value)} twice", f"a unique {key}")
+    for value in repeated_strings(values_of_key):
+        report.add_problem(
+            f"{table_name}.{unique_key}",
+            f"{format_for_error(value)} twice",
+            f"a unique {unique_key}",
+        )
 
 
 def _check_consumers_that_answer_clients(
@@ -374,7 +378,10 @@ def _check_consumers_that_answer_clients(
 
 
 def _hash_definitions(parsed: Configuration, consumers: tuple[ConsumerDefinition, ...]) -> bytes:
-    """Return the `Configuration.file_hash` of `parsed`, with `consumers` in place of its own."""
+    """Return the SHA-256 by which nodes detect that their configuration files differ.
+
+    It covers `consumers`, and the routes, admission policies and idempotency limits of `parsed`.
+    """
     routes, consumer_values, pass_through = (
         [definition_as_cbor_values(each) for each in part]
         for part in (parsed.routes, consumers, parsed.pass_through)

@@ -102,10 +102,11 @@ RETRY_HOURS: Final = {
 
 
 class SignaturePolicy(msgspec.Struct, frozen=True):
-    """A route's signature verification settings. ``secrets`` are references, not values.
+    """How a route verifies webhook signatures. ``secrets`` are references, not values.
 
-    ``custom`` is the scheme for the ``hmac`` form, or a provider's scheme with renamed headers.
-    ``base_url`` precedes the request target in a signed URL.
+    ``form`` names a provider's preset, or is ``hmac`` for a scheme that the file defines.
+    ``custom`` is that scheme, or a preset with renamed headers; otherwise None. ``base_url``
+    precedes the request target in a signed URL.
     """
 
     name: str
@@ -176,15 +177,18 @@ class WebhookHandshakePolicy(msgspec.Struct, frozen=True):
 
 
 class AdmissionPolicy(msgspec.Struct, frozen=True):
-    """The admission policy of the route at `path`. An empty or None field disables its check.
+    """The checks that a request to the route at `path` must pass, and how it is answered.
+
+    An empty or None field disables its check. A *selector*, such as ``json:/id``, names a value in
+    the request.
 
     - ``key_from``: where an API key is accepted: ``bearer``, ``basic`` or a selector.
     - ``wait_s``: how long a producer may wait for a consumer's response.
     - ``answer``: whose response a producer gets by default.
     - ``many``: whether one request may contain several messages.
-    - ``idempotency``: the source of a message's idempotency key, or the selectors of its provider id.
+    - ``idempotency``: where the deduplication key is: ``header``, ``event`` or in selectors.
     - ``decoded_bytes_max``: the limit on a body decompressed for ``many`` or ``idempotency``.
-    - ``options``: see `crowd.config.options`.
+    - ``options``: further keys, as pairs of name and JSON text (`crowd.config.schema`).
     """
 
     path: str

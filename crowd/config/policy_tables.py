@@ -45,7 +45,10 @@ _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 def read_admission_policy(
     route: TableReader, definition: RouteDefinition, body_bytes_max: int
 ) -> AdmissionPolicy:
-    """Read the checks that a route's requests must pass. `body_bytes_max` is ``limits.body``."""
+    """Read the checks that requests must pass, such as authentication, from a ``[[route]]``.
+
+    `definition` has its path and methods. `body_bytes_max` is the node's limit on a request body.
+    """
     fields, path = options.ADMISSION.read_struct_fields(route), definition.path
     decoded_bytes_max = body_bytes_max
     if keys := fields["signature"]:
@@ -91,7 +94,10 @@ def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy)
 
 
 def check_stored_route(table: TableReader, route: RouteDefinition, policy: AdmissionPolicy) -> None:
-    """Report conflicts between a route's methods and the settings that select its response."""
+    """Report a route's ``reads``, ``answer``, ``reply`` and ``handshake`` keys if they conflict.
+
+    They may conflict with each other, or with the HTTP methods that the route stores.
+    """
     stores_gets, is_proxy = "GET" in route.methods, route.reads == "proxy"
     if stores_gets and is_proxy:
         table.add_problem("reads", '"refuse", because a GET is either stored or proxied')
@@ -118,9 +124,10 @@ def with_idempotency_selectors(
     policy: AdmissionPolicy,
     limits: IdempotencyKeyLimits,
 ) -> RouteDefinition:
-    """Return `route` with a replicated copy of its ``idempotency`` selectors, after checking them.
+    """Check which request values, such as ``json:/id``, deduplicate webhooks; add them to `route`.
 
-    Selectors such as ``json:/id`` name the request values by which webhooks are deduplicated.
+    Unlike `policy`, `route` is replicated, so the setting is refused while a member is too old to
+    apply it and would store duplicates.
     """
     if not policy.idempotency_selectors:
         return route

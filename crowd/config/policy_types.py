@@ -1,4 +1,7 @@
-"""Value types for a route's admission policy. See also `crowd.config.value_types`."""
+"""Parsers of the values that configure a route's authentication, CORS, validation and replies.
+
+`crowd.config.value_types` has those of the other configuration values.
+"""
 
 from __future__ import annotations
 
@@ -114,9 +117,9 @@ def _parse_certificate_name(value: Any) -> str:
 
 
 def _parse_wildcard_or_list(
-    parse_item: Callable[[Any], str], items_min: int, value: Any
+    parse_item: Callable[[Any], str], length_min: int, value: Any
 ) -> tuple[str, ...]:
-    items = array_parser(parse_item, items_min, 64)(value)
+    items = array_parser(parse_item, length_min, 64)(value)
     if "*" in items and len(items) > 1:
         raise ValueError
     return items
@@ -150,7 +153,7 @@ CERTIFICATE_NAMES: Final = array_type(
 TRUSTED_PROXIES: Final = array_type(
     'networks such as ["10.0.0.0/8", "fe80::/10"], optionally including "unix"',
     _parse_trusted_proxy,
-    maximum=NETWORKS_MAX,
+    length_max=NETWORKS_MAX,
 )
 
 CORS_ORIGINS: Final[ValueType[tuple[str, ...]]] = ValueType(
@@ -170,7 +173,7 @@ CORS_MAX_AGE: Final = duration_us_type("0 s", "24 h").map(lambda age_us: age_us 
 MEDIA_TYPES: Final = array_type(
     'lowercase media types such as ["application/json", "text/*"]',
     regex_parser(r"[a-z0-9!#$&^_.+-]{1,127}/(\*|[a-z0-9!#$&^_.+-]{1,127})"),  # RFC 6838, 4.2
-    maximum=64,
+    length_max=64,
 )
 # Below the timeout for a connection that is waiting for a response (`crowd.http.server.limits`).
 WAIT: Final = duration_s_type("0 s", "1 min")

@@ -54,16 +54,16 @@ def is_replay(definition: ConsumerDefinition) -> bool:
 
 
 def build_replay_consumer(
-    original: ConsumerDefinition, name: str, routes: tuple[str, ...], rate: str,
-    first_position: Position, last_position: Position, body_text: str | None = None,
+    original: ConsumerDefinition, name: str, routes: tuple[str, ...], rate_limit: str,
+    first_position: Position, last_position: Position, body_substring: str | None = None,
 ) -> ConsumerDefinition:  # fmt: skip
     """Define a temporary consumer that redelivers a range of the messages on `routes` to `original`.
 
-    If `body_text` is given, only messages whose body contains it are replayed.
+    If `body_substring` is given, only messages whose body contains it are replayed.
     """
     own = {options.REPLAY_OF.name: original.name, options.REPLAY_THROUGH.name: last_position}
-    if body_text is not None:
-        own[options.REPLAY_TEXT.name] = body_text
+    if body_substring is not None:
+        own[options.REPLAY_TEXT.name] = body_substring
     encoded = tuple(
         (key, msgspec.json.encode(value).decode()) for key, value in sorted(own.items())
     )
@@ -71,7 +71,7 @@ def build_replay_consumer(
         original,
         name=name,
         routes=routes,
-        rate=rate,
+        rate=rate_limit,
         from_=f"position:{first_position}",
         options=encoded,
     )

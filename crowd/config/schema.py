@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.config.table_reader import TableReader
 
 T = TypeVar("T")
-_Entry = TypeVar("_Entry", bound="Option[Any] | SubtableSchema")
+_Declaration = TypeVar("_Declaration", bound="Option[Any] | SubtableSchema")
 
 FORMAT_WITH_OPTIONS: Final = 2
 """The first log format version in which definitions have an ``options`` field for new keys."""
@@ -35,27 +35,30 @@ TEXT_MAX: Final = 4_096
 """Maximum characters of JSON text in ``options``, as in the log (`crowd.model.struct.Text`)."""
 
 TomlValue: TypeAlias = str | int | float | bool | list[Any] | dict[str, Any]
+KeyAndJsonValue: TypeAlias = tuple[str, str]
 
 Context: TypeAlias = "Mapping[str, Any]"
 """The keys read so far in this and enclosing tables, and the arguments of `read_struct_fields`."""
 
 
 class _StructWithOptions(Protocol):
-    """Parsed settings, such as a consumer definition, with pairs of key name and JSON text."""
+    """A parsed table, such as a consumer, that stores some keys as (key name, value as JSON)."""
 
     @property
-    def options(self) -> tuple[tuple[str, str], ...]: ...
+    def options(self) -> tuple[KeyAndJsonValue, ...]: ...
 
 
 class Option(msgspec.Struct, Generic[T], frozen=True):
-    """The declaration of one configuration key.
+    """The declaration of one key of the configuration file.
 
-    - ``default``: a TOML value, None (optional), `REQUIRED`, or a function of the `Context`.
+    - ``default``: a TOML value, None (optional), `REQUIRED`, or a function of the keys read so far.
     - ``description``: Markdown for the reference page.
-    - ``struct_field``: the field that holds the value, or "" if it is stored in ``options``.
-    - ``since_format``: the log format version that introduced the key; 0 if it is not replicated.
-    - ``only_if``: unless it returns true, the key is reported as unknown.
-    - ``type_for``: chooses a stricter ``type`` from the context.
+    - ``struct_field``: the parsed struct's field for the value. If empty, the value is stored as
+      JSON in the struct's list of extra keys, ``options``.
+    - ``since_format``: the version of the Raft log's format that all members must support before
+      the key can be used; 0 if it is not replicated.
+    - ``only_if``: unless it returns true for the keys read so far, the key is reported as unknown.
+    - ``type_for``: chooses a stricter ``type`` from the keys read so far.
     """
 
     name: str
@@ -68,7 +71,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     type_for: Callable[[Context], ValueType[T]] | None = None
 
     def value_in(self, parsed_settings: _StructWithOptions) -> T:
-        """Return this key's value, or its default, for a parsed consumer, route or other table.
+        """Return the value that a parsed table, such as a consumer, has for this key, or the default.
 
         It is parsed on each call, so cache it. A value from a newer version that is invalid here
         yields the default. `TableSchema.check_options_supported` reports such values.
@@ -107,7 +110,10 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
 
 
 class TableSchema:
-    """The declaration of a TOML table. ``known`` has its keys and subtables in reading order."""
+    """The declaration of a TOML table: which keys and subtables it may have, and their types.
+
+    ``known`` maps their names to their declarations. They are parsed in the order of declaration.
+    """
 
     def __init__(self) -> None:
         self.known: dict[str, Option[Any] | SubtableSchema] = {}
@@ -141,7 +147,10 @@ class TableSchema:
     def add_internal_option(
         self, name: str, type_: ValueType[T], *, since_format: int
     ) -> Option[T | None]:
-        """Declare a replicated key that crowd sets itself, and that a file cannot contain."""
+        """Declare a replicated key that crowd sets itself, and that a file cannot contain.
+
+        All members must support version `since_format` of the Raft log's format before it is used.
+        """
         option: Option[Any] = Option(name, type_, None, "", "", since_format, lambda _: False)
         return self._register(option)
 
@@ -150,7 +159,11 @@ class TableSchema:
         only_if: Callable[[Context], object] | None = None,
         type_for: Callable[[Context], ValueType[Any]] | None = None,
     ) -> None:  # fmt: skip
-        """Declare the TOML key `name`, stored in a struct field, by default of the same name."""
+        """Declare the TOML key `name`, stored in a struct field, by default of the same name.
+
+        Given the keys read so far, `only_if` decides whether the key is allowed, and `type_for`
+        replaces `type_`.
+        """
         field = struct_field or name
         self._register(Option(name, type_, default, description, field, 0, only_if, type_for))
 
@@ -164,23 +177,29 @@ class TableSchema:
             SubtableSchema(name, constructor, description, field, is_optional, is_array)
         )
 
-    def _register(self, entry: _Entry) -> _Entry:
-        assert entry.name not in self.known, f"{entry.name} is declared twice"
-        self.known[entry.name] = entry
-        return entry
+    def _register(self, declaration: _Declaration) -> _Declaration:
+        assert declaration.name not in self.known, f"{declaration.name} is declared twice"
+        self.known[declaration.name] = declaration
+        return declaration
 
-    def read_struct_fields(self, table: TableReader, /, **context: Any) -> dict[str, Any]:
+    def read_struct_fields(
+        self, table: TableReader, /, **inputs_for_defaults: Any
+    ) -> dict[str, Any]:
         """Validate all declared keys in `table`, and return the parsed struct's keyword arguments.
 
-        Problems are recorded in `table`. `context` is passed to computed defaults and conditions.
+        Problems are recorded in `table`. `inputs_for_defaults` is passed to computed defaults and conditions.
         """
         fields, option_pairs = {}, []
         for name, entry in self.known.items():
-            if isinstance(entry, Option) and entry.only_if and not entry.only_if(context):
+            if (
+                isinstance(entry, Option)
+                and entry.only_if
+                and not entry.only_if(inputs_for_defaults)
+            ):
                 continue
-            value = entry.read_from_toml(table, context)
+            value = entry.read_from_toml(table, inputs_for_defaults)
             if entry.struct_field:
-                fields[entry.struct_field] = context[name] = value
+                fields[entry.struct_field] = inputs_for_defaults[name] = value
             elif value:
                 option_pairs.append((name, value))
         if option_pairs:
@@ -192,7 +211,7 @@ class TableSchema:
         return entry if isinstance(entry, Option) and not entry.struct_field else None
 
     def log_format_by_option(self, definition: _StructWithOptions) -> dict[str, int]:
-        """Return, for each key in `definition.options`, the log format version that it requires."""
+        """Return the Raft log format version needed by each optional key that `definition` sets."""
         declared = {name: self.find_option_declaration(name) for name, _ in definition.options}
         return {
             name: option.since_format if option else FORMAT_WITH_OPTIONS

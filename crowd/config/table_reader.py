@@ -96,32 +96,32 @@ class TableReader:
         value = self._content.get(name)
         return value if isinstance(value, str) else ""
 
-    def read(self, name: str, type_: ValueType[Any], default: object, description: str) -> Any:
+    def read(self, key_name: str, type_: ValueType[Any], default: object, help_text: str) -> Any:
         """Parse and return a key's value, or the type's placeholder if it is invalid.
 
         `default` applies if the key is absent: a TOML value, `REQUIRED`, or None to return None.
         """
-        is_default = name not in self._content
+        is_default = key_name not in self._content
         if is_default and default is None:
-            self.record_unset_key(name, description, type_.expected)
+            self.record_unset_key(key_name, help_text, type_.expected)
             return None
-        self._read_keys.append(name)
-        self._formatters[name] = type_.format_invalid or format_for_error
+        self._read_keys.append(key_name)
+        self._formatters[key_name] = type_.format_invalid or format_for_error
         if is_default and default is REQUIRED:
-            self.add_problem(name, type_.expected)
+            self.add_problem(key_name, type_.expected)
             return type_.placeholder
-        value: Any = self._content.get(name, default)
+        value: Any = self._content.get(key_name, default)
         try:
             parsed = type_.parse(value)
         except (ValueError, TypeError) as error:
             found = None
             if isinstance(error, InvalidItemError) and not type_.format_invalid and len(value) > 1:
                 found = f"[…, {format_for_error(error.args[0])}, …]"
-            self.add_problem(name, type_.expected, found=found)
+            self.add_problem(key_name, type_.expected, found=found)
             return type_.placeholder
-        key = self.qualified_key(name)
+        key = self.qualified_key(key_name)
         setting = EffectiveSetting(
-            key, format_toml(value), is_default, type_.expected, default, description
+            key, format_toml(value), is_default, type_.expected, default, help_text
         )
         self.report.settings.append(setting)
         return str(self.report.directory.absolute() / parsed) if type_.is_local_path else parsed
@@ -179,13 +179,17 @@ class TableReader:
             self.warn(name, f"has no effect because {reason}")
 
     def record_unset_key(
-        self, name: str, description: str = "", valid_values: str = "", shown_as: str = "not set"
+        self,
+        name: str,
+        help_text: str = "",
+        valid_values_text: str = "",
+        value_text: str = "not set",
     ) -> None:
-        """List a key that the file omits, and that has no TOML default, in ``crowd check``."""
+        """Add a key that is absent and has no default to the settings that ``crowd check`` prints."""
         self._read_keys.append(name)
         key = self.qualified_key(name)
         self.report.settings.append(
-            EffectiveSetting(key, shown_as, True, valid_values, None, description)
+            EffectiveSetting(key, value_text, True, valid_values_text, None, help_text)
         )
 
     def check_unknown_keys(self) -> None:

@@ -50,9 +50,9 @@ class ValueType(msgspec.Struct, Generic[T], frozen=True):
         )
 
 
-def integer_type(minimum: int, maximum: int, expected: str = "") -> ValueType[int]:
+def integer_type(minimum: int, maximum: int, valid_values_text: str = "") -> ValueType[int]:
     return ValueType(
-        expected or f"a whole number from {minimum:,} to {maximum:,}",
+        valid_values_text or f"a whole number from {minimum:,} to {maximum:,}",
         0,
         validator(lambda value: type(value) is int and minimum <= value <= maximum),
     )
@@ -81,11 +81,14 @@ def duration_s_type(minimum: str, maximum: str, expected_suffix: str = "") -> Va
 
 
 def _quantity_type(
-    noun: str, parse_amount: Callable[[Any], int], minimum: str, maximum: str
+    quantity_name: str,
+    parse_amount: Callable[[Any], int],
+    minimum_with_unit: str,
+    maximum_with_unit: str,
 ) -> ValueType[int]:
-    low, high = parse_amount(minimum), parse_amount(maximum)
+    low, high = parse_amount(minimum_with_unit), parse_amount(maximum_with_unit)
     check = validator(lambda amount: low <= amount <= high)
-    expected = f'a {noun} from "{minimum}" to "{maximum}"'
+    expected = f'a {quantity_name} from "{minimum_with_unit}" to "{maximum_with_unit}"'
     return ValueType(expected, 0, lambda value: check(parse_amount(value)))
 
 
@@ -104,25 +107,27 @@ def regex_type(expected: str, pattern: str) -> ValueType[str]:
 
 
 def array_type(
-    items: str,
+    items_description: str,
     parse_item: Callable[[Any], str],
-    minimum: int = 0,
-    maximum: int = _ITEMS_MAX,
+    length_min: int = 0,
+    length_max: int = _ITEMS_MAX,
     format_invalid: Callable[[object], str] | None = None,
 ) -> ValueType[tuple[str, ...]]:
-    """Return a `ValueType` for arrays without duplicates. `items` describes them, in the plural."""
-    count = f"{minimum} to {maximum} " if minimum else f"at most {maximum} "
-    description = f"an array of {count if maximum < _ITEMS_MAX else ''}{items}"
-    return ValueType(description, (), array_parser(parse_item, minimum, maximum), format_invalid)
+    """Return a `ValueType` for arrays without duplicates. `items_description` is in the plural."""
+    count = f"{length_min} to {length_max} " if length_min else f"at most {length_max} "
+    description = f"an array of {count if length_max < _ITEMS_MAX else ''}{items_description}"
+    return ValueType(
+        description, (), array_parser(parse_item, length_min, length_max), format_invalid
+    )
 
 
 def array_parser(
-    parse_item: Callable[[Any], str], minimum: int, maximum: int
+    parse_item: Callable[[Any], str], length_min: int, length_max: int
 ) -> Callable[[Any], tuple[str, ...]]:
-    """Return a parser for arrays of `minimum` to `maximum` distinct items."""
+    """Return a parser for arrays of `length_min` to `length_max` distinct items."""
 
     def parse(value: Any) -> tuple[str, ...]:
-        if type(value) is not list or not minimum <= len(value) <= maximum:
+        if type(value) is not list or not length_min <= len(value) <= length_max:
             raise ValueError
         parsed = []
         for item in value:

@@ -299,7 +299,7 @@ HOSTS: Final = array_type(
 NETWORKS: Final = array_type(
     'networks such as ["10.0.0.0/8", "fe80::/10"]',
     lambda value: _normalize_network(_parse_text(value)),
-    maximum=NETWORKS_MAX,
+    length_max=NETWORKS_MAX,
 )
 PEERS: Final[ValueType[dict[str, str]]] = ValueType(
     'a table of 1 to 32 name = "host:port" entries with distinct addresses', {}, _parse_peers
@@ -412,7 +412,7 @@ SCOPES: Final = array_type(
     regex_parser(r"[!#-\[\]-~]+"),  # RFC 6749, 3.3
 )
 HEADER_NAMES: Final = array_type(
-    'header names such as ["Content-Type"]', parse_http_token, maximum=CUSTOM_HEADERS_MAX
+    'header names such as ["Content-Type"]', parse_http_token, length_max=CUSTOM_HEADERS_MAX
 )
 CUSTOM_HEADERS: Final[ValueType[tuple[tuple[str, str], ...]]] = ValueType(
     f"a table of at most {CUSTOM_HEADERS_MAX} headers with secret references, such as "

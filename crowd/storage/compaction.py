@@ -126,13 +126,12 @@ class LogCompactor:
     def force_compaction_if_disk_low(
         self, now_s: float, *, is_disk_low: bool, can_relocate: bool = False
     ) -> None:
-        """Decide whether to force log compaction because disk space is low.
+        """Turn early checkpoints on or off, so that an idle node that is low on disk deletes its log.
 
-        It is forced while no messages arrive and the log still holds messages that no consumer
-        needs. Undelivered messages prevent it, unless `can_relocate`: they can be copied to the end
-        of the log. It continues until the leader allows compaction past the entry at which this
-        node's log was compacted, and for a few more rounds, because other nodes' checkpoints may be
-        at later entries. `now_s` is monotonic.
+        They are on while the disk is low, no messages arrive, and no consumer has a backlog (or
+        `can_relocate`: the backlog can be copied to the end of the log). They end once the leader
+        allows compaction past this node's last message, plus a few more rounds, because other
+        nodes' checkpoints may be at later entries. `now_s` is monotonic.
         """
         ledger = self._ledger
         self._now_s = now_s
@@ -224,10 +223,10 @@ class LogCompactor:
         return [each for each in usable if each.index > self._ledger.released_index]
 
     def _have_undelivered_messages_moved_after(self, checkpoint: Checkpoint) -> bool:
-        """Return whether all undelivered messages before a checkpoint have copies later in the log.
+        """Return whether the log can be deleted up to `checkpoint` despite undelivered messages.
 
-        A later checkpoint must record the copies, so that `crowd repair` can name the lost messages
-        if their entry is corrupt.
+        Each of them must have been copied to a later entry. A newer checkpoint must also record the
+        copies, so that `crowd repair` can name the lost messages if that entry is corrupt.
         """
         relocations, newest = self._ledger.relocations, self._store.checkpoints[-1]
         is_recorded = self._is_out_of_space or newest.index >= relocations.last_index

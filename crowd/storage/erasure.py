@@ -62,6 +62,8 @@ The last also matches any other tag above 23.
 _OPERATOR_REQUEST_TAG: Final = 20
 """Tag of an operator's request, which may define a replay."""
 
+_HasMoreWork = bool
+
 
 class _LogErasurePass:
     """One pass over a range of the log that overwrites erased messages."""
@@ -84,7 +86,11 @@ class _LogErasurePass:
         self.last_index = max(each.last_index for each in erasures)
 
     def redact_entry(self, entry: Entry, ledger: Ledger) -> Entry | None:
-        """Return `entry` with erased content overwritten, or None if it is unchanged."""
+        """Return a copy of a log entry with the data blanked that an operator asked to erase.
+
+        Returns None if it holds no such data. `ledger`, the replicated state, shows which messages
+        are duplicates and which replays have ended.
+        """
         command, index, term = entry
         if len(command) <= _TAG_OFFSET or command[_TAG_OFFSET] not in self._tags:
             return None
@@ -115,14 +121,18 @@ class _LogErasurePass:
         return None if redacted == command else (redacted, index, term)
 
     def _batch_offsets_of_messages_to_erase(
-        self, batch: AcceptMessages, index: int, ledger: Ledger
+        self, batch: AcceptMessages, log_index: int, ledger: Ledger
     ) -> set[int]:
-        if index < self._erase_all_below_index:
+        if log_index < self._erase_all_below_index:
             return set(range(len(batch.messages)))
-        own = self._offsets_by_index.get(index, set())
-        here, offsets, positions = Index(index), range(len(batch.messages)), ledger.position_index
+        own = self._offsets_by_index.get(log_index, set())
+        here, offsets, positions = (
+            Index(log_index),
+            range(len(batch.messages)),
+            ledger.position_index,
+        )
         first = positions.first_position_at_or_after(here, 0)
-        if positions.first_position_at_or_after(Index(index + 1), 0) - first == len(offsets):
+        if positions.first_position_at_or_after(Index(log_index + 1), 0) - first == len(offsets):
             return own  # the batch has no duplicates
         duplicates = {
             offset for offset in offsets if not positions.has_non_duplicate_message_at(here, offset)
@@ -211,7 +221,7 @@ class LogEraser:
         self._on_pass_done()
         self._continue_after(0.0)
 
-    def _erase_in_next_log_chunk(self, log_pass: _LogErasurePass) -> bool:
+    def _erase_in_next_log_chunk(self, log_pass: _LogErasurePass) -> _HasMoreWork:
         """Erase messages in the next chunk of the log; return False when the pass is complete."""
         log_pass.next_index = max(log_pass.next_index, self._journal.first_index)
         if log_pass.next_index > log_pass.last_index:

@@ -32,6 +32,7 @@ PROBE_S: Final = 5.0
 TRANSFER_TIMEOUT_S: Final = 30.0
 """Timeout for an unresponsive receiver, which must not block the leader's log compaction."""
 
+OffsetAndSize = tuple[int, int]
 _TransferKey = tuple[int, int, int, bytes, int]
 
 
@@ -89,7 +90,7 @@ class SnapshotSender:
         self.offset = message.offset
         self._next_offset = max(self._next_offset, self.offset)
 
-    def chunk_ranges_to_send(self, now_s: float) -> list[tuple[int, int]]:
+    def chunk_ranges_to_send(self, now_s: float) -> list[OffsetAndSize]:
         """Return (offset, size) of each chunk to send now. Call after each ack and every 100 ms."""
         if not self._pinned:
             return []
@@ -185,15 +186,18 @@ class SnapshotReceiver:
             self._reject_snapshot(message, error)
 
     def _on_chunk_written(
-        self, incoming: CheckpointReceiver, message: SnapshotChunk, result: int | NoSpaceError
+        self,
+        incoming: CheckpointReceiver,
+        message: SnapshotChunk,
+        written_bytes_or_error: int | NoSpaceError,
     ) -> None:
         if incoming is not self._incoming:
             return
-        if isinstance(result, NoSpaceError):
-            self._on_disk_full(result)
+        if isinstance(written_bytes_or_error, NoSpaceError):
+            self._on_disk_full(written_bytes_or_error)
             return
-        self._send_ack(message, result)
-        if result == incoming.total_bytes and not self._finishing:
+        self._send_ack(message, written_bytes_or_error)
+        if written_bytes_or_error == incoming.total_bytes and not self._finishing:
             self._finishing = True
             incoming.finish(partial(self._on_snapshot_received, incoming, message))
 

@@ -44,6 +44,6 @@ DISASTERS = (
     ),
     Mutation(
         "recover renames all messages", "a committed message keeps its id", OFFLINE,
-        "new_cluster, state.confirmed)", "new_cluster, 0)", test=SIMULATION,
+        "new_cluster, state.last_committed_position)", "new_cluster, 0)", test=SIMULATION,
     ),
 )  # fmt: skip

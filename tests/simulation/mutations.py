@@ -596,8 +596,8 @@ MUTATIONS = (
         "no fsync of the base checkpoint's name",
         "the base checkpoint is durable before the log is compacted",
         "crowd/storage/checkpoints/files.py",
-        "        self.filesystem.rename(self.path(index, current_suffix), self.path(index, BASE_SUFFIX))\n",
-        "        self.filesystem.rename(self.path(index, current_suffix), self.path(index, BASE_SUFFIX))\n"
+        "        self.filesystem.rename(self.path(index, old_file_suffix), self.path(index, BASE_SUFFIX))\n",
+        "        self.filesystem.rename(self.path(index, old_file_suffix), self.path(index, BASE_SUFFIX))\n"
         "        return\n",
         profile="torn",
         test="tests/unit/storage/checkpoints/test_crash.py"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from crowd.config import value_types
 from crowd.config.destinations.amqp import AMQP
 from crowd.config.destinations.connection_strings import suggest_sqs_url, suggest_url
-from crowd.config.destinations.destination import Destination
+from crowd.config.destinations.destination import Destination, FeatureNameOrEmpty
 from crowd.config.destinations.kafka import KAFKA
 from crowd.config.destinations.postgresql import POSTGRESQL
 from crowd.config.destinations.sqs import SQS
@@ -33,7 +33,7 @@ _HTTP_ONLY: Final = ("path", "answers", "gzip", "secrets", "headers", "keep_host
 
 
 def destination_of(url: str) -> Destination | None:
-    """Return the destination for a consumer URL's scheme, or None for an HTTP service."""
+    """Return the type of queue or database that a consumer's URL names; None for HTTP."""
     return _BY_SCHEME.get(url.partition(":")[0])
 
 
@@ -75,7 +75,7 @@ def missing_library_error(consumer: ConsumerDefinition) -> str:
     return destination.missing_library_error
 
 
-def feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
+def feature_needing_log_format_3(consumer: ConsumerDefinition) -> FeatureNameOrEmpty:
     """Name what a consumer's queue or table uses that nodes before Raft log format 3 cannot handle.
 
     Returns "" if there is nothing, so that the consumer can be defined in a cluster with such nodes.

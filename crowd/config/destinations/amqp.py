@@ -8,7 +8,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from crowd.config import options
-from crowd.config.destinations.destination import Destination
+from crowd.config.destinations.destination import Destination, FeatureNameOrEmpty
 from crowd.config.value_type import ValueType, validator
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def _normalize_url(text: str) -> str:
     return text.removesuffix("/")
 
 
-def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
+def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> FeatureNameOrEmpty:
     return "the list of hosts" if "," in urlsplit(consumer.url).netloc else ""
 
 

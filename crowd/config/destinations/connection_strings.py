@@ -58,19 +58,23 @@ def suggest_sqs_url(text: str) -> SuggestedURL | None:
     return SuggestedURL(f"sqs://{region}/{account}/{name}", advice)
 
 
-def suggest_url(text: str) -> SuggestedURL | None:
+def suggest_url(connection_string: str) -> SuggestedURL | None:
     """Suggest a consumer URL for a provider's connection string; None if it is not recognized."""
-    text = text.strip()
-    if len(text) > _TEXT_MAX or not text.isascii():
+    connection_string = connection_string.strip()
+    if len(connection_string) > _TEXT_MAX or not connection_string.isascii():
         return None
-    if suggestion := suggest_sqs_url(text) or _suggest_url_for_cloud_service(text):
+    if suggestion := suggest_sqs_url(connection_string) or _suggest_url_for_cloud_service(
+        connection_string
+    ):
         return suggestion
-    text = re.sub(r",\s*(?:[\w+]+://)?", ",", text)  # some lists repeat the scheme
-    if "://" in text:
-        return _suggest_url_from_other_url(text)
-    if match := _BARE_HOSTS.match(text):
+    connection_string = re.sub(
+        r",\s*(?:[\w+]+://)?", ",", connection_string
+    )  # some lists repeat the scheme
+    if "://" in connection_string:
+        return _suggest_url_from_other_url(connection_string)
+    if match := _BARE_HOSTS.match(connection_string):
         return _suggest_url_from_hosts(match[1])
-    return _suggest_url_from_keywords(text)
+    return _suggest_url_from_keywords(connection_string)
 
 
 def _suggest_url_for_cloud_service(text: str) -> SuggestedURL | None:
@@ -122,11 +126,11 @@ def _suggest_url_from_hosts(hosts: str) -> SuggestedURL | None:
     return SuggestedURL(f"kafka+ssl://{hosts}", f"or kafka:// without TLS, {_LOGIN}")
 
 
-def _suggest_url_from_keywords(text: str) -> SuggestedURL | None:
+def _suggest_url_from_keywords(connection_string: str) -> SuggestedURL | None:
     """Suggest a URL for a ``keyword=value`` connection string of libpq or ADO.NET."""
     settings = {
         name.lower().replace(" ", ""): value.strip("'\"")
-        for name, value in _KEYWORD.findall(text.removeprefix("psql ").strip("\"'"))
+        for name, value in _KEYWORD.findall(connection_string.removeprefix("psql ").strip("\"'"))
     }
     hosts = settings.get("host") or settings.get("hostaddr") or settings.get("server") or ""
     if "port" in settings:

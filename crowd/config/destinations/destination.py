@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition
 
+FeatureNameOrEmpty = str
+
 
 class Destination(msgspec.Struct, frozen=True):
     """A type of queue or table to which messages can be delivered.
@@ -35,7 +37,7 @@ class Destination(msgspec.Struct, frozen=True):
     library: str = ""
     extra: str = ""
     needs_library: Callable[[ConsumerDefinition], bool] = lambda _: True
-    feature_needing_log_format_3: Callable[[ConsumerDefinition], str] = lambda _: ""
+    feature_needing_log_format_3: Callable[[ConsumerDefinition], FeatureNameOrEmpty] = lambda _: ""
 
     @property
     def missing_library_error(self) -> str:

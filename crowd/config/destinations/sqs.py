@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.config import options, value_types
-from crowd.config.destinations.destination import Destination
+from crowd.config.destinations.destination import Destination, FeatureNameOrEmpty
 from crowd.config.value_type import validator
 from crowd.model.definition import TlsFiles
 
@@ -51,7 +51,7 @@ def uses_credential_chain(consumer: ConsumerDefinition) -> bool:
     return options.LOGIN.password.value_in(consumer) is None
 
 
-def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> str:
+def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> FeatureNameOrEmpty:
     return "the AWS credential chain" if uses_credential_chain(consumer) else ""
 
 

@@ -6,19 +6,26 @@ steps, and the task can be stopped there. Any unhandled exception is fatal.
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from crowd.model.errors import StorageFailedError
 from crowd.storage.journal.stall_detector import DiskStallDetector
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import Callable
 
     from crowd.model.errors import FatalError
     from crowd.storage.journal.interfaces import File, IoExecutor
 
 T = TypeVar("T")
+StepwiseJob = Generator[None, None, T]
+"""Disk work for a `StepwiseBackgroundTask`: it yields between short steps, and returns a `T`."""
+
+
+class _TaskFinished(NamedTuple, Generic[T]):
+    result: T
 
 
 def sync_file(file: File) -> None:
@@ -78,7 +85,7 @@ class StepwiseBackgroundTask(Generic[T]):
 
     _background: IoThreadJobRunner
     _operation: str
-    _steps: Generator[None, None, T]
+    _steps: StepwiseJob[T]
     _on_done: Callable[[T | None], None]
 
     def __post_init__(self) -> None:
@@ -86,22 +93,25 @@ class StepwiseBackgroundTask(Generic[T]):
         self._submit_step()
 
     def stop(self) -> None:
-        """Stop after the current step. If that is the last, `on_done` still gets the result."""
+        """Abandon the task at its generator's next ``yield``, and pass None to `on_done`.
+
+        If the generator returns before it yields again, `on_done` gets the return value instead.
+        """
         self._stopped = True
 
     def _submit_step(self) -> None:
-        self._background.submit_job(self._operation, self._run_step, self._on_step_done)
+        self._background.submit_job(self._operation, self._advance_generator, self._on_step_done)
 
-    def _run_step(self) -> StopIteration | None:
+    def _advance_generator(self) -> _TaskFinished[T] | None:
         try:
             next(self._steps)
         except StopIteration as end:
-            return end
+            return _TaskFinished(end.value)
         return None
 
-    def _on_step_done(self, end_of_task: StopIteration | None) -> None:
-        if end_of_task is not None:
-            self._on_done(end_of_task.value)
+    def _on_step_done(self, finished: _TaskFinished[T] | None) -> None:
+        if finished is not None:
+            self._on_done(finished.result)
         elif self._stopped:
             # Close the generator in the thread, which owns its open files.
             self._background.submit_job(self._operation, self._steps.close, self._on_done)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from crowd.model.errors import CorruptDataError, NoSpaceError
 from crowd.storage.checkpoints.background import sync_file
@@ -25,8 +25,9 @@ from crowd.storage.checkpoints.format import (
 from crowd.storage.journal.filesystem import NO_SPACE
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable
+    from collections.abc import Iterable
 
+    from crowd.storage.checkpoints.background import StepwiseJob
     from crowd.storage.checkpoints.format import CheckpointEncoder
     from crowd.storage.journal.interfaces import File, FileSystem
 
@@ -38,6 +39,8 @@ FILE_NAME_PATTERN: Final = re.compile(r"([0-9]{16,19})(\.checkpoint|\.floor|\.in
 
 SYNC_EVERY_CHUNKS: Final = 16
 """Sync every 4 MiB, because one large sync at the end would delay the journal's next batch."""
+
+OpenFileAndPath: TypeAlias = "tuple[File, str]"
 
 
 @dataclass(eq=False)
@@ -54,7 +57,7 @@ class CheckpointFiles:
         return f"{self.directory}/{index:016d}{suffix}"
 
     def installed_paths(self, checkpoint: Checkpoint) -> list[str]:
-        """Return both paths that a checkpoint in use can have: regular or compaction base."""
+        """Return the paths of a checkpoint before and after the log may be compacted up to it."""
         return [self.path(checkpoint.index, suffix) for suffix in (CHECKPOINT_SUFFIX, BASE_SUFFIX)]
 
     def new_temp_path(self) -> str:
@@ -62,7 +65,7 @@ class CheckpointFiles:
         self._temp_files += 1
         return self.path(self._temp_files, TEMP_SUFFIX)
 
-    def open(self, checkpoint: Checkpoint) -> tuple[File, str]:
+    def open(self, checkpoint: Checkpoint) -> OpenFileAndPath:
         """Open a checkpoint under its current suffix, and return the file and its path.
 
         Safe to call from any thread. Raises FileNotFoundError if the checkpoint does not exist.
@@ -95,7 +98,7 @@ class CheckpointFiles:
 
     def read_and_verify(
         self, file: File, path: str, *, keep_contents: bool
-    ) -> Generator[None, None, CheckpointVerifier]:
+    ) -> StepwiseJob[CheckpointVerifier]:
         """Verify a file chunk by chunk. Raises CorruptDataError or UnsupportedFormatError."""
         # Bypass the page cache, which may hold data that a failed sync never wrote.
         file.drop_page_cache()
@@ -110,7 +113,7 @@ class CheckpointFiles:
 
     def write_temp_file(
         self, path: str, encoder: CheckpointEncoder
-    ) -> Generator[None, None, NoSpaceError | None]:
+    ) -> StepwiseJob[NoSpaceError | None]:
         """Write and sync a checkpoint chunk by chunk. If the disk is full, delete the file."""
         file: File | None = None
         size_bytes = encoder.header.size_bytes
@@ -151,9 +154,9 @@ class CheckpointFiles:
         self.filesystem.sync_directory(self.directory)
         return None
 
-    def mark_log_compactable_below(self, index: int, current_suffix: str) -> None:
+    def mark_log_compactable_below(self, index: int, old_file_suffix: str) -> None:
         """Durably rename a checkpoint to mark that the log below its index may be deleted."""
-        self.filesystem.rename(self.path(index, current_suffix), self.path(index, BASE_SUFFIX))
+        self.filesystem.rename(self.path(index, old_file_suffix), self.path(index, BASE_SUFFIX))
         # Sync before the log is compacted and older checkpoints are deleted. Otherwise a restart
         # could find an older base, and send followers a checkpoint that the log no longer reaches.
         self.filesystem.sync_directory(self.directory)

@@ -72,11 +72,16 @@ class CheckpointHeader(msgspec.Struct, frozen=True, gc=False):
     size_bytes: int
     cluster: str
 
-    def with_digest(self, digest: bytes) -> Checkpoint:
+    def with_digest(self, file_sha256: bytes) -> Checkpoint:
         """Return the checkpoint's metadata, given the SHA-256 at the end of its file."""
         last = self.last_entry
         return Checkpoint(
-            last.index, last.term, last.last_position, last.log_time_us, self.size_bytes, digest
+            last.index,
+            last.term,
+            last.last_position,
+            last.log_time_us,
+            self.size_bytes,
+            file_sha256,
         )
 
 
@@ -119,13 +124,19 @@ class CheckpointEncoder:
     """
 
     def __init__(
-        self, last_entry: LastIncludedEntry, cluster: str, bodies: Sequence[bytes], chunk_bytes: int
+        self,
+        last_entry: LastIncludedEntry,
+        cluster: str,
+        command_and_sections: Sequence[bytes],
+        chunk_bytes: int,
     ) -> None:
-        """Prepare to encode `bodies`: the command of the last entry, then the state's sections."""
-        self._bodies, self._chunk_bytes = bodies, chunk_bytes
-        bodies_bytes = sum(len(body) + SECTION_OVERHEAD_BYTES for body in bodies)
+        """Prepare to encode the command of `last_entry`, then the parts of the serialized state."""
+        self._bodies, self._chunk_bytes = command_and_sections, chunk_bytes
+        bodies_bytes = sum(len(body) + SECTION_OVERHEAD_BYTES for body in command_and_sections)
         size_bytes = HEADER_BYTES + bodies_bytes + DIGEST_BYTES
-        self.header = CheckpointHeader(last_entry, len(bodies) - 1, size_bytes, cluster)
+        self.header = CheckpointHeader(
+            last_entry, len(command_and_sections) - 1, size_bytes, cluster
+        )
         self.digest = b""
 
     def __iter__(self) -> Iterator[bytes]:

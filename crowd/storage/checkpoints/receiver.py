@@ -24,9 +24,9 @@ from crowd.storage.checkpoints.format import SIZE_BYTES_MIN, Checkpoint
 from crowd.storage.journal.filesystem import NO_SPACE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import Callable
 
-    from crowd.storage.checkpoints.background import IoThreadJobRunner
+    from crowd.storage.checkpoints.background import IoThreadJobRunner, StepwiseJob
     from crowd.storage.checkpoints.files import CheckpointFiles
     from crowd.storage.journal.interfaces import File
 
@@ -167,7 +167,7 @@ class CheckpointReceiver:
             sync_file(self._file)
         return None
 
-    def _verify_and_rename(self) -> Generator[None, None, ReceiveResult]:
+    def _verify_and_rename(self) -> StepwiseJob[ReceiveResult]:
         file = self._file
         assert file is not None
         # Sync before the read-back and the rename, so that the data on disk is what gets verified.

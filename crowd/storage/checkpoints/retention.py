@@ -19,16 +19,20 @@ if TYPE_CHECKING:
 
 
 def choose_compaction_checkpoint(
-    indices: Sequence[int], compacted_index: int | None, compactable_index: int
+    checkpoint_indices: Sequence[int], log_start_index: int | None, index_max: int
 ) -> int | None:
     """Return the newest checkpoint index up to which the log may now be compacted further."""
-    newest = max((index for index in indices if index <= compactable_index), default=None)
-    if newest is None or (compacted_index is not None and newest <= compacted_index):
+    newest = max((index for index in checkpoint_indices if index <= index_max), default=None)
+    if newest is None or (log_start_index is not None and newest <= log_start_index):
         return None
     return newest
 
 
-def checkpoints_to_delete(indices: Sequence[int], compacted_index: int | None) -> tuple[int, ...]:
-    above = sorted(index for index in indices if compacted_index is None or index > compacted_index)
-    kept = {compacted_index, *above[:1], *above[-1:]}
-    return tuple(index for index in sorted(indices) if index not in kept)
+def checkpoints_to_delete(
+    checkpoint_indices: Sequence[int], log_start_index: int | None
+) -> tuple[int, ...]:
+    above = sorted(
+        index for index in checkpoint_indices if log_start_index is None or index > log_start_index
+    )
+    kept = {log_start_index, *above[:1], *above[-1:]}
+    return tuple(index for index in sorted(checkpoint_indices) if index not in kept)

@@ -1,12 +1,13 @@
-"""Checkpoint store: writes, retains, sends, receives and scrubs snapshots of the ledger.
+"""Checkpoint store: writes, retains, sends, receives and scrubs snapshots of the replicated state.
 
 The store runs in the reactor thread. Its file I/O runs in a shared background thread, in short
 steps so that no task occupies that thread for long. Invariants:
 
 - Every checkpoint in `checkpoints` was complete and durably named when it was first listed.
 - A checkpoint is listed only once the log is durable up to its index, so a restart never finds a
-  ledger that is ahead of the log.
-- `base` advances only once the change is durable, so no restart uses an older base.
+  state that is ahead of the log.
+- `base`, the checkpoint below which the log may be deleted, advances only once the change is
+  durable, so no restart uses an older one.
 - `base` never exceeds the index passed to `allow_compaction_to`.
 """
 
@@ -42,9 +43,10 @@ from crowd.storage.checkpoints.writer import CheckpointWriter
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from crowd.model.errors import FatalError
+    from crowd.storage.checkpoints.background import StepwiseJob
     from crowd.storage.journal.format import Entry
     from crowd.storage.journal.interfaces import File, FileSystem, IoExecutor
 
@@ -52,6 +54,8 @@ CHUNK_BYTES: Final = 256 << 10
 """I/O chunk size: about half a millisecond of CPU time and a millisecond of disk time."""
 READ_BYTES_MAX: Final = 256 << 10
 """Maximum size of a blocking read in the reactor: one transfer chunk (``crowd.peers.wire``)."""
+
+CorruptionReports = tuple[str, ...]
 
 
 class CheckpointContents(msgspec.Struct, frozen=True):
@@ -97,7 +101,7 @@ class CheckpointStore:
         self.checkpoints: tuple[Checkpoint, ...] = ()
         self.base: Checkpoint | None = None
         self.received: Checkpoint | None = None
-        self.corruption_reports: tuple[str, ...] = ()
+        self.corruption_reports: CorruptionReports = ()
         self._corrupt_files: list[str] = []
         self._compactable_index = self._scrubbed_index = -1
         self._next_base: Checkpoint | None = None  # promotion to base is in flight
@@ -221,7 +225,9 @@ class CheckpointStore:
         self._writing = None
         if isinstance(result, Checkpoint):
             self.checkpoints += (result,)
-            self._remove_corrupt_files(keep=self._files.path(result.index, CHECKPOINT_SUFFIX))
+            self._remove_corrupt_files(
+                except_path=self._files.path(result.index, CHECKPOINT_SUFFIX)
+            )
             self._delete_obsolete_checkpoints()
             self._advance_compaction_point()
         on_written(result)
@@ -300,10 +306,13 @@ class CheckpointStore:
         except OSError as error:
             raise StorageFailedError(f"could not read a checkpoint: {error}") from error
 
-    def start_receiving(self, digest: bytes, total_bytes: int) -> CheckpointReceiver:
-        """Start receiving a checkpoint, instead of any other. MalformedError for a bad size."""
+    def start_receiving(self, sha256: bytes, total_bytes: int) -> CheckpointReceiver:
+        """Start receiving the checkpoint file that a peer announced; cancel any earlier transfer.
+
+        Raises MalformedError if `total_bytes` is not a possible size.
+        """
         incoming = CheckpointReceiver(
-            self._files, self._background, digest, total_bytes, self._on_checkpoint_received
+            self._files, self._background, sha256, total_bytes, self._on_checkpoint_received
         )
         if self._incoming is not None:
             self._incoming.cancel()
@@ -332,7 +341,7 @@ class CheckpointStore:
         base_path = self._files.path(checkpoint.index, BASE_SUFFIX)
         paths = {path for kept in old for path in self._files.installed_paths(kept)}
         self._remove_files(sorted(paths - {base_path}))
-        self._remove_corrupt_files(keep=base_path)
+        self._remove_corrupt_files(except_path=base_path)
 
     def discard_received_checkpoint(self) -> None:
         if self.received is not None:
@@ -345,7 +354,7 @@ class CheckpointStore:
         self.received = checkpoint
         self._incoming = None
 
-    def scrub_next_checkpoint(self, on_scrubbed: Callable[[tuple[str, ...]], None]) -> None:
+    def scrub_next_checkpoint(self, on_scrubbed: Callable[[CorruptionReports], None]) -> None:
         """Verify the next checkpoint on disk, in rotation. Only one call may be in flight.
 
         `on_scrubbed` receives descriptions of any corruption, or an empty tuple. A corrupt
@@ -366,7 +375,7 @@ class CheckpointStore:
             partial(self._on_checkpoint_verified, checkpoint, on_scrubbed),
         )
 
-    def _verify_on_disk(self, checkpoint: Checkpoint) -> Generator[None, None, str]:
+    def _verify_on_disk(self, checkpoint: Checkpoint) -> StepwiseJob[str]:
         """Verify a checkpoint file step by step; return a description of its corruption, or ""."""
         path = self._files.path(checkpoint.index, CHECKPOINT_SUFFIX)
         try:
@@ -382,15 +391,15 @@ class CheckpointStore:
     def _on_checkpoint_verified(
         self,
         checkpoint: Checkpoint,
-        on_scrubbed: Callable[[tuple[str, ...]], None],
-        report: str | None,
+        on_scrubbed: Callable[[CorruptionReports], None],
+        corruption_found: str | None,
     ) -> None:
         self._scrubbing = False
-        if not report or checkpoint not in self.checkpoints:
+        if not corruption_found or checkpoint not in self.checkpoints:
             on_scrubbed(())  # intact, or already obsolete
             return
-        self._mark_corrupt(checkpoint, report)
-        on_scrubbed((report,))
+        self._mark_corrupt(checkpoint, corruption_found)
+        on_scrubbed((corruption_found,))
 
     def _report_corruption(self, report: str) -> None:
         self._log.error("ignoring a corrupt checkpoint: {place}", place=report)
@@ -408,9 +417,9 @@ class CheckpointStore:
         if self.checkpoints:
             self._remove_corrupt_files()
 
-    def _remove_corrupt_files(self, keep: str = "") -> None:
-        """Delete corrupt checkpoint files, except `keep`, which is now a new, valid file."""
-        paths = [path for path in self._corrupt_files if path != keep]
+    def _remove_corrupt_files(self, except_path: str = "") -> None:
+        """Delete corrupt checkpoint files, except `except_path`, which is now a new, valid file."""
+        paths = [path for path in self._corrupt_files if path != except_path]
         self._corrupt_files = []
         if paths:
             self._remove_files(paths)

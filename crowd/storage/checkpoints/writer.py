@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False)
 class CheckpointWriter:
-    """A checkpoint being written. `on_written` is called once, unless the write is cancelled."""
+    """Task that writes a checkpoint to a temporary file, and renames it once the log is durable.
+
+    It starts at once. `on_written` is called once, unless the task is cancelled.
+    """
 
     _files: CheckpointFiles
     _background: IoThreadJobRunner

@@ -226,7 +226,11 @@ class DeadLetterPayloads:
     def _try_request_payload(
         self, number: DeadLetterNumber, tried_peers: set[str], peers: Sequence[str], now_s: float
     ) -> bool:
-        """Request a payload from a peer not yet tried. Return False if the send failed."""
+        """Request a dead letter's bytes from one of `peers` that is not in `tried_peers`.
+
+        If all were tried, start over `RETRY_DELAY_S` after `now_s`. Returns False if the send
+        failed.
+        """
         untried = [peer for peer in peers if peer not in tried_peers]
         if not untried:
             self._backing_off.append((now_s + RETRY_DELAY_S, number))

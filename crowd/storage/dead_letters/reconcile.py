@@ -79,18 +79,20 @@ class DeadLetterReconciler:
             self._list_stored_payload_hashes(upto)
 
     def _delete_orphans_and_report_missing(
-        self, expected: list[int], stored: dict[int, bytes]
+        self,
+        expected_numbers: list[DeadLetterNumber],
+        stored_sha256s: dict[DeadLetterNumber, bytes],
     ) -> None:
         letters, store = self._ledger.dead_letters, self._store
         missing = [
             number
-            for number in expected
+            for number in expected_numbers
             # The ledger may have changed since `restart`; new payloads are stored when applied.
             if number in letters
             and not store.is_write_pending(number)
-            and stored.get(number) != letters[number].sha256
+            and stored_sha256s.get(number) != letters[number].sha256
         ]
-        orphaned = [n for n in stored if n not in letters and not store.is_write_pending(n)]
+        orphaned = [n for n in stored_sha256s if n not in letters and not store.is_write_pending(n)]
         if missing:
             self._on_missing(missing)
         if orphaned:
@@ -103,9 +105,9 @@ class DeadLetterReconciler:
             self._store.verify_next_payload_hashes(self._last_scrubbed, self._on_payloads_verified)
 
     def _on_payloads_verified(
-        self, last: DeadLetterNumber, corrupt: list[DeadLetterNumber]
+        self, last_checked: DeadLetterNumber, corrupt_numbers: list[DeadLetterNumber]
     ) -> None:
-        self._is_scrubbing, self._last_scrubbed = False, last
+        self._is_scrubbing, self._last_scrubbed = False, last_checked
         letters, store = self._ledger.dead_letters, self._store
-        if found := [n for n in corrupt if n in letters and not store.is_write_pending(n)]:
+        if found := [n for n in corrupt_numbers if n in letters and not store.is_write_pending(n)]:
             self._on_missing(found)

@@ -30,6 +30,9 @@ if TYPE_CHECKING:
     )
     from crowd.storage.journal.interfaces import IoExecutor
 
+    LastChecked = DeadLetterNumber
+    CorruptNumbers = list[DeadLetterNumber]
+
 PENDING_BYTES_MAX: Final = 32 << 20
 """Buffered bytes at which applying entries pauses, so that a stalled or full disk cannot exhaust
 memory: two of the largest messages, or a second of writing on a slow disk.
@@ -285,18 +288,19 @@ class DeadLetterStore:
 
     def verify_next_payload_hashes(
         self,
-        after: DeadLetterNumber,
-        report_last_and_corrupt: Callable[[DeadLetterNumber, list[DeadLetterNumber]], object],
+        after_number: DeadLetterNumber,
+        on_checked: Callable[[LastChecked, CorruptNumbers], object],
     ) -> None:
-        """Verify a few payloads numbered above `after` against their stored hashes.
+        """Verify a few payloads numbered above `after_number` against their stored hashes.
 
-        Reports the last number checked (0 if there was none) and the numbers of the corrupt ones.
+        `on_checked` gets the last number checked (0 if there was none) and those of the corrupt
+        ones.
         """
 
         def verify() -> tuple[int, list[int]]:
             corrupt: list[int] = []
             last = size_bytes = 0
-            for last, sha256 in self._backend.list_hashes(after, SCRUB_PAYLOADS_MAX):
+            for last, sha256 in self._backend.list_hashes(after_number, SCRUB_PAYLOADS_MAX):
                 payload = _read_verified(self._backend, last, sha256)
                 if payload is None:
                     corrupt.append(last)
@@ -309,7 +313,7 @@ class DeadLetterStore:
             if isinstance(result, CorruptDataError):
                 self._on_corruption(result)
                 result = 0, []
-            report_last_and_corrupt(*result)
+            on_checked(*result)
 
         self._submit_io_job("verify dead letters", verify, report)
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from array import array
     from collections.abc import Callable, Iterator
 
-    from crowd.storage.journal.interfaces import File
+    from crowd.storage.journal.interfaces import File, Succeeded
     from crowd.storage.journal.metadata_file import MetadataFile
     from crowd.storage.journal.rewrite import SegmentOverwrite
     from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
@@ -107,8 +107,8 @@ class Appender:
     def check_files_exist(self) -> None:
         """Check that the journal's files were not deleted or moved while the node is running.
 
-        Recreates the active segment and the metadata file. Raises CorruptDataError if a sealed
-        segment is missing or the active one was truncated.
+        If the metadata file or the segment being appended to is gone, it is recreated from the open
+        copy. Raises CorruptDataError if an older segment is gone, or the newest was truncated.
         """
         with self._treat_io_errors_as_fatal("check the log files"):
             with suppress(NoSpaceError):
@@ -176,11 +176,11 @@ class Appender:
         with self._treat_io_errors_as_fatal("reserve disk space for a log segment"):
             self.next_segment.allocate_disk_space()
 
-    def update_metadata(self, **changes: object) -> None:
-        """Durably update the term, vote or other journal metadata. Even ENOSPC is fatal here."""
+    def update_metadata(self, **changed_fields: object) -> None:
+        """Durably set fields of `JournalMetadata`, such as term and vote. Even ENOSPC is fatal."""
         file = self._metadata_file
         with self._treat_io_errors_as_fatal("write the Raft term and vote"):
-            file.write(msgspec.structs.replace(file.metadata, **changes))
+            file.write(msgspec.structs.replace(file.metadata, **changed_fields))
 
     def remove_segments(self, segment_numbers: range) -> None:
         # Record the new first segment durably first, or a missing file would count as corruption.
@@ -190,8 +190,11 @@ class Appender:
             for number in segment_numbers:
                 self._filesystem.remove(f"{self._directory}/{segment_name(number)}")
 
-    def try_overwrite(self, overwrite: SegmentOverwrite) -> bool:
-        """Overwrite log bytes on disk, for repair or erasure; return whether that succeeded."""
+    def try_overwrite(self, overwrite: SegmentOverwrite) -> Succeeded:
+        """Overwrite log bytes on disk, for repair or erasure; return whether they read back intact.
+
+        It also returns False if the file is gone or the bytes do not fit. An I/O error is fatal.
+        """
         with self._treat_io_errors_as_fatal("overwrite a log record"):
             return overwrite.try_write(self._filesystem, self._directory)
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from crowd.storage.journal.appender import AppendedBatch, Appender
     from crowd.storage.journal.format import Entry
-    from crowd.storage.journal.interfaces import FileSystem, IoExecutor, Lock
+    from crowd.storage.journal.interfaces import FileSystem, IoExecutor, Lock, Succeeded
     from crowd.storage.journal.maintenance import ScrubResult
     from crowd.storage.journal.metadata_file import JournalMetadata
     from crowd.storage.journal.reader import EntryFileRange
@@ -52,12 +52,12 @@ class JournalCounters(msgspec.Struct):
     write_s: float = 0.0
     writes: LatencyHistogram = msgspec.field(default_factory=LatencyHistogram)
 
-    def count_batch(self, batch: LogWriteBatch, appended: AppendedBatch) -> None:
+    def count_batch(self, batch: LogWriteBatch, write_result: AppendedBatch) -> None:
         self.batches += 1
         self.entries += len(batch.entries)
-        self.written_bytes += appended.end - appended.start
-        self.write_s += appended.took_s
-        self.writes.observe(appended.took_s)
+        self.written_bytes += write_result.end - write_result.start
+        self.write_s += write_result.took_s
+        self.writes.observe(write_result.took_s)
 
 
 class Journal:
@@ -204,13 +204,15 @@ class Journal:
             raise self._outside_log_error(from_index)
         return self._entry_store.entries(from_index, self.last_index, bytes_max)
 
-    def locate_entries(self, index: int, last_index: int, bytes_max: int) -> EntryFileRange:
-        """Return the file and byte range of durable entries from `index`, for another process.
+    def locate_entries(self, first_index: int, last_index: int, bytes_max: int) -> EntryFileRange:
+        """Return a file and byte range from which another process can read log entries.
 
-        The range covers at least one entry, and at most `bytes_max` beyond it. No entries are read.
-        Raises the same errors as `entry`.
+        The range starts at `first_index`, and ends at `last_index`, the last durable entry, the end
+        of the file or about `bytes_max`, whichever is first. Raises the same errors as `entry`.
         """
-        return self._reader.locate_entries(index, min(last_index, self.durable_index), bytes_max)
+        return self._reader.locate_entries(
+            first_index, min(last_index, self.durable_index), bytes_max
+        )
 
     def term_at(self, index: int) -> int:
         if not self.first_index <= index <= self.last_index:
@@ -333,11 +335,11 @@ class Journal:
         """
         self._maintenance.scrub_next_chunk(on_scrubbed)
 
-    def drop_page_cache(self, index: int) -> None:
-        """Drop cached pages and read errors of entry `index`, so that it is reread from disk."""
-        self._reader.drop_page_cache(index)
+    def drop_page_cache(self, log_index: int) -> None:
+        """Make the next read of a log entry go to the disk, even if its sector was unreadable."""
+        self._reader.drop_page_cache(log_index)
 
-    def repair_entry(self, entry: Entry, report_success: Callable[[bool], object]) -> None:
+    def repair_entry(self, entry: Entry, on_done: Callable[[Succeeded], object]) -> None:
         """Overwrite a corrupt record with a copy of its entry fetched from a peer.
 
         Reports True once the record is durable and reads back correctly. Reports False if the entry
@@ -347,11 +349,11 @@ class Journal:
         """
         index = entry[1]
         if not self.first_index <= index <= self.durable_index or self._stopped:
-            self._writer.call_soon(partial(report_success, False))
+            self._writer.call_soon(partial(on_done, False))
             return
-        self._maintenance.overwrite_record(entry, self._terms.term_at(index), report_success)
+        self._maintenance.overwrite_record(entry, self._terms.term_at(index), on_done)
 
-    def overwrite_entry(self, entry: Entry, report_success: Callable[[bool], object]) -> None:
+    def overwrite_entry(self, entry: Entry, on_done: Callable[[Succeeded], object]) -> None:
         """Replace an intact entry with another of the same length, to erase its content.
 
         The result is reported as by `repair_entry`. Until then, reads from this journal return
@@ -359,7 +361,7 @@ class Journal:
         """
         index = entry[1]
         if not self.first_index <= index <= self.durable_index or self._stopped:
-            self._writer.call_soon(partial(report_success, False))
+            self._writer.call_soon(partial(on_done, False))
             return
         self._entry_store.replacement = entry
 
@@ -367,10 +369,10 @@ class Journal:
             self._first_entry = self._last_entry = self._entry_store.replacement = None
             if succeeded:
                 self._entry_store.replace_if_cached(entry)
-            report_success(succeeded)
+            on_done(succeeded)
 
         self._maintenance.overwrite_record(
-            entry, self._terms.term_at(index), replaced, is_intact=True
+            entry, self._terms.term_at(index), replaced, atomically=True
         )
 
     # --- Timers and shutdown ------------------------------------------------------------------
@@ -405,7 +407,7 @@ class Journal:
         """
         self.retry_after_disk_full()
         self.flush()
-        self._maintenance.write_missing_index_files(retry=True)
+        self._maintenance.write_missing_index_files(despite_full_disk=True)
         if not (self.is_next_segment_reserved or self._stopped):
             self._start_preallocation(self._appender.reserve_next_segment)
         idle = self._in_flight is None and not (self.full or self._stopped)
@@ -453,10 +455,10 @@ class Journal:
             f"entry {index} is outside the log ({self.first_index}..{self.last_index})"
         )
 
-    def _validate_nonsequential_append(self, size_bytes: int, index: int, term: int) -> None:
-        if size_bytes > COMMAND_BYTES_MAX:
+    def _validate_nonsequential_append(self, command_bytes: int, index: int, term: int) -> None:
+        if command_bytes > COMMAND_BYTES_MAX:
             raise ValueError(
-                f"found a command of {size_bytes:,} bytes; expected at most {COMMAND_BYTES_MAX:,}"
+                f"found a command of {command_bytes:,} bytes; expected at most {COMMAND_BYTES_MAX:,}"
             )
         if term < self.last_term:
             raise ValueError(

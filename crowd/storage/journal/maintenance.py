@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from crowd.storage.journal.appender import Appender
     from crowd.storage.journal.format import Entry
-    from crowd.storage.journal.interfaces import FileSystem, IoExecutor
+    from crowd.storage.journal.interfaces import FileSystem, IoExecutor, Succeeded
     from crowd.storage.journal.reader import SegmentReader
     from crowd.storage.journal.segment_table import Segment, SegmentTable
 
@@ -76,9 +76,12 @@ class SegmentMaintenance:
         self.counters = MaintenanceCounters()
         self._reader.on_offsets_rebuilt = self.write_missing_index_files
 
-    def write_missing_index_files(self, *, retry: bool = False) -> None:
-        """Start writing a log segment's missing index file; after a full disk, only on `retry`."""
-        self._is_disk_full = self._is_disk_full and not retry
+    def write_missing_index_files(self, *, despite_full_disk: bool = False) -> None:
+        """Write the index file of each completed log segment that lacks one, in the background.
+
+        Once a write has found the disk full, only a call with `despite_full_disk` tries again.
+        """
+        self._is_disk_full = self._is_disk_full and not despite_full_disk
         if self._indexing or self._is_disk_full or self._closed:
             return
         for segment in self._segment_table.segments[:-1]:
@@ -201,14 +204,14 @@ class SegmentMaintenance:
         self,
         entry: Entry,
         expected_term: int,
-        report_success: Callable[[bool], object],
+        on_done: Callable[[Succeeded], object],
         *,
-        is_intact: bool = False,
+        atomically: bool = False,
     ) -> None:
         """Overwrite a log entry's record on disk, and report whether that succeeded.
 
-        The entry must have `expected_term`, the log's term at its index. With `is_intact`, the old
-        record is valid, so the write is made atomic: a crash must not tear it.
+        The entry must have `expected_term`, the log's term at its index. Write `atomically` if the
+        old record is valid, because a crash must not tear it.
         """
         try:
             segment, start, next_start = self._reader.locate_record(entry[1])
@@ -216,7 +219,7 @@ class SegmentMaintenance:
             segment = None
         is_last = segment is not None and segment is self._segment_table.segments[-1]
         if segment is None or entry[2] != expected_term or (is_last and start >= self.last_start):
-            self._writer.call_soon(partial(report_success, False))
+            self._writer.call_soon(partial(on_done, False))
             return
         data = encode_record(segment.salt, entry)
         overwrite = SegmentOverwrite(
@@ -226,12 +229,12 @@ class SegmentMaintenance:
             data,
             next_start,
             has_replica=True,
-            uses_redo=is_intact,
+            uses_redo=atomically,
         )
-        self._overwrite_in_writer_thread(overwrite, report_success)
+        self._overwrite_in_writer_thread(overwrite, on_done)
 
     def _overwrite_in_writer_thread(
-        self, overwrite: SegmentOverwrite, report_success: Callable[[bool], object]
+        self, overwrite: SegmentOverwrite, on_done: Callable[[Succeeded], object]
     ) -> None:
         def written(result: bool | BaseException) -> None:  # noqa: FBT001  writer callback
             if self._closed:
@@ -246,12 +249,12 @@ class SegmentMaintenance:
                     name=overwrite.name,
                     offset=overwrite.start,
                 )
-            report_success(result)
+            on_done(result)
 
         self._writer.submit(partial(self._appender.try_overwrite, overwrite), written)
 
     def stop(self) -> None:
-        """Start no more jobs and report no more results, as after a failure (invariant I8)."""
+        """Start no more index file writes or checksum scans, and report no more scans or repairs."""
         self._closed = True
 
     def close(self) -> None:

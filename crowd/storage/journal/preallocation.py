@@ -76,7 +76,10 @@ class PreallocatedSegment:
         file.sync()
 
     def convert_to_segment(self, path: str, size_bytes: int, header: bytes) -> File:
-        """Write `header`, rename the file to `path` and return it, open. Raises NoSpaceError."""
+        """Turn the preallocated file into the log segment `path`, and return it open.
+
+        It gets a length of at least `size_bytes`, and starts with `header`. Raises NoSpaceError.
+        """
         with translate_disk_full_error(f"a log segment of {size_bytes:,} bytes"):
             try:
                 file = self._ensure_open()

@@ -178,7 +178,10 @@ class SegmentReader:
     def _end_offset_of_record(
         self, segment: Segment, offsets: array[int], index_in_segment: int
     ) -> int:
-        """Return an upper bound for a record's end. It may include the next batch's header."""
+        """Return the file offset at which an entry's record ends, given all entries' start `offsets`.
+
+        This is an upper bound: it may include the next batch's header.
+        """
         if index_in_segment + 1 < len(offsets):
             return offsets[index_in_segment + 1]
         # Use the length in the last record's own header, because megabytes of truncated entries may

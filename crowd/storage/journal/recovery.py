@@ -92,7 +92,7 @@ class RecoveredJournal(msgspec.Struct):
             raise self.corruption_error(path, f"{what} are missing before the log segment")
 
     def add_segment(self, path: str, summary: SegmentSummary, *, has_index_file: bool) -> None:
-        """Add a segment's entries to the log, and apply its truncations to earlier segments."""
+        """Append a segment file's entries to the recovered log, dropping any that they replace."""
         terms, header = self.terms, summary.header
         segment = Segment(header, None if has_index_file else summary)
         self.segment_table.add_segment(segment)
@@ -129,9 +129,9 @@ class SegmentListing(NamedTuple):
 
 
 class VerifiedBatch(msgspec.Struct, frozen=True):
-    """One log write with valid checksums, and its byte range in the segment file.
+    """One log write with valid checksums, from file offset ``start`` to ``end``.
 
-    The records' offsets count from ``start``.
+    The byte range of each of its ``records`` is relative to ``start``.
     """
 
     start: int

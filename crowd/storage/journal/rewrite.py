@@ -37,12 +37,15 @@ from crowd.storage.journal.format import (
 )
 
 if TYPE_CHECKING:
+    from crowd.storage.journal.interfaces import Succeeded
     from crowd.storage.journal.sectors import BadSectorTolerantFile, BadSectorTolerantFileSystem
 
 REDO_FILE_NAME: Final = "redo"
 _REDO_MAGIC: Final = b"\x89crowdR\n"
 _REDO_HEAD: Final = struct.Struct("<8sIHQ")  # magic, checksum of the rest, name length, offset
 _CRC_END: Final = 12
+
+SegmentFileName = str
 
 
 class SegmentOverwrite(msgspec.Struct, frozen=True):
@@ -64,7 +67,7 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
     has_replica: bool = False
     uses_redo: bool = False
 
-    def try_write(self, filesystem: BadSectorTolerantFileSystem, directory: str) -> bool:
+    def try_write(self, filesystem: BadSectorTolerantFileSystem, directory: str) -> Succeeded:
         """Overwrite the bytes in the segment, sync, and return whether they read back correctly."""
         try:
             file = filesystem.open(f"{directory}/{self.name}")
@@ -98,7 +101,7 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         size_bytes = min(declared_record_size(head[:RECORD_HEADER_BYTES]), gap_bytes)
         return verify_record(file.read(size_bytes, end), self.salt, 0) is not None
 
-    def _try_write_and_read_back(self, file: BadSectorTolerantFile) -> bool:
+    def _try_write_and_read_back(self, file: BadSectorTolerantFile) -> Succeeded:
         file.drop_page_cache()  # the page cache may hide corruption on disk
         if file.read(len(self.data), self.start) == self.data:
             return True
@@ -115,7 +118,9 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         file.drop_page_cache()
         return file.read(len(self.data), self.start) == self.data
 
-    def _try_save_redo_file(self, filesystem: BadSectorTolerantFileSystem, directory: str) -> bool:
+    def _try_save_redo_file(
+        self, filesystem: BadSectorTolerantFileSystem, directory: str
+    ) -> Succeeded:
         """Durably save this overwrite, to be replayed after a crash; False if the disk is full."""
         path, name = f"{directory}/{REDO_FILE_NAME}", self.name.encode()
         rest = _REDO_HEAD.pack(_REDO_MAGIC, 0, len(name), self.start)[_CRC_END:] + name + self.data
@@ -133,8 +138,14 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         return True
 
 
-def replay_redo_file(filesystem: BadSectorTolerantFileSystem, directory: str) -> str | None:
-    """Finish a segment overwrite that a crash interrupted; return that segment's name, or None."""
+def replay_redo_file(
+    filesystem: BadSectorTolerantFileSystem, directory: str
+) -> SegmentFileName | None:
+    """At startup, finish an erasure in a log segment that a crash may have left half written.
+
+    The new bytes were saved beforehand in the redo file, which is now deleted. Returns the name of
+    the segment file that was written, or None.
+    """
     path, names = f"{directory}/{REDO_FILE_NAME}", filesystem.list_directory(directory)
     if REDO_FILE_NAME not in names:
         return None

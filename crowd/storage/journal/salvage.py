@@ -119,10 +119,11 @@ def _salvage_entries(
     is_first_segment: bool,
     is_last_segment: bool,
 ) -> list[Entry]:
-    """Return the log entries in a segment file's `data`, with `LOST_COMMAND` for each corrupt one.
+    """Return the log entries in a segment file's `data`, with a placeholder for each corrupt one.
 
-    The segment is known to have held the entries below `end_index`. Unreadable data at the end of
-    the log, which held an unknown number of entries, counts as one more lost entry.
+    The segment is known to have held the entries below `end_index`. Only the log's first segment
+    may restart the log at another index. Unreadable data at the end of the last segment held an
+    unknown number of entries, and gets one more placeholder (`LOST_COMMAND`).
     """
     entries: list[Entry] = []
     next_index, at, end = header.next_index, SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES

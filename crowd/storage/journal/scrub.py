@@ -261,9 +261,9 @@ class _ScrubCursor:
         self._offset = self._next_offset_after_corruption(chunk, chunk_offset, limit)
         return 0
 
-    def _could_hold_only_batch_headers(self, gap_bytes: int) -> bool:
+    def _could_hold_only_batch_headers(self, corrupt_range_bytes: int) -> bool:
         """Return whether a corrupt gap has the size of batch headers, so it holds no log entry."""
-        headers, rest = divmod(gap_bytes, BATCH_HEADER_BYTES)
+        headers, rest = divmod(corrupt_range_bytes, BATCH_HEADER_BYTES)
         return headers > 0 and rest in (0, RECORD_HEADER_BYTES)
 
     def _next_offset_after_corruption(self, chunk: bytes, chunk_offset: int, limit: int) -> int:

@@ -123,13 +123,13 @@ class BadSectorTolerantFile:
         end = min(offset + size_bytes, self._file.size())
         parts = []
         while offset < end:
-            block = offset // BLOCK_BYTES
-            count = min(end, (block + 1) * BLOCK_BYTES) - offset
-            parts.append(self._read_block(block, count, offset))
+            count = min(end - offset, BLOCK_BYTES - offset % BLOCK_BYTES)
+            parts.append(self._read_within_one_block(count, offset))
             offset += count
         return b"".join(parts)
 
-    def _read_block(self, block: int, size_bytes: int, offset: int) -> bytes:
+    def _read_within_one_block(self, size_bytes: int, offset: int) -> bytes:
+        block = offset // BLOCK_BYTES
         if block not in self._system.bad_blocks(self._path):
             try:
                 return self._file.read(size_bytes, offset)

@@ -89,7 +89,7 @@ class SegmentTable:
             segment.base, segment.count = last_kept + 1, 0
 
     def reset(self, next_index: int) -> None:
-        """Mark all segments as empty, so that the log restarts at `next_index`."""
+        """Record in memory that no segment file has live entries; the log restarts at `next_index`."""
         for segment in self.segments:
             segment.base, segment.count = next_index, 0
 
@@ -137,12 +137,13 @@ class RunLengthEncodedTerms:
 class SegmentSummary:
     """The net effect of one segment file on the log, as saved in the segment's index file.
 
-    The segment removes earlier segments' entries from index `base` on, or all of them if `reset` is
-    set. It then adds `count` entries, starting at `base`. Applying the summaries in order gives the
-    same log as replaying every batch.
+    Applying the summaries in order gives the same log as replaying every write.
 
-    ``offsets`` are the entries' file offsets, and are empty if they were not loaded. The file's
-    next batch would have the number `end_batch` and start at offset `used_bytes`.
+    - ``base``, ``count``: it has `count` entries from log index `base`, and these replace any from
+      that index on in earlier segments.
+    - ``reset``: it discards the earlier segments' entries entirely, as after a snapshot.
+    - ``offsets``: the entries' file offsets; empty if they were not loaded.
+    - ``end_batch``, ``used_bytes``: the sequence number and file offset of the next write.
     """
 
     def __init__(self, header: SegmentHeader) -> None:

@@ -47,7 +47,10 @@ class JournalWriteBuffer(msgspec.Struct):
         self.truncation, self.entries, self.size_bytes = None, [], 0
 
     def restart_log_at(self, next_index: int) -> None:
-        """Queue the discarding of the whole log, atomically with the entry at `next_index`."""
+        """Queue a record that discards the whole log, which then continues at `next_index`.
+
+        It is written together with the next entry, so that a crash never leaves the log empty.
+        """
         assert not self.entries
         self.truncation = LogTruncation(RecordKind.RESET, next_index)
 

@@ -62,19 +62,19 @@ READ_BYTES: Final = 1 << 20
 class ReplayedLogState(msgspec.Struct, frozen=True):
     """The result of applying a stopped node's whole log.
 
-    Entries up to ``commit_index`` are known to be committed; they hold the messages up to position
-    ``confirmed``. ``members`` are the newest that the node knows, with their addresses.
+    Entries up to ``commit_index`` are known to be committed, and ``last_committed_position`` is the
+    last message in them. ``members`` are the newest that the node knows, with their addresses.
     """
 
     ledger: Ledger
     commit_index: int
-    confirmed: int
+    last_committed_position: int
     members: dict[str, str]
     is_voter: bool
 
     @property
     def uncommitted_message_count(self) -> int:
-        return self.ledger.last_position - self.confirmed
+        return self.ledger.last_position - self.last_committed_position
 
 
 class SynchronousIoExecutor:
@@ -168,36 +168,43 @@ class OfflineNode:
         commit_index = max(journal.getRaftCommitIndex(), ledger.applied_index)
         if is_voter and len(raft_config.voters) == 1:
             commit_index = journal.last_index  # no other member could have replaced an entry
-        confirmed = ledger.last_position
+        last_committed_position = ledger.last_position
         while ledger.applied_index < journal.last_index:
             for command, index, term in journal.entries(ledger.applied_index + 1, READ_BYTES):
                 if isinstance(apply_entry(ledger, command, index, term), ForkCluster):
                     commit_index = max(commit_index, index)  # its author was the only voter
                 if index <= commit_index:
-                    confirmed = ledger.last_position
+                    last_committed_position = ledger.last_position
         if ledger.tag is None:
             raise CrowdError(f"{self._directory}: the data directory contains no cluster data")
         members = {name: member.address for name, member in ledger.members.items()}
         if raft_config.index > ledger.last_membership_change_index:
             # This node is a learner that had not caught up.
             members = {each.name: each.address for each in raft_config.members}
-        return ReplayedLogState(ledger, commit_index, confirmed, members, is_voter)
+        return ReplayedLogState(ledger, commit_index, last_committed_position, members, is_voter)
 
     def force_new_cluster(
-        self, state: ReplayedLogState, members: Mapping[str, str], message_id_tag: str, now_us: int
+        self,
+        state: ReplayedLogState,
+        member_addresses: Mapping[str, str],
+        new_message_id_prefix: str,
+        now_us: int,
     ) -> None:
-        """Start a new cluster with this node as its only voter, and other `members` as learners.
+        """Start a new cluster with this node as its only voter, and the other members as learners.
 
-        `message_id_tag` distinguishes the new cluster's message ids from those of the old one.
+        `new_message_id_prefix` distinguishes its message ids from those of the old cluster.
         """
         journal = self.journal
         term = max(journal.getCurrentTerm(), journal.last_term) + 1
-        founder = Member(self._node, members[self._node], journal.journal_id)
-        learners = tuple(sorted(pair for pair in members.items() if pair[0] != self._node))
-        new_cluster = self._cluster, message_id_tag, founder, learners
+        founder = Member(self._node, member_addresses[self._node], journal.journal_id)
+        learners = tuple(sorted(pair for pair in member_addresses.items() if pair[0] != self._node))
+        new_cluster = self._cluster, new_message_id_prefix, founder, learners
         log_format, fork = FORK_FORMAT, ForkCluster(*new_cluster)
         if state.uncommitted_message_count:
-            log_format, fork = FORK_AT_FORMAT, ForkClusterAtPosition(*new_cluster, state.confirmed)
+            log_format, fork = (
+                FORK_AT_FORMAT,
+                ForkClusterAtPosition(*new_cluster, state.last_committed_position),
+            )
         prefix = REGULAR + encode_log_time(max(state.ledger.log_time_us, now_us))
         index = journal.last_index + 2
         raised = prefix + encode_command(UpgradeLogFormat(log_format))

@@ -71,7 +71,10 @@ class CorruptEntryFetcher:
         self.send_due_requests()
 
     def send_due_requests(self) -> None:
-        """Request the lowest corrupt entries, moving on to the next peer after a timeout."""
+        """Ask peers for copies of this node's corrupt log entries, oldest first. Call periodically.
+
+        After a timeout another peer is asked. Without peers, the entries are reread from disk.
+        """
         now_s = self._clock.seconds()
         peers = self._peers()
         for index in sorted(self._requested_s)[:REQUESTS_IN_FLIGHT_MAX]:

@@ -67,6 +67,8 @@ if TYPE_CHECKING:
     from crowd.storage.journal.interfaces import FileSystem
     from crowd.storage.journal.metadata_file import JournalMetadata
 
+FileName = str
+
 NOOP_COMMAND: Final = b"\x01"
 POSITION_FREE_COMMANDS: Final = (ApplyConfig, PauseOrResumeConsumer, RemoveConsumer)
 """Commands that name no message or dead letter, and so stay valid when those are renumbered."""
@@ -144,15 +146,17 @@ class LogSalvage:
             self._changed[segment.header.number] = changed
         return planner.losses
 
-    def rewrite_without_lost_entries(self, back_up: Callable[[str, bytes], None]) -> None:
-        """Rewrite the log without the lost data. `back_up` first gets each file's name and bytes.
+    def rewrite_without_lost_entries(
+        self, save_original: Callable[[FileName, bytes], None]
+    ) -> None:
+        """Rewrite the log without the lost data, first passing each file to `save_original`.
 
         Segments are rewritten from last to first, which makes an interruption safe: the node
         refuses to start until the first corruption is gone, and examining the log again gives the
         same result. Raises OSError.
         """
         for _, segment in sorted(self._changed.items(), reverse=True):
-            rewrite_segment(self._filesystem, self._directory, segment, back_up)
+            rewrite_segment(self._filesystem, self._directory, segment, save_original)
 
     def _iter_segments(self, progress_label: str) -> Iterator[SalvagedSegment]:
         last_index = max((each.index for each in self._checkpoints), default=0)
@@ -194,9 +198,10 @@ class _SalvagePlanner:
         self._number = self._kept_position = 0
 
     def replay_and_repair_segment(self, segment: SalvagedSegment) -> SalvagedSegment:
-        """Replay a log segment into the in-memory state, and return it with lost entries replaced.
+        """Apply a log segment to the in-memory state, and return it as it should be rewritten.
 
-        Raises CrowdError if the log cannot be salvaged.
+        Corrupt entries become no-ops, tombstones or the start of a new cluster. Raises CrowdError
+        if the log cannot be salvaged.
         """
         header, self._entries = segment.header, []
         if self._session:
@@ -262,7 +267,8 @@ class _SalvagePlanner:
     ) -> None:
         """Append commands that remove messages up to `last_position` from a consumer's backlog.
 
-        They precede the log, so none is undelivered, except those copied to a later entry.
+        Compaction has deleted these messages, so no consumer needed them. Those that were first
+        copied to a later log entry are still needed, and stay in the backlog.
         """
         ledger = self._ledger
         ranges = []
@@ -278,10 +284,11 @@ class _SalvagePlanner:
             )
 
     def _find_lost_relocated_messages(self, last_compacted: Position) -> list[Position]:
-        """Return the undelivered messages whose only copy, made for compaction, was lost.
+        """Return the undelivered messages that were lost with a corrupt entry that held their copies.
 
-        If the originals are still in the log, a command is appended that has them copied again.
-        `last_compacted` is the last message before the start of the log.
+        Undelivered messages are copied to the end of the log, so that compaction can delete the
+        originals. If those still exist, nothing is lost: a command is appended that restarts the
+        copying. `last_compacted` is the last message before the start of the log.
         """
         ledger = self._ledger
         if (
@@ -328,15 +335,15 @@ class _SalvagePlanner:
             REGULAR + encode_log_time(self._ledger.log_time_us) + encode_command(command)
         )
 
-    def _message_positions(self, index: int) -> range:
+    def _message_positions(self, log_index: int) -> range:
         """Return the positions of an entry's messages, according to the newest checkpoint."""
         position_from = self._newest.position_index.first_position_at_or_after
-        return range(position_from(Index(index), 0), position_from(Index(index + 1), 0))
+        return range(position_from(Index(log_index), 0), position_from(Index(log_index + 1), 0))
 
     def _replace_lost_entry(self, index: int) -> None:
-        """Replace a lost log entry with one of the same effect on the numbering of messages.
+        """Append a stand-in for a corrupt log entry, so that later messages keep their ids.
 
-        Each lost message becomes a tombstone of the same size, which is never delivered.
+        Each message in it becomes a tombstone of the same size, which is never delivered.
         """
         positions = self._message_positions(index)
         free = self._ledger.sessions.next_session_and_proposal_number(self._metadata.node)
@@ -356,12 +363,15 @@ class _SalvagePlanner:
     def _append_open_session_command(self) -> None:
         self._append_command(OpenSession(self._metadata.node, secrets.token_bytes(16)))
 
-    def _switch_to_new_message_ids(self, lost_index: int) -> None:
-        """Continue the log as that of a new cluster, so that later messages get unused ids."""
+    def _switch_to_new_message_ids(self, corrupt_log_index: int) -> None:
+        """Continue the log as that of a new cluster, so that later messages get unused ids.
+
+        This is needed if it is unknown how many ids the corrupt entry at `corrupt_log_index` used.
+        """
         ledger, node = self._ledger, self._metadata.node
         if ledger.cluster is None or node not in ledger.members:
             raise _unsalvageable_error(
-                lost_index, "is corrupt, and the cluster's identity was lost with it"
+                corrupt_log_index, "is corrupt, and the cluster's identity was lost with it"
             )
         founder = Member(node, ledger.members[node].address, self._metadata.journal_id)
         self.losses.unknown_entries = 1
@@ -373,7 +383,11 @@ class _SalvagePlanner:
         self._session = SessionId(ledger.applied_index)
 
     def _reappend_with_new_message_ids(self, command: bytes) -> None:
-        """Append a command from after the loss, minus its references to renumbered messages."""
+        """Append a command that followed a lost entry with an unknown number of messages.
+
+        Later messages are numbered differently now, so references to them are removed, or the whole
+        command is dropped.
+        """
         log_time_us, value = decode_log_entry(command)
         ledger, replace = self._ledger, msgspec.structs.replace
         last_position, refused, kept = ledger.last_position, ledger.refused, self._kept_position

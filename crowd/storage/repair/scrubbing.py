@@ -29,9 +29,10 @@ class ScrubScheduler:
     _busy: bool = False
 
     def scrub_next_chunk(self, *, is_checkpoint_suspect: bool) -> None:
-        """Verify the next log chunk or checkpoint, unless a check is running. Reactor thread only.
+        """Start verifying the checksums of the next 512 KiB of the log, or of one checkpoint file.
 
-        `is_checkpoint_suspect` selects a checkpoint, after a follower rejected one as corrupt.
+        It does nothing while the previous call's work is running. `is_checkpoint_suspect` selects a
+        checkpoint, after a follower rejected one as corrupt. Reactor thread only.
         """
         if self._busy:
             return

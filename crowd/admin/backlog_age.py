@@ -75,7 +75,7 @@ class BacklogAgeCalculator:
         return split_time_and_command(command, len(REGULAR))[0]
 
     def _oldest_retried_dead_letter_time_us(self, consumer: Consumer) -> int | None:
-        """Return when the first dead letter that is still retried (parked) was first attempted."""
+        """Return the first attempt's time for a consumer's oldest still-retried dead letter."""
         letters = self._engine.ledger.dead_letters
         if not letters.counts_by_state(consumer.id).get("parked"):
             return None

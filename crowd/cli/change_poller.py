@@ -46,7 +46,7 @@ class ClusterChangePoller(msgspec.Struct, frozen=True):
         (print_error if self.as_json else print_line)(text)
 
     def print_result(self, text: str, json_action: str, **json_fields: object) -> None:
-        """Print `text`, or with `--json` an object of `json_fields` with `json_action` as ``change``."""
+        """Print `text`, or with `--json` the `json_fields` and `json_action` as ``change``."""
         if self.as_json:
             text = msgspec.json.encode({"change": json_action, **json_fields}).decode()
         print_line(text)

@@ -170,13 +170,17 @@ def count_undelivered_messages(ledger: Ledger, consumer: Consumer) -> dict[str, 
     }
 
 
-def definition_to_json(value: Any) -> Any:
+def definition_to_json(struct_or_field: Any) -> Any:
     """Convert a definition to JSON-ready dicts and lists, omitting ``options`` if empty."""
-    if isinstance(value, msgspec.Struct):
-        fields = msgspec.structs.asdict(value)
+    if isinstance(struct_or_field, msgspec.Struct):
+        fields = msgspec.structs.asdict(struct_or_field)
         if options := fields.pop("options", None):
             fields["options"] = {name: msgspec.json.decode(text) for name, text in options}
         return {name.rstrip("_"): definition_to_json(inner) for name, inner in fields.items()}
-    if isinstance(value, dict):
-        return value
-    return [definition_to_json(inner) for inner in value] if isinstance(value, tuple) else value
+    if isinstance(struct_or_field, dict):
+        return struct_or_field
+    return (
+        [definition_to_json(inner) for inner in struct_or_field]
+        if isinstance(struct_or_field, tuple)
+        else struct_or_field
+    )

@@ -225,23 +225,25 @@ class DeadLetterAdmin:
     def _start_job(
         self,
         kind: Literal["replay", "purge"],
-        letters: DeadLetterSelection,
+        selection: DeadLetterSelection,
         rate_per_s: float | None,
         redirect_to: ConsumerId | None,
     ) -> int:
-        """Start replaying or purging `letters` in the background; return the job's number.
+        """Start replaying or purging dead letters in the background; return the job's number.
 
         They are processed in message order, which redelivery thus keeps. A replay goes to the
         consumer `redirect_to`, or else to each dead letter's own.
         """
-        if isinstance(letters, DeadLetterFilter):
-            assert letters.consumer is not None, "a dead-letter job's filter must name a consumer"
-            consumer_ids = consumer_ids_by_name(self._ledger, letters.consumer)
+        if isinstance(selection, DeadLetterFilter):
+            assert selection.consumer is not None, "a dead-letter job's filter must name a consumer"
+            consumer_ids = consumer_ids_by_name(self._ledger, selection.consumer)
             numbers = self._ledger.dead_letters.numbers_sorted_by_position(consumer_ids)
             # Default to dead letters, so that those still awaiting delivery are left alone.
-            criteria = msgspec.structs.replace(letters, state=letters.state or "dead")
+            criteria = msgspec.structs.replace(selection, state=selection.state or "dead")
         else:
-            numbers = sorted(letters, key=lambda n: (self._get_dead_letter_or_raise(n).position, n))
+            numbers = sorted(
+                selection, key=lambda n: (self._get_dead_letter_or_raise(n).position, n)
+            )
             criteria = DeadLetterFilter()
         matches = self._build_filter_predicate(criteria)
         job = DeadLetterJob(kind, self._ledger, numbers, matches, rate_per_s, redirect_to)

@@ -211,10 +211,10 @@ class MessageSearch:
             lambda: self._clock.callLater(delay_s, self._resume_search_coroutine, None)
         )
 
-    def _resume_search_coroutine(self, value: Any) -> None:
+    def _resume_search_coroutine(self, operation_result: Any) -> None:
         waiter, self._waiter = self._waiter, None
         if waiter is not None:
-            waiter.callback(value)
+            waiter.callback(operation_result)
 
     async def _yield_to_reactor_if_due(self) -> None:
         """Wait while paused, report progress when due, and yield to the reactor after a time slice."""

@@ -116,9 +116,7 @@ class MessageDeliveryExplainer:
             route = ledger.route_path(ledger.locate_message(position).route)
         except LookupError:  # compacted, but its dead letters may remain
             route = None
-        message = (
-            self._read_message_for_filter_check(position, route) if route is not None else None
-        )
+        message = None if route is None else self._read_message_for_filter_check(position, route)
         per_consumer = await self._explain_for_all_consumers(position, message)
         if route is None and not per_consumer:
             detail = "this message is no longer pending for any consumer, and has been removed from the log"

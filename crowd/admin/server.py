@@ -103,7 +103,7 @@ class AdminServer:
             lambda: node.ingress.connection_count,
         )
         explainer = MessageDeliveryExplainer(reactor, engine, node.dispatcher, queries)
-        explain = explainer.explain_from_local_state
+        explain = explainer.explain_delivery_locally
         StatusQueryResponder(reactor, engine, progress, explain, overview.local_node_report)
 
         commands = OperatorCommandProposer(engine, reactor.seconds, rng)

@@ -225,7 +225,7 @@ def parse_page_cursor(text: str) -> str | int:
     return text
 
 
-def parse_rate(text: str) -> str:
+def normalize_rate_text(text: str) -> str:
     """Return a rate with its unit, such as ``30/min``. A plain number is per second."""
     try:
         return normalize_rate_unit(f"{text}/s" if text.replace(".", "", 1).isdecimal() else text)

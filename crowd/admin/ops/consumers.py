@@ -50,7 +50,7 @@ class ConsumerAdmin:
         ledger = self.commands.ledger
         return [
             describe_consumer(ledger, consumer, delivering.get(consumer.id))
-            | {"definition": definition_to_json(consumer.definition)}
+            | {"definition": config_struct_to_json(consumer.definition)}
             for consumer in ledger.consumers.values()
         ]
 
@@ -170,17 +170,17 @@ def count_undelivered_messages(ledger: Ledger, consumer: Consumer) -> dict[str, 
     }
 
 
-def definition_to_json(struct_or_field: Any) -> Any:
+def config_struct_to_json(struct_or_field: Any) -> Any:
     """Convert a definition to JSON-ready dicts and lists, omitting ``options`` if empty."""
     if isinstance(struct_or_field, msgspec.Struct):
         fields = msgspec.structs.asdict(struct_or_field)
         if options := fields.pop("options", None):
             fields["options"] = {name: msgspec.json.decode(text) for name, text in options}
-        return {name.rstrip("_"): definition_to_json(inner) for name, inner in fields.items()}
+        return {name.rstrip("_"): config_struct_to_json(inner) for name, inner in fields.items()}
     if isinstance(struct_or_field, dict):
         return struct_or_field
     return (
-        [definition_to_json(inner) for inner in struct_or_field]
+        [config_struct_to_json(inner) for inner in struct_or_field]
         if isinstance(struct_or_field, tuple)
         else struct_or_field
     )

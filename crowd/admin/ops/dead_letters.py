@@ -78,7 +78,7 @@ class DeadLetterAdmin:
         self._ledger = engine.ledger
         self._jobs = jobs
         self._payload_waiters: list[Callable[[], None]] = []
-        engine.letter_hooks.append(self._recheck_awaited_payloads)
+        engine.letter_hooks.append(self._wake_payload_waiters)
 
     def list_dead_letter_page(
         self, selection: DeadLetterFilter, after_number: int, limit: int
@@ -129,7 +129,7 @@ class DeadLetterAdmin:
         timer = self._clock.callLater(FETCH_TIMEOUT_S, check_payload)
         return fetched
 
-    def _recheck_awaited_payloads(self) -> None:
+    def _wake_payload_waiters(self) -> None:
         for waiter in list(self._payload_waiters):
             waiter()
 

@@ -100,7 +100,7 @@ class MessageDeliveryExplainer:
         explanation = None if is_leader else await self.queries.fetch_delivery_explanation(position)
         return explanation or await self._build_explanation(position)
 
-    def explain_from_local_state(self, position: Position) -> Deferred[dict[str, Any]]:
+    def explain_delivery_locally(self, position: Position) -> Deferred[dict[str, Any]]:
         return Deferred.fromCoroutine(self._build_explanation(position))
 
     async def _build_explanation(self, position: Position) -> dict[str, Any]:
@@ -208,7 +208,7 @@ class MessageDeliveryExplainer:
                 ledger.consumers[consumer], position, state, message
             )
             reason = filtered or reason
-        if reason is not None and letter is not None and self._failed_without_retry(letter):
+        if reason is not None and letter is not None and self._was_unsafe_to_retry(letter):
             reason = _explain_retry_was_unsafe(status.name, letter)
         if reason is None:
             queried = PendingMessageHistory(position, position, attempts)
@@ -232,7 +232,7 @@ class MessageDeliveryExplainer:
             "last": last or ([] if letter is None else [_describe_last_attempt(letter)]),
         }
 
-    def _failed_without_retry(self, letter: DeadLetterEntry) -> bool:
+    def _was_unsafe_to_retry(self, letter: DeadLetterEntry) -> bool:
         """Return whether a message was dead-lettered because its consumer has `idempotent = false`."""
         known = self.engine.ledger.consumers.get(letter.consumer)
         if known is None or letter.state != "dead" or options.IDEMPOTENT.value_in(known.definition):

@@ -155,7 +155,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
 def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     """Create or update the consumers in a TOML file. The whole file is validated first."""
     # Imported here because configuration parsing takes longer to load than other subcommands run.
-    from crowd.admin.ops.consumers import definition_to_json  # noqa: PLC0415
+    from crowd.admin.ops.consumers import config_struct_to_json  # noqa: PLC0415
     from crowd.config.loader import load_consumer_tables, read_consumer  # noqa: PLC0415
     from crowd.ledger.route_warnings import missing_route_warning  # noqa: PLC0415
 
@@ -173,7 +173,7 @@ def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
             table, str(file), None, lambda text: print_error(f"WARNING: {text}")
         )
         name = definition.name
-        expected = msgspec.json.decode(msgspec.json.encode(definition_to_json(definition)))
+        expected = msgspec.json.decode(msgspec.json.encode(config_struct_to_json(definition)))
         response = endpoint.request("POST", "/api/consumers", table, token=token)
         poller.wait_until(endpoint, partial(_is_definition_applied, endpoint, expected))
         missed, unserved = response.get("left_behind", 0), response.get("unserved", [])

@@ -14,7 +14,7 @@ from crowd.cli.admin_client import (
     JsonObject,
     endpoints_from_options,
 )
-from crowd.cli.arguments import LIMIT_DEFAULT, STATES, CommandParser, parse_rate
+from crowd.cli.arguments import LIMIT_DEFAULT, STATES, CommandParser, normalize_rate_text
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import escape_unprintable, format_message, format_time
@@ -94,7 +94,7 @@ def add_arguments(command: CommandParser) -> None:
         )
         option(
             "--rate",
-            type=parse_rate,
+            type=normalize_rate_text,
             help="rate limit, such as 50/s (default: a few thousand per second)",
         )
         subcommand.add_wait_options(3_600.0)

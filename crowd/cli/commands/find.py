@@ -124,7 +124,7 @@ def search_messages(
     output, is_complete = _SearchResultPrinter(as_json=as_json), False
     try:
         lines = endpoint.stream_json_lines(f"/api/find?{urlencode(query)}", token=token)
-        coverage = _print_matches_and_get_summary(lines, output, printed_max)
+        coverage = _print_matches_return_coverage(lines, output, printed_max)
         if coverage is None or coverage["end"] is None:
             raise AdminClientError(
                 f"{endpoint.admin}: the response was cut off before the search finished"
@@ -162,7 +162,7 @@ class _SearchResultPrinter:
             print_line(json.dumps(self.last if is_complete else self.last | {"incomplete": True}))
 
 
-def _print_matches_and_get_summary(
+def _print_matches_return_coverage(
     lines: Iterable[JsonObject], output: _SearchResultPrinter, printed_max: int
 ) -> JsonObject | None:
     """Print up to `printed_max` matches; return the search's final summary, if it sent one."""

@@ -19,7 +19,7 @@ from crowd.cli.admin_client import (
     JsonObject,
     endpoints_from_options,
 )
-from crowd.cli.arguments import CommandParser, parse_rate
+from crowd.cli.arguments import CommandParser, normalize_rate_text
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import format_log_start_time, format_time
@@ -72,7 +72,7 @@ def add_arguments(command: CommandParser) -> None:
     add("--text", help="only messages whose body contains this text, as in `crowd find`")
     add(
         "--rate",
-        type=parse_rate,
+        type=normalize_rate_text,
         help="rate limit, such as 50/s (default: the consumer's rate limit, or 100/s)",
     )
     command.add_yes_option()

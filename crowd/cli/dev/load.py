@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from crowd.cli.arguments import CommandParser, parse_duration_s, parse_rate
+from crowd.cli.arguments import CommandParser, normalize_rate_text, parse_duration_s
 from crowd.cli.dev.buffered_log import BufferedLog
 from crowd.cli.dev.epoll_loop import EpollLoop
 from crowd.cli.dev.load_connection import LoadConnection
@@ -154,7 +154,7 @@ def _parse_rate_per_s(text: str) -> float:
     try:
         return float(text)  # unlike other commands' rates, this one may be 0
     except ValueError:
-        return parse_rate_per_s(parse_rate(text))
+        return parse_rate_per_s(normalize_rate_text(text))
 
 
 def _parse_header(text: str) -> tuple[str, str]:

@@ -46,7 +46,7 @@ class Member:
         self.why = MessageDeliveryExplainer(cluster.clock, engine, self.dispatcher, self.queries)
         self.node_report = dict
         StatusQueryResponder(
-            cluster.clock, engine, self.queries.delivery_progress, self.why.explain_from_local_state,
+            cluster.clock, engine, self.queries.delivery_progress, self.why.explain_delivery_locally,
             lambda: self.node_report(),  # noqa: PLW0108  tests replace it
         )  # fmt: skip
 

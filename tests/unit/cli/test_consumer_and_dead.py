@@ -9,7 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from crowd.admin.ops.consumers import definition_to_json
+from crowd.admin.ops.consumers import config_struct_to_json
 from crowd.cli import main
 from crowd.cli.commands.consumer import format_consumer_table
 from crowd.cli.terminal import format_table
@@ -23,7 +23,7 @@ def consumer(name="audit", **facts):
     return {
         "name": name, "url": "http://h", "watermark": 7, "backlog": 3, "paused": False,
         "letters": {"dead": 2, "parked": 0, "skipped": 1}, "delivery": {"silent": False},
-        "definition": definition_to_json(read_consumer({"name": name, "url": "http://h"}, "t", None)),
+        "definition": config_struct_to_json(read_consumer({"name": name, "url": "http://h"}, "t", None)),
     } | facts  # fmt: skip
 
 
@@ -219,7 +219,7 @@ def test_consumers_of_a_file_are_applied(run, port, tmp_path):
     )
     definition = read_consumer({"name": "new", "url": "http://h", "routes": ["/x"]}, "t", None)
     port.on_change = lambda path: port.consumers.append(
-        consumer("new", definition=json.loads(json.dumps(definition_to_json(definition))))
+        consumer("new", definition=json.loads(json.dumps(config_struct_to_json(definition))))
     )
     assert run("consumer", "apply", str(file)).splitlines() == [
         f"consumer audit configured from {file}", f"consumer new configured from {file}",
@@ -246,7 +246,7 @@ def test_changing_from_of_an_existing_consumer_suggests_replay(run, port, tmp_pa
     file.write_text('[[consumer]]\nname = "audit"\nurl = "http://h"\nfrom = "beginning"\n')
     definition = read_consumer({"name": "audit", "url": "http://h", "from": "beginning"}, "t", None)
     port.on_change = lambda path: port.consumers.append(
-        consumer(definition=definition_to_json(definition))
+        consumer(definition=config_struct_to_json(definition))
     )
     assert "`crowd replay audit` to deliver earlier messages" in run("consumer", "apply", str(file))
 

@@ -7,7 +7,7 @@ from hashlib import sha256
 import msgspec
 import pytest
 
-from crowd.admin.ops.consumers import definition_to_json
+from crowd.admin.ops.consumers import config_struct_to_json
 from crowd.config import options, value_types
 from crowd.config.loader import from_text, load_with_settings_report
 from crowd.ledger import Ledger
@@ -177,9 +177,9 @@ def test_only_options_in_use_are_shown(declare):
     """The first version's CLI compares the definition it reads back with the one it sent."""
     declare(options.CONSUMER, "answers.done", value_types.STATUSES, [])
     (audit,) = file_of(TEXT).consumers
-    assert "options" not in definition_to_json(audit)
+    assert "options" not in config_struct_to_json(audit)
     (audit,) = file_of(TEXT.replace("answers.dead", "answers.done")).consumers
-    assert definition_to_json(audit)["options"] == {"answers.done": ["409"]}
+    assert config_struct_to_json(audit)["options"] == {"answers.done": ["409"]}
 
 
 def test_invalid_options_are_reported_like_other_keys(declare, tmp_path):

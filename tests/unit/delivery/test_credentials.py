@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.admin.ops.consumers import definition_to_json
+from crowd.admin.ops.consumers import config_struct_to_json
 from crowd.config.loader import from_text, load_with_settings_report
 from crowd.config.options import LOGIN
 from crowd.delivery.credentials import Credentials
@@ -141,9 +141,9 @@ def test_check_and_status_show_references_not_secrets(secret):
     (secret.parent / "node.toml").write_text(TEXT + text)
     configuration, settings, _ = load_with_settings_report(secret.parent / "node.toml")
     assert f'auth.password = "file:{secret}"' in "\n".join(f"{s.key} = {s.value}" for s in settings)
-    shown = json.dumps(definition_to_json(configuration.consumers[0]), ensure_ascii=False) + repr(
-        settings
-    )
+    shown = json.dumps(
+        config_struct_to_json(configuration.consumers[0]), ensure_ascii=False
+    ) + repr(settings)
     assert "päss" not in shown
 
 

@@ -136,13 +136,15 @@ class BatchPipeline(DeliveryPipeline):
 
     def _on_batch_results(
         self, results: Sequence[AttemptResult], positions: Sequence[Position], size_bytes: int,
-        started_s: float, received_us: Sequence[int], awaited_offsets: Sequence[int],
+        started_s: float, received_us: Sequence[int], waiting_client_offsets: Sequence[int],
     ) -> None:  # fmt: skip
-        """Process a batch's results. Clients are waiting for the messages at `awaited_offsets`."""
+        """Process a batch's results. Clients are waiting for the messages at `waiting_client_offsets`."""
         self._deps.memory.release(self, size_bytes)
         if self._closed:
             late = dict(zip(positions, results, strict=True))
-            self._record_deliveries_after_close(late, {positions[each] for each in awaited_offsets})
+            self._record_deliveries_after_close(
+                late, {positions[each] for each in waiting_client_offsets}
+            )
             return
         deps, scheduler, stats = self._deps, self.scheduler, self.stats
         now_s = deps.clock.seconds()
@@ -161,7 +163,7 @@ class BatchPipeline(DeliveryPipeline):
             self._reporter.schedule_proposal(now_s)
         if not scheduler.settings.idempotent:
             self._reporter.propose_outcomes_soon(now_s)
-        for offset in awaited_offsets:
+        for offset in waiting_client_offsets:
             position = positions[offset]
             if outcomes[offset] is Outcome.DELIVERED:
                 self._notify_client("delivered", position, results[offset], now_s)

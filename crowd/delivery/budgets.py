@@ -72,7 +72,7 @@ class ReactorTimeBudget:
             self._left_s = min(BURST_S, self._left_s + (now_s - self._refilled_s) * SHARE)
             self._refilled_s = now_s
 
-    def charge(self, seconds: float) -> None:
+    def deduct_delivery_time_s(self, seconds: float) -> None:
         """Deduct time spent on delivery. The debt is at most `BURST_S`.
 
         Work is also charged while the budget does not apply. Without the cap, the first request
@@ -80,10 +80,10 @@ class ReactorTimeBudget:
         """
         self._left_s = max(-BURST_S, self._left_s - seconds)
 
-    def available_s(self, now_s: float, other_work_s: float) -> float:
+    def available_s(self, now_s: float, non_delivery_cpu_s: float) -> float:
         """Return how long delivery may run, given the reactor's other work since it last did."""
         self._refill(now_s)
-        return max(self._left_s, ITERATION_S - other_work_s)
+        return max(self._left_s, ITERATION_S - non_delivery_cpu_s)
 
     def refill_delay_s(self, now_s: float) -> float:
         """Return the time until the bucket is half full, but at most `ITERATION_S`."""

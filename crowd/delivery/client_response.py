@@ -72,7 +72,7 @@ def report_from_attempt(state: FinalState, result: AttemptResult) -> DeliveryRep
     return DeliveryReport(state)
 
 
-class _RelayedHeaderLayout(msgspec.Struct, frozen=True):
+class _ResponseHeaderFilter(msgspec.Struct, frozen=True):
     """Which response headers go to the client, and where Connection and Transfer-Encoding are."""
 
     is_relayed: tuple[bool, ...]
@@ -81,11 +81,11 @@ class _RelayedHeaderLayout(msgspec.Struct, frozen=True):
     codings: tuple[int, ...]
 
 
-def _build_relayed_header_layout(names: HeaderNames) -> _RelayedHeaderLayout:
+def _build_response_header_filter(names: HeaderNames) -> _ResponseHeaderFilter:
     lowered = [name.lower() for name in names]
     dropped = _HOP_BY_HOP | _SET_BY_CROWD
     is_relayed = tuple(not (name in dropped or name.startswith(b"crowd-")) for name in lowered)
-    return _RelayedHeaderLayout(
+    return _ResponseHeaderFilter(
         is_relayed,
         frozenset(compress(lowered, is_relayed)),
         tuple(index for index, name in enumerate(lowered) if name == b"connection"),
@@ -93,7 +93,7 @@ def _build_relayed_header_layout(names: HeaderNames) -> _RelayedHeaderLayout:
     )
 
 
-_LAYOUTS: Final = HeaderTemplateCache(_build_relayed_header_layout)
+_LAYOUTS: Final = HeaderTemplateCache(_build_response_header_filter)
 
 
 def report_with_response(

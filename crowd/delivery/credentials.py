@@ -41,7 +41,7 @@ class Credentials:
         # A secret reference contains a colon; a literal user name cannot.
         references = custom + [value for value in values if value is not None and ":" in value]
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
-            references, seconds, parse=parse_header_secret
+            references, seconds, parse=clean_single_line_secret
         )
         self.is_configured = bool(references)
 
@@ -64,7 +64,7 @@ class Credentials:
         return custom
 
 
-def parse_header_secret(secret: Secret) -> Secret:
+def clean_single_line_secret(secret: Secret) -> Secret:
     """Return a secret as a header value, without a trailing newline or byte order mark.
 
     Raises ValueError if it is empty or has control characters. The error never includes the secret.

@@ -79,11 +79,11 @@ class DeadLetterLoader:
         )
         for number in numbers if len(numbers) <= BLOCKING_MAX else ():
             if number not in self._keys_read:
-                self._block_key_if_payload_is_local(number)
+                self._hold_messages_behind_dead_letter(number)
         is_complete = len(numbers) <= BLOCKING_MAX and self._keys_read.issuperset(numbers)
         self.has_unread_keys = not is_complete or self._ledger.applied_index < self._proposed_index
 
-    def _block_key_if_payload_is_local(self, letter_number: int) -> None:
+    def _hold_messages_behind_dead_letter(self, letter_number: int) -> None:
         stored = self._leadership.letters.get_or_load_payload(letter_number)
         if stored is not None:
             position = self._ledger.dead_letters[letter_number].position

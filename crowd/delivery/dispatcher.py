@@ -144,7 +144,7 @@ class Dispatcher(Service):
         self.awaited = ResponseWaiters()
         self.attempts = AttemptHistory()
         self.memory = MemoryBudget()
-        self.awaited.should_end_wait = self._should_end_wait_early
+        self.awaited.should_end_wait = self._should_ack_client_early
         self._deps = PipelineDependencies(
             clock, rng, ledger, leadership, entries, senders, self.awaited, self.attempts,
             self.memory, self._request_dispatch_run, self._is_dispatch_run_due,
@@ -208,7 +208,7 @@ class Dispatcher(Service):
 
     def charge_reactor_time(self, seconds: float) -> None:
         """Count time spent on consumers' responses against delivery's share of the reactor."""
-        self.budget.charge(seconds)
+        self.budget.deduct_delivery_time_s(seconds)
         self._responses_s += seconds
 
     # --- Lifecycle ---
@@ -227,7 +227,7 @@ class Dispatcher(Service):
     def _drain_in_flight(self, until_s: float, drained: Deferred[None]) -> None:
         now_s = self._clock.seconds()
         is_busy = any(pipeline.scheduler.in_flight_count for pipeline in self._pipelines.values())
-        if now_s < until_s and (is_busy or self.awaited.is_withholding_response):
+        if now_s < until_s and (is_busy or self.awaited.has_response_awaiting_commit):
             self._clock.callLater(DRAIN_POLL_S, self._drain_in_flight, until_s, drained)
             return
         self.propose_pending_progress()
@@ -235,7 +235,7 @@ class Dispatcher(Service):
         self._close_pipelines(abort=True)
         drained.callback(None)
 
-    def _should_end_wait_early(self, consumer: ConsumerId, position: Position) -> bool:
+    def _should_ack_client_early(self, consumer: ConsumerId, position: Position) -> bool:
         pipeline = self._pipelines.get(consumer)
         return pipeline is not None and pipeline.should_end_wait_early(position)
 
@@ -338,7 +338,7 @@ class Dispatcher(Service):
             return
         finally:
             self._is_running = False
-            self.budget.charge(self._clock.seconds() - started_s)
+            self.budget.deduct_delivery_time_s(self._clock.seconds() - started_s)
             self._reset_cpu_time_accounting()
         if delay_s is not None:
             self._schedule_run(delay_s)
@@ -370,7 +370,7 @@ class Dispatcher(Service):
         )
         if started_s >= self._expire_s and not self._draining:
             self._expire_dead_letters(started_s)
-        may_start = self._poll_and_start_attempts(pipelines, started_s, started_s + slice_s)
+        may_start = self._run_pipelines_while_leased(pipelines, started_s, started_s + slice_s)
         if self._draining:
             return None
         for pipeline in pipelines:
@@ -394,7 +394,7 @@ class Dispatcher(Service):
         self._rotation = (self._rotation + 1) % max(1, len(pipelines))
         return [*pipelines[self._rotation :], *pipelines[: self._rotation]]
 
-    def _poll_and_start_attempts(
+    def _run_pipelines_while_leased(
         self, pipelines: Sequence[DeliveryPipeline], now_s: float, slice_ends_s: float
     ) -> bool:
         """Poll the pipelines and start due attempts; return False if this node may not deliver.
@@ -476,7 +476,9 @@ class Dispatcher(Service):
         )
         pipeline = self._pipelines.get(consumer)
         return (
-            idle if pipeline is None else _with_live_status(idle, pipeline, self._clock.seconds())
+            idle
+            if pipeline is None
+            else _add_pipeline_stats_to_progress(idle, pipeline, self._clock.seconds())
         )
 
     def pipeline(self, consumer: ConsumerId) -> DeliveryPipeline | None:
@@ -484,7 +486,7 @@ class Dispatcher(Service):
         return self._pipelines.get(consumer)
 
 
-def _with_live_status(
+def _add_pipeline_stats_to_progress(
     from_ledger: DeliveryProgress, pipeline: DeliveryPipeline, now_s: float
 ) -> DeliveryProgress:
     scheduler, stats, activity = pipeline.scheduler, pipeline.stats, pipeline.stats.activity
@@ -506,7 +508,7 @@ def _with_live_status(
         waiting=scheduler.queue.retrying_count,
         in_line=scheduler.queue.queued_behind_key_count,
         last_problem=stats.last_problem,
-        troubles=pipeline.health.describe_conditions(now_s),
+        troubles=pipeline.health.describe_health_problems(now_s),
         last_answer=recent[-1][0] if recent else "",
         last_answer_s=recent[-1][1] if recent else None,
         since_s=now_s - max(activity.since_s, scheduler.breaker.since_s),

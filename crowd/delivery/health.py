@@ -104,7 +104,7 @@ class ConsumerHealth:
         self._is_replay = is_replay
         self._logged_s: dict[str, float] = {}  # when each active condition was logged
 
-    def _active_conditions(self) -> list[str]:
+    def _active_problem_names(self) -> list[str]:
         scheduler = self._scheduler
         # A replay's open breaker is omitted: its consumer reports it if new messages fail too.
         is_open = scheduler.breaker.is_open and not self._is_replay
@@ -114,10 +114,12 @@ class ConsumerHealth:
             return []
         return [condition for condition, flag in zip(CONDITIONS, flags, strict=True) if flag]
 
-    def describe_conditions(self, now_s: float) -> dict[str, str]:
-        return {each: self.describe_condition(each, now_s) for each in self._active_conditions()}
+    def describe_health_problems(self, now_s: float) -> dict[str, str]:
+        return {
+            each: self.describe_health_problem(each, now_s) for each in self._active_problem_names()
+        }
 
-    def describe_condition(self, condition: str, now_s: float) -> str:
+    def describe_health_problem(self, condition: str, now_s: float) -> str:
         scheduler, burst, name = self._scheduler, self._stats.burst, self._name
         if condition == "held":
             reason, probe_s = scheduler.suspension_reason_and_end_s(now_s)
@@ -148,7 +150,7 @@ class ConsumerHealth:
         return failure_cause_and_advice(attempts[-1].result, self._name)
 
     def log_changes(self, now_s: float) -> None:
-        active, logged_s = self._active_conditions(), self._logged_s
+        active, logged_s = self._active_problem_names(), self._logged_s
         if not (active or logged_s):
             return
         is_brief = now_s - self._scheduler.breaker.since_s < BREAKER_LOG_AFTER_S
@@ -160,5 +162,5 @@ class ConsumerHealth:
                 if condition == "held" and is_brief:
                     continue
                 logged_s[condition] = now_s
-                text = self.describe_condition(condition, now_s)
+                text = self.describe_health_problem(condition, now_s)
                 self._log.warn("consumer {consumer}: {words}", consumer=self._name, words=text)

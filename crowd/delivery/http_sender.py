@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
 
-_Send: TypeAlias = "Callable[[Fields], Deferred[Any]]"
+_SendWithAuthHeaders: TypeAlias = "Callable[[Fields], Deferred[Any]]"
 """Sends a request with the given authentication headers, and fires with treq's response."""
 
 
@@ -153,21 +153,23 @@ class HTTPSender:
         return self._client.send_request(exchange)
 
     def close(self) -> None:
-        self._stop_authenticating()
+        self._stop_refreshing_credentials()
         self._pool.close()
 
     def abort(self) -> None:
-        self._stop_authenticating()
+        self._stop_refreshing_credentials()
         self._pool.abort()
 
     # --- Authentication ---
 
-    def _stop_authenticating(self) -> None:
+    def _stop_refreshing_credentials(self) -> None:
         self._is_closed = True
         if self._tokens is not None:
             self._tokens.close()
 
-    def _send_authenticated(self, send: _Send, *, may_resend: bool = True) -> Deferred[Any]:
+    def _send_authenticated(
+        self, send: _SendWithAuthHeaders, *, may_resend: bool = True
+    ) -> Deferred[Any]:
         """Call `send` with credentials, and again after a 401. Fails if they are unavailable."""
         try:
             if not self._has_credentials:
@@ -181,7 +183,7 @@ class HTTPSender:
         )
 
     def _send_with_token(
-        self, token: AccessToken | None, send: _Send, *, may_resend: bool
+        self, token: AccessToken | None, send: _SendWithAuthHeaders, *, may_resend: bool
     ) -> Deferred[Any]:
         headers, tokens = self._credentials.auth_headers(), self._tokens
 
@@ -223,7 +225,9 @@ class HTTPSender:
         is_bulk_rejected = status >= 300 and self._encoder.has_results_in_body
         result = ConsumerResponse(status, wait_s, excerpt, is_bulk_rejected=is_bulk_rejected)
         if 300 <= status <= 399:
-            return self._classify_redirect(result, headers.getRawHeaders(b"location", []), message)
+            return self._mark_redirect_success_or_failure(
+                result, headers.getRawHeaders(b"location", []), message
+            )
         return result
 
     def _result_with_full_response(self, response: Any, message: Message) -> AttemptResult:
@@ -239,7 +243,7 @@ class HTTPSender:
         dropped = TOO_LARGE if len(original.body) >= BODY_BYTES_MAX else INCOMPLETE
         return replace(result, unavailable_reason=dropped)
 
-    def _classify_redirect(
+    def _mark_redirect_success_or_failure(
         self, result: ConsumerResponse, locations: list[bytes], message: Message | None
     ) -> ConsumerResponse:
         """Add a redirect's target to the result, and whether it counts as success."""

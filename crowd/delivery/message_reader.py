@@ -102,12 +102,12 @@ class MessageViewCache:
         self._route_paths: dict[RouteId, str] = {}  # ids are never reused
         self.size_bytes = 0
 
-    def decode(self, position: Position, stored: bytes) -> MessageWithParseCache:
+    def decode(self, position: Position, encoded: bytes) -> MessageWithParseCache:
         """Return a message with its cached, lazily parsed body. Raises MalformedMessageError."""
         message = self._messages.get(position)
         if message is None:
-            m = decode_message(stored)
-            route = partial(self._route_of, position)
+            m = decode_message(encoded)
+            route = partial(self._route_pattern_of_message, position)
             view = MessageView(m.target, m.headers, m.body, route, producer_name(m))
             view.on_decoded = partial(self._add_to_size, position)
             message = self._messages[position] = MessageWithParseCache(
@@ -131,7 +131,7 @@ class MessageViewCache:
             self._messages.pop(position, None)
             self.size_bytes -= freed
 
-    def _route_of(self, position: Position, path: str) -> str:
+    def _route_pattern_of_message(self, position: Position, path: str) -> str:
         try:
             route = self._ledger.log_span_containing(position).route
         except LookupError:
@@ -170,14 +170,16 @@ class MessageReader:
         self.views: MessageViewCache | None = None
         """The shared cache of parsed bodies, if the consumer `inspects_message_content`."""
 
-    def decode(self, position: Position, stored: bytes) -> Message:
+    def decode(self, position: Position, encoded: bytes) -> Message:
         """Decode the message or dead letter from `position`. Raises MalformedMessageError."""
-        return decode_message(stored) if self.views is None else self.views.decode(position, stored)
+        return (
+            decode_message(encoded) if self.views is None else self.views.decode(position, encoded)
+        )
 
-    def decoding_cost_bytes(self, position: Position, stored: bytes) -> int:
+    def decoding_cost_bytes(self, position: Position, encoded: bytes) -> int:
         """Return how much a message just decoded counts against the `READ_BYTES_MAX` work limit."""
         body_bytes = 0 if self.views is None else self.views.decoded_body_size_bytes(position)
-        return len(stored) + body_bytes // 4
+        return len(encoded) + body_bytes // 4
 
     def read_encoded_message(self, position: Position) -> bytes | None:
         """Return an encoded message. If its entry is corrupt, request a repair and return None."""
@@ -199,15 +201,15 @@ class MessageReader:
 
     def read_message(self, position: Position) -> Message | None:
         """Return a decoded message, or None if it is corrupt or malformed."""
-        stored = self.read_encoded_message(position)
+        encoded = self.read_encoded_message(position)
         try:
-            return None if stored is None else self.decode(position, stored)
+            return None if encoded is None else self.decode(position, encoded)
         except MalformedMessageError:
             return None
 
-    def ordering_key(self, position: Position, stored: bytes) -> bytes | None:
+    def ordering_key(self, position: Position, encoded: bytes) -> bytes | None:
         try:
-            return self._order.key_of(self.decode(position, stored))
+            return self._order.key_of(self.decode(position, encoded))
         except MalformedMessageError:
             return None  # its attempt will fail as undeliverable
 
@@ -219,11 +221,11 @@ class MessageReader:
         keys: list[bytes | None] = []
         read_bytes = 0
         for position in positions:
-            stored = self.read_encoded_message(position)
-            if stored is None:
+            encoded = self.read_encoded_message(position)
+            if encoded is None:
                 return keys, True
-            keys.append(self.ordering_key(position, stored))
-            read_bytes += self.decoding_cost_bytes(position, stored)
+            keys.append(self.ordering_key(position, encoded))
+            read_bytes += self.decoding_cost_bytes(position, encoded)
             if read_bytes > READ_BYTES_MAX:
                 break
         return keys, False

@@ -24,7 +24,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import Logger
 
 from crowd.config.options import OAUTH2
-from crowd.delivery.credentials import parse_header_secret
+from crowd.delivery.credentials import clean_single_line_secret
 from crowd.delivery.formats.signing import Secret
 from crowd.delivery.scheduling.outcome import parse_retry_after_s
 from crowd.delivery.secrets import SecretKeyring
@@ -102,7 +102,7 @@ class TokenSource:
         self._definition = definition
         reference = OAUTH2.client_secret.value_in(definition) or ""
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
-            [reference], reactor.seconds, parse=parse_header_secret
+            [reference], reactor.seconds, parse=clean_single_line_secret
         )
         self._token: AccessToken | None = None
         self._waiters: list[Deferred[AccessToken]] = []

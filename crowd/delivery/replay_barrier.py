@@ -32,7 +32,7 @@ BARRIER_POLL_S: Final = 0.02
 """How often blocked messages are examined again."""
 
 
-class _ReplayIndex(msgspec.Struct):
+class _ReplayPositionsByKey(msgspec.Struct):
     """The messages that one replay has yet to send, by ordering key, as far as they were read."""
 
     cursor: Position = Position(0)  # the last position read
@@ -51,7 +51,7 @@ class ReplayOrderingBarrier:
         self._name = name
         self._ledger = ledger
         self._reader = reader
-        self._replays: dict[ConsumerId, _ReplayIndex] = {}
+        self._replays: dict[ConsumerId, _ReplayPositionsByKey] = {}
         self._seen = (0, 0)  # the number of consumers and the newest id
         self.is_reading = False
         """Whether `index_replayed_ordering_keys` has more messages to read right away."""
@@ -63,17 +63,17 @@ class ReplayOrderingBarrier:
         if seen != self._seen:
             self._seen = seen
             self._replays = {
-                number: self._replays.get(number) or _ReplayIndex()
+                number: self._replays.get(number) or _ReplayPositionsByKey()
                 for number, consumer in consumers.items()
                 if consumer.replay_of == self._name
             }
         self.is_reading = False
         for replay, keys in self._replays.items():
             if self._reader is not None and not keys.is_complete:
-                self.is_reading |= self._index_next_messages(replay, keys, self._reader)
+                self.is_reading |= self._read_keys_and_check_for_more(replay, keys, self._reader)
 
-    def _index_next_messages(
-        self, replay: ConsumerId, keys: _ReplayIndex, reader: MessageReader
+    def _read_keys_and_check_for_more(
+        self, replay: ConsumerId, keys: _ReplayPositionsByKey, reader: MessageReader
     ) -> bool:
         """Read the keys of more messages that `replay` must send; return whether to go on now."""
         if keys.count >= POSITIONS_MAX:

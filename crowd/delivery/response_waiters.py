@@ -95,7 +95,7 @@ class _CachedResponse(msgspec.Struct, gc=False):
     size_bytes: int
     is_confirmed: bool  # if False, the ledger must confirm it first
 
-    def confirm(self, committed_state: FinalState | None) -> bool:
+    def try_confirm_with_committed_state(self, committed_state: FinalState | None) -> bool:
         """Mark the result as final if it agrees with the ledger's state; return whether it does.
 
         The ledger may record only ``settled``, not why. It always records a rejection, unless a
@@ -134,7 +134,7 @@ class ResponseWaiters:
         """Returns whether a new waiter is notified at once that the response is delayed."""
 
     @property
-    def is_withholding_response(self) -> bool:
+    def has_response_awaiting_commit(self) -> bool:
         """Whether a consumer's response is being withheld from a client until Raft commits it."""
         return any(
             not table.uncommitted.isdisjoint(table.waiters) for table in self._by_consumer.values()
@@ -153,12 +153,16 @@ class ResponseWaiters:
         cached = self._cached_result(consumer, position)
         return cached is not None and cached.is_confirmed
 
-    def is_waiting(self, consumer: ConsumerId, position: Position, at_s: float = 0.0) -> bool:
-        """Return whether a client waits for this message, with a deadline of `at_s` or later."""
+    def is_waiting(
+        self, consumer: ConsumerId, position: Position, until_at_least_s: float = 0.0
+    ) -> bool:
+        """Return whether a client waits for this message, with at least the given deadline."""
         table = self._by_consumer.get(consumer)
         if table is None or position not in table.waiters:
             return False
-        return any(waiter.until_s >= at_s for waiter in table.waiters[position].values())
+        return any(
+            waiter.until_s >= until_at_least_s for waiter in table.waiters[position].values()
+        )
 
     def awaited_positions(self, consumer: ConsumerId) -> Sequence[Position]:
         table = self._by_consumer.get(consumer)
@@ -167,20 +171,22 @@ class ResponseWaiters:
     # --- Calls from waiters ---
 
     def add_waiter(
-        self, consumer: ConsumerId, position: Position, node: str,
+        self, consumer: ConsumerId, position: Position, client_node: str,
         callback: Callable[[DeliveryReport], None], now_s: float, until_s: float,
         committed_state: FinalState | None,
     ) -> None:  # fmt: skip
         """Register `callback` to be called once with the message's result, possibly at once.
 
-        After `until_s` it may never be called. Each `node` is notified once for all of its clients.
+        After `until_s` it may never be called. A node is notified once for all of its clients.
         `committed_state` is the message's state in the ledger, or None if it is pending.
         """
         self._evict_expired(now_s)
         cached = self._cached_result(consumer, position)
         if cached is not None and cached.result is UNKNOWN and committed_state is not None:
             cached = None  # the message has ended since
-        if cached is not None and (cached.is_confirmed or cached.confirm(committed_state)):
+        if cached is not None and (
+            cached.is_confirmed or cached.try_confirm_with_committed_state(committed_state)
+        ):
             self._make_response_evictable(consumer, position)
             callback(cached.result)
             return
@@ -194,17 +200,17 @@ class ResponseWaiters:
             callback(UNKNOWN)
             return
         waiters = self._by_consumer[consumer].waiters.setdefault(position, {})
-        before = waiters.get(node)
+        before = waiters.get(client_node)
         if before is None:
             self.waiter_count += 1
         else:
             until_s = max(until_s, before.until_s)
-        waiters[node] = _ResponseWaiter(until_s, callback)
+        waiters[client_node] = _ResponseWaiter(until_s, callback)
 
-    def remove_waiter(self, consumer: ConsumerId, position: Position, node: str) -> None:
+    def remove_waiter(self, consumer: ConsumerId, position: Position, client_node: str) -> None:
         table = self._by_consumer.get(consumer)
         waiters = {} if table is None else table.waiters.get(position, {})
-        if table is not None and waiters.pop(node, None) is not None:
+        if table is not None and waiters.pop(client_node, None) is not None:
             self.waiter_count -= 1
             if not waiters:
                 del table.waiters[position]
@@ -236,7 +242,7 @@ class ResponseWaiters:
             table.uncommitted.discard(position)
             if position in table.waiters:
                 self._make_response_evictable(consumer, position)
-                self._notify_all(table.waiters.pop(position), result)
+                self._notify_each_node(table.waiters.pop(position), result)
 
     def notify_waiters_after_commit(
         self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float
@@ -265,7 +271,9 @@ class ResponseWaiters:
             if (state := ledger.final_outcome(consumer, position)) is not None:
                 cached = self._cached_result(consumer, position)
                 result = (
-                    cached.result if cached and cached.confirm(state) else DeliveryReport(state)
+                    cached.result
+                    if cached and cached.try_confirm_with_committed_state(state)
+                    else DeliveryReport(state)
                 )
                 self.end_waits(consumer, position, result)
 
@@ -279,7 +287,7 @@ class ResponseWaiters:
         table = self._by_consumer.pop(consumer, None)
         if table is not None:
             for position in list(table.waiters):
-                self._notify_all(table.waiters.pop(position, {}), UNKNOWN)
+                self._notify_each_node(table.waiters.pop(position, {}), UNKNOWN)
 
     def clear(self) -> None:
         """Drop all waiters and cached responses, on loss of leadership.
@@ -301,7 +309,9 @@ class ResponseWaiters:
     def _cached_result(self, consumer: ConsumerId, position: Position) -> _CachedResponse | None:
         return self._pinned.get((consumer, position)) or self._cache.get((consumer, position))
 
-    def _notify_all(self, waiters: dict[str, _ResponseWaiter], result: DeliveryReport) -> None:
+    def _notify_each_node(
+        self, waiters: dict[str, _ResponseWaiter], result: DeliveryReport
+    ) -> None:
         self.waiter_count -= len(waiters)
         for waiter in waiters.values():
             waiter.callback(result)
@@ -349,12 +359,12 @@ class ResponseWaiters:
     def _is_full_after_dropping_expired(self, now_s: float) -> bool:
         if self.waiter_count >= WAITERS_MAX:
             expired = [
-                (consumer, position, node)
+                (consumer, position, client_node)
                 for consumer, table in self._by_consumer.items()
                 for position, waiters in table.waiters.items()
-                for node, waiter in waiters.items()
+                for client_node, waiter in waiters.items()
                 if waiter.until_s <= now_s
             ]
-            for consumer, position, node in expired:
-                self.remove_waiter(consumer, position, node)
+            for consumer, position, client_node in expired:
+                self.remove_waiter(consumer, position, client_node)
         return self.waiter_count >= WAITERS_MAX

@@ -20,7 +20,7 @@ from crowd.model.errors import SecretUnreadableError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-K = TypeVar("K")
+ParsedKey = TypeVar("ParsedKey")
 
 READ_EVERY_S: Final = 60.0
 """Reload interval: every node picks up a changed secret file within a minute, without a signal."""
@@ -32,7 +32,7 @@ FILE_BYTES_MAX: Final = 4096
 """Maximum size of a secret file. Secrets are far shorter, so a larger file is the wrong file."""
 
 
-class SecretKeyring(Generic[K]):
+class SecretKeyring(Generic[ParsedKey]):
     """Cache of the secret keys of one consumer or route, reloaded every `READ_EVERY_S`.
 
     Reads block the reactor thread. They cover a few small files once a minute, which the
@@ -44,7 +44,7 @@ class SecretKeyring(Generic[K]):
         references: Sequence[str],
         seconds: Callable[[], float],
         getenv: Callable[[str], str | None] = os.getenv,
-        parse: Callable[[Secret], K] = parse_signing_key,  # type: ignore[assignment]  # K is then a signing key
+        parse: Callable[[Secret], ParsedKey] = parse_signing_key,  # type: ignore[assignment]  # the default key type
         on_error: Callable[[SecretUnreadableError], None] = lambda _: None,
     ) -> None:
         """Create a keyring that reads on first use. `seconds` is a monotonic clock.
@@ -59,11 +59,11 @@ class SecretKeyring(Generic[K]):
         self._getenv = getenv
         self._parse = parse
         self._on_error = on_error
-        self._keys: tuple[K, ...] = ()
+        self._keys: tuple[ParsedKey, ...] = ()
         self._error: SecretUnreadableError | None = None
         self._read_at_s = self._last_read_s = float("-inf")
 
-    def current_keys(self) -> tuple[K, ...]:
+    def current_keys(self) -> tuple[ParsedKey, ...]:
         """Return one key per reference, in order.
 
         Raises SecretUnreadableError if any is unreadable. Previously loaded keys are not used then,
@@ -98,8 +98,8 @@ class SecretKeyring(Generic[K]):
 
 
 def load_secret_key(
-    reference: str, getenv: Callable[[str], str | None], parse: Callable[[Secret], K]
-) -> K:
+    reference: str, getenv: Callable[[str], str | None], parse: Callable[[Secret], ParsedKey]
+) -> ParsedKey:
     """Parse the secret at ``file:/path`` or ``env:NAME``. Raises SecretUnreadableError."""
     try:
         return parse(_read_secret(reference, getenv))

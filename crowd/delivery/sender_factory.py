@@ -34,9 +34,9 @@ def create_sender(
         raise ValueError(error)
     scheme = definition.url.partition(":")[0]
     if scheme == "void":
-        from crowd.delivery.destinations.void import VoidSender  # noqa: PLC0415
+        from crowd.delivery.destinations.void import DiscardingSender  # noqa: PLC0415
 
-        return VoidSender()
+        return DiscardingSender()
     if scheme.startswith("kafka"):
         from crowd.delivery.destinations.kafka import KafkaSender  # noqa: PLC0415
 

@@ -182,7 +182,7 @@ class WebhookNotifier:
         return {
             AlertCondition(
                 BREAKER_OPEN, pipeline.definition.name
-            ): pipeline.health.describe_condition("held", now_s)
+            ): pipeline.health.describe_health_problem("held", now_s)
             for pipeline in self._dispatcher.pipelines()
             if pipeline.scheduler.breaker.is_open and not pipeline.is_replay
         }

@@ -32,7 +32,7 @@ from crowd.delivery.destinations.sender import (
     CONNECTION_AGE_MAX_S,
     FENCED,
     STOPPED,
-    DestinationLogin,
+    DestinationCredentials,
     InFlightRecords,
     RecordSender,
     error_to_failure,
@@ -176,7 +176,7 @@ class _BrokerChannel:
         if self.is_closed:
             return
         broker = self._brokers.pop(0)
-        self._sender.demote_broker(broker)
+        self._sender.move_broker_last_in_failover(broker)
         if self._channel is not None:
             self.close_now(failure)
             return
@@ -276,7 +276,7 @@ class _BrokerChannel:
         confirmation = CONFIRMED if isinstance(method, Basic.Ack) else _QUEUE_FULL
         if confirmation is not CONFIRMED and not self.is_closed:
             self._age_max_s = NACKED_CONNECTION_AGE_MAX_S
-            self._sender.demote_broker(self._brokers[0])
+            self._sender.move_broker_last_in_failover(self._brokers[0])
         for tag in [*takewhile(last.__ge__, self._unconfirmed)] if method.multiple else [last]:
             batch, index = self._unconfirmed.pop(tag, (None, 0))
             if batch is None:  # it timed out while the connection was blocked
@@ -349,7 +349,7 @@ class _BrokerChannel:
         if isinstance(cause, ProtocolSyntaxError) and self._channel is None:
             reason = "the server does not speak AMQP; if it requires TLS, use an amqps:// URL"
         if code in _TOO_LARGE_CODES and self._unconfirmed:
-            self._reject_largest_message(reason)
+            self._blame_size_error_on_largest_message(reason)
         elif code in _MISCONFIGURED_CODES:
             self._fail_over(AttemptFailure(FailureKind.MISPLACED, reason))
         elif self._channel is not None:
@@ -359,7 +359,7 @@ class _BrokerChannel:
         else:
             self._fail_over(AttemptFailure(FailureKind.CONNECT, reason))
 
-    def _reject_largest_message(self, reason: str) -> None:
+    def _blame_size_error_on_largest_message(self, reason: str) -> None:
         """Fail the largest message: the broker says only that some message is too large."""
         sizes = {
             tag: len(batch.items[index].body) for tag, (batch, index) in self._unconfirmed.items()
@@ -375,7 +375,7 @@ class _BrokerChannel:
 
 
 class AMQPSender(RecordSender):
-    def _set_up_client(self, definition: ConsumerDefinition) -> None:
+    def _init_destination_client(self, definition: ConsumerDefinition) -> None:
         egress_filter = EgressFilter(definition.reach)
         self.brokers: list[_BrokerEndpoint] = []  # in failover order
         for broker in parse_brokers(definition.url):
@@ -394,12 +394,12 @@ class AMQPSender(RecordSender):
             f"queue {queue!r} does not exist" if queue
             else f"no queue is bound to exchange {exchange!r} for routing key {self.routing_key!r}",
         )  # fmt: skip
-        self._login = DestinationLogin(definition, self.reactor.seconds)
+        self._login = DestinationCredentials(definition, self.reactor.seconds)
         self._channels: list[_BrokerChannel] = []  # the last one gets new messages; others drain
         self._size_rejection = 0, -math.inf, STOPPED  # body size, expiry time and failure
         self._is_closed = False
 
-    def demote_broker(self, broker: _BrokerEndpoint) -> None:
+    def move_broker_last_in_failover(self, broker: _BrokerEndpoint) -> None:
         """Move a broker that failed to the end of the failover order."""
         self.brokers.remove(broker)
         self.brokers.append(broker)

@@ -4,7 +4,7 @@ The chain covers the environment, profiles, web identity, ECS and EC2. botocore 
 and on child processes, so each lookup runs in a thread. The thread is not one of the reactor's,
 because those resolve host names and are joined at shutdown.
 
-Invariants: everything except `_run_lookup` runs in the reactor thread. A key is used only while it
+Invariants: everything except `_fetch_aws_key_in_thread` runs in the reactor thread. A key is used only while it
 is known not to have expired, and while it is, no request waits for a lookup or fails because of one.
 """
 
@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, fail, succeed
 
-from crowd.delivery.credentials import parse_header_secret
-from crowd.delivery.destinations.sender import STOPPED, DestinationLogin
+from crowd.delivery.credentials import clean_single_line_secret
+from crowd.delivery.destinations.sender import STOPPED, DestinationCredentials
 from crowd.delivery.destinations.sigv4 import AWSKey
 from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.failure import FailureKind
@@ -54,10 +54,10 @@ class ConfiguredAWSKey:
         seconds: Callable[[], float],
     ) -> None:
         """Prepare to read the secrets on first use. `seconds` is a monotonic clock."""
-        self._login = DestinationLogin(definition, seconds)
+        self._login = DestinationCredentials(definition, seconds)
         references = [session_token_reference] if session_token_reference else []
         self._token: SecretKeyring[Secret] = SecretKeyring(
-            references, seconds, parse=parse_header_secret
+            references, seconds, parse=clean_single_line_secret
         )
 
     def current_key(self) -> Deferred[AWSKey]:
@@ -141,9 +141,13 @@ class CredentialChain:
         # The thread gets the only reference, so that the next lookup cannot block on its lock.
         arguments = self._timer, self._botocore_credentials, now_s
         self._botocore_credentials = None
-        threading.Thread(target=self._run_lookup, args=arguments, name="aws", daemon=True).start()
+        threading.Thread(
+            target=self._fetch_aws_key_in_thread, args=arguments, name="aws", daemon=True
+        ).start()
 
-    def _run_lookup(self, lookup_timer: Any, botocore_credentials: Any, started_s: float) -> None:
+    def _fetch_aws_key_in_thread(
+        self, lookup_timer: Any, botocore_credentials: Any, started_s: float
+    ) -> None:
         """Get an AWS key in a thread, by renewing the previous lookup's credentials, if any."""
         result: _KeyLookupResult | AttemptFailedError
         try:

@@ -29,7 +29,7 @@ from crowd.delivery.destinations.sender import (
     CONNECTION_AGE_MAX_S,
     FENCED,
     STOPPED,
-    DestinationLogin,
+    DestinationCredentials,
     RecordSender,
     error_to_failure,
 )
@@ -114,15 +114,15 @@ def librdkafka_settings(definition: ConsumerDefinition, login: _Login) -> dict[s
 
 
 class KafkaSender(RecordSender):
-    def _set_up_client(self, definition: ConsumerDefinition) -> None:
+    def _init_destination_client(self, definition: ConsumerDefinition) -> None:
         self._topic = TOPIC.value_in(definition) or ""
         self._brokers = parse_brokers(definition.url)
         self._egress_filter = EgressFilter(definition.reach)
-        self._login = DestinationLogin(definition, self.reactor.seconds)
+        self._login = DestinationCredentials(definition, self.reactor.seconds)
         has_oauth2 = OAUTH2.token_url.value_in(definition) is not None
         self._tokens = TokenSource(self.reactor, definition) if has_oauth2 else None
         self._current_login: _Login = None  # the login that the clients use
-        self._clients: dict[bool, KafkaClient] = {}  # keyed by `isolate_records`
+        self._clients: dict[bool, KafkaClient] = {}  # keyed by `one_record_per_batch`
         self._running: list[KafkaClient] = []  # also replaced clients that still have records
         self._is_closed = self._is_aborted = False
 
@@ -143,7 +143,7 @@ class KafkaSender(RecordSender):
         if self._is_closed:
             return succeed([STOPPED] * len(items))
         records = [to_kafka_record(self._encoder.encode(*item)) for item in items]
-        sent = self._send(records, isolate_records=False)
+        sent = self._send(records, one_record_per_batch=False)
         return sent.addCallback(self._resend_rejected_records_one_by_one, records)
 
     def _resend_rejected_records_one_by_one(
@@ -164,30 +164,32 @@ class KafkaSender(RecordSender):
                 results[index] = STOPPED if result is FENCED else result
             return results
 
-        sent = self._send([records[each] for each in rejected], isolate_records=True)
+        sent = self._send([records[each] for each in rejected], one_record_per_batch=True)
         return sent.addCallback(merge_results)
 
     def _send(
-        self, records: list[KafkaRecord], *, isolate_records: bool
+        self, records: list[KafkaRecord], *, one_record_per_batch: bool
     ) -> Deferred[list[AttemptResult]]:
-        """Log in and produce. `isolate_records` puts each record in a record batch of its own."""
+        """Log in and produce. `one_record_per_batch` puts each record in a record batch of its own."""
         if self._tokens is not None:
-            sending = self._send_with_token(self._tokens, records, isolate_records=isolate_records)
+            sending = self._send_with_token(
+                self._tokens, records, one_record_per_batch=one_record_per_batch
+            )
             return Deferred.fromCoroutine(sending)
         try:
             login = self._login.user_and_password()
         except SecretUnreadableError as error:
             return succeed([error_to_failure(error)] * len(records))
-        return self._produce(login, records, isolate_records=isolate_records)
+        return self._produce(login, records, one_record_per_batch=one_record_per_batch)
 
     async def _send_with_token(
-        self, tokens: TokenSource, records: list[KafkaRecord], *, isolate_records: bool
+        self, tokens: TokenSource, records: list[KafkaRecord], *, one_record_per_batch: bool
     ) -> list[AttemptResult]:
         try:
             token = await tokens.get_token()
         except AttemptFailedError as error:
             return [error_to_failure(error)] * len(records)
-        results = await self._produce(token, records, isolate_records=isolate_records)
+        results = await self._produce(token, records, one_record_per_batch=one_record_per_batch)
         first = results[0]
         if first is CONFIRMED:
             tokens.record_token_accepted(token)
@@ -198,29 +200,29 @@ class KafkaSender(RecordSender):
         return results
 
     def _produce(
-        self, login: _Login, records: list[KafkaRecord], *, isolate_records: bool
+        self, login: _Login, records: list[KafkaRecord], *, one_record_per_batch: bool
     ) -> Deferred[list[AttemptResult]]:
         if self._is_aborted:  # a rejection that arrives afterwards must not open a new client
             return succeed([STOPPED] * len(records))
-        client = self._get_or_create_client(login, isolate_records=isolate_records)
+        client = self._get_or_create_client(login, one_record_per_batch=one_record_per_batch)
         completed = client.send(records)
         if self._is_closed:
             client.close_when_idle()
         return completed
 
-    def _get_or_create_client(self, login: _Login, *, isolate_records: bool) -> KafkaClient:
+    def _get_or_create_client(self, login: _Login, *, one_record_per_batch: bool) -> KafkaClient:
         if login != self._current_login:
             self._current_login = login
             self._close_clients_when_idle()
             self._clients.clear()
-        client = self._clients.get(isolate_records)
+        client = self._clients.get(one_record_per_batch)
         if client and client.created_s <= self.reactor.seconds() - CONNECTION_AGE_MAX_S:
             client.close_when_idle()
         if client is None or client.is_closing:
             settings = librdkafka_settings(self.definition, login)
-            if isolate_records:
+            if one_record_per_batch:
                 settings["batch.num.messages"] = 1
-            client = self._clients[isolate_records] = KafkaClient(
+            client = self._clients[one_record_per_batch] = KafkaClient(
                 self, self._topic, settings, self._broker_egress_denial_reason
             )
             self._running = [*(each for each in self._running if not each.is_finished), client]

@@ -130,11 +130,11 @@ class KafkaClient:
         self.is_closing = True
 
     def abort(self) -> None:
-        self._stop_and_purge(STOPPED, in_flight=True)
+        self._stop_and_fail_records(STOPPED, in_flight=True)
 
     # --- In the reactor -------------------------------------------------------------------------------
 
-    def _stop_and_purge(self, result: AttemptFailure, *, in_flight: bool = False) -> None:
+    def _stop_and_fail_records(self, result: AttemptFailure, *, in_flight: bool = False) -> None:
         """Stop sending and fail queued records with `result`; with `in_flight`, sent ones too."""
         self.is_closing = True
         self._stop_failure = self._stop_failure or result
@@ -144,7 +144,7 @@ class KafkaClient:
     def _on_producer_created(self, result: Producer | AttemptFailure) -> None:
         """Send the waiting batches, or fail them if the producer could not be created."""
         if isinstance(result, AttemptFailure):
-            self._stop_and_purge(result)
+            self._stop_and_fail_records(result)
         else:
             self._producer = result
         waiting, self._waiting = self._waiting, []
@@ -178,7 +178,7 @@ class KafkaClient:
         for error in errors:
             self._on_client_error(error)
         if not self._sender.holds_leader_lease():
-            self._stop_and_purge(STOPPED)
+            self._stop_and_fail_records(STOPPED)
         for batch, index, report_error in reports:
             self._has_written = self._has_written or report_error is None
             result = CONFIRMED if report_error is None else self._classify_error(report_error)
@@ -189,9 +189,11 @@ class KafkaClient:
         """Handle a client-level error, such as a failed connection that librdkafka will retry."""
         name, text = error.name(), error.str()
         if name == "_ALL_BROKERS_DOWN":
-            self._stop_and_purge(self._connect_failure)
+            self._stop_and_fail_records(self._connect_failure)
         elif _KIND_BY_ERROR.get(name) is FailureKind.MISPLACED:
-            self._stop_and_purge(AttemptFailure(FailureKind.MISPLACED, describe_kafka_error(error)))
+            self._stop_and_fail_records(
+                AttemptFailure(FailureKind.MISPLACED, describe_kafka_error(error))
+            )
         else:
             is_tls = "SSL" in text  # the error name does not reliably identify TLS failures
             kind = FailureKind.TLS if is_tls else FailureKind.CONNECT
@@ -209,7 +211,7 @@ class KafkaClient:
             reason += f"; last connection error: {self._last_client_error}"
         result = AttemptFailure(kind, reason)
         if kind is FailureKind.MISPLACED:
-            self._stop_and_purge(result)  # librdkafka would cache this error for minutes
+            self._stop_and_fail_records(result)  # librdkafka would cache this error for minutes
         return result
 
     # --- In the thread --------------------------------------------------------------------------------

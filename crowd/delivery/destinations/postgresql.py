@@ -17,7 +17,7 @@ from crowd.delivery.destinations.sender import (
     CONNECTION_AGE_MAX_S,
     FENCED,
     STOPPED,
-    DestinationLogin,
+    DestinationCredentials,
     RecordSender,
 )
 from crowd.delivery.scheduling.outcome import AttemptFailure
@@ -46,9 +46,9 @@ class PostgreSQLSender(RecordSender):
     A batch is one transaction, so a row that the server rejects fails all its messages.
     """
 
-    def _set_up_client(self, definition: ConsumerDefinition) -> None:
+    def _init_destination_client(self, definition: ConsumerDefinition) -> None:
         self._connector = PostgreSQLConnector(self.reactor, definition)
-        self._login = DestinationLogin(definition, self.reactor.seconds)
+        self._login = DestinationCredentials(definition, self.reactor.seconds)
         self._loop = asyncio_loop_for(self.reactor)
         self._loop.report_time = self.record_reactor_time_s
         self._connection_limit = asyncio.Semaphore(min(definition.concurrency, CONNECTIONS_MAX))
@@ -129,9 +129,9 @@ class PostgreSQLSender(RecordSender):
             session.close_idle_connection()
             return
         self._idle.append(session)
-        self._schedule_expiry()
+        self._schedule_closing_old_sessions()
 
-    def _schedule_expiry(self) -> None:
+    def _schedule_closing_old_sessions(self) -> None:
         if self._idle and self._idle_timer is None:
             self._idle_timer = self._loop.call_later(
                 CONNECTION_AGE_MAX_S, self._close_expired_sessions
@@ -144,7 +144,7 @@ class PostgreSQLSender(RecordSender):
             if session.created_s <= cutoff_s:
                 session.close_idle_connection()
         self._idle = [each for each in self._idle if not each.is_closed]
-        self._schedule_expiry()
+        self._schedule_closing_old_sessions()
 
     def _close_idle_sessions(self) -> None:
         while self._idle:

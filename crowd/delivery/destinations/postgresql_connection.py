@@ -34,7 +34,7 @@ _REJECTED_BY_HBA: Final = "28000"
 """SQLSTATE of a connection that pg_hba.conf does not allow. A wrong password has another."""
 
 
-class _TLSContext(ssl.SSLContext):
+class _FixedHostnameTLSContext(ssl.SSLContext):
     """A TLS context that verifies the name `host`, whichever address is connected to."""
 
     host: str
@@ -54,13 +54,13 @@ def _tls_file_modification_times(tls_config: TlsFiles) -> tuple[int, ...]:
 @lru_cache(64)  # loading the system's CAs takes OpenSSL 70 ms
 def build_tls_context(
     host: str, sslmode: str, tls_config: TlsFiles, file_mtimes_ns: tuple[int, ...]
-) -> _TLSContext:
+) -> _FixedHostnameTLSContext:
     """Return a cached TLS context for libpq's `sslmode`. `file_mtimes_ns` is only a cache key.
 
     Raises AttemptFailedError, naming the configuration key, if a file is unusable.
     """
     del file_mtimes_ns
-    context = _TLSContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = _FixedHostnameTLSContext(ssl.PROTOCOL_TLS_CLIENT)
     context.host = host.removesuffix(".")
     context.check_hostname = sslmode == "verify-full"
     try:

@@ -74,7 +74,7 @@ class RecordEncoder:
         key = ALL if self._order.by == "all" else self._order.unhashed_ordering_key(message)
         if self._has_text_keys and key and key.startswith(b'"'):
             key = msgspec.json.decode(key, type=str).encode()
-        attributes = _describe_request(message)
+        attributes = _request_metadata_headers(message)
         passed = self._passed_headers
         if self._to_event is not None:
             message = self._to_event(message, metadata)
@@ -100,7 +100,7 @@ class RecordEncoder:
         )  # fmt: skip
 
 
-def _describe_request(message: Message) -> list[tuple[str, str]]:
+def _request_metadata_headers(message: Message) -> list[tuple[str, str]]:
     attributes = [
         ("crowd-method", message.method.decode("latin-1")),
         ("crowd-target", header_value_as_utf8(to_origin_form(message.target).decode("latin-1"))),

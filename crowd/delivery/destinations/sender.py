@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from twisted.internet.defer import Deferred
 
 from crowd.config import options
-from crowd.delivery.credentials import parse_header_secret
+from crowd.delivery.credentials import clean_single_line_secret
 from crowd.delivery.destinations.record import RecordEncoder
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.delivery.secrets import SecretKeyring
@@ -61,10 +61,10 @@ class RecordSender(ABC):
         self.record_reactor_time_s = record_reactor_time_s
         self.timeout_s = definition.timeout_us / 1e6
         self._encoder = RecordEncoder(definition)
-        self._set_up_client(definition)
+        self._init_destination_client(definition)
 
     @abstractmethod
-    def _set_up_client(self, definition: ConsumerDefinition) -> None:
+    def _init_destination_client(self, definition: ConsumerDefinition) -> None:
         """Initialize the state of the subclass, without connecting."""
 
     @abstractmethod
@@ -74,7 +74,7 @@ class RecordSender(ABC):
         return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
 
 
-class DestinationLogin:
+class DestinationCredentials:
     """The user and password with which a consumer logs in to its queue or database."""
 
     def __init__(self, definition: ConsumerDefinition, seconds: Callable[[], float]) -> None:
@@ -84,7 +84,7 @@ class DestinationLogin:
         # A secret reference contains a colon, and a literal user name does not.
         references = [one for one in (password, self._user) if one is not None and ":" in one]
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
-            references, seconds, parse=parse_header_secret
+            references, seconds, parse=clean_single_line_secret
         )
 
     def user_and_password(self) -> tuple[str, str] | None:

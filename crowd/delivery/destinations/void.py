@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 
-class VoidSender:
+class DiscardingSender:
     """Sender that reports every message as delivered without sending it."""
 
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:

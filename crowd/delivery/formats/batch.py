@@ -59,7 +59,7 @@ def batch_id(items: BatchItems) -> bytes:
     return b"batch-" + hashlib.sha256(ids.encode("ascii")).hexdigest()[:32].encode("ascii")
 
 
-def batch_request_head(
+def encode_batch_http_head(
     batch_format: str, destination: HTTPAddress, items: BatchItems, content_length: int,
     extra_headers: Sequence[tuple[bytes, bytes]],
 ) -> bytes:  # fmt: skip

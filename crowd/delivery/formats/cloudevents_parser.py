@@ -66,7 +66,7 @@ def parse_event(message: Message) -> PostedEvent | None:
             attributes.setdefault(lowered[3:].decode("latin-1"), _decode_attribute(value))
     if content_coding(message) is not None:
         attributes.pop("contentencoding", None)  # the Content-Encoding header takes precedence
-    return _build_event_if_valid(attributes, None)
+    return _cloudevent_if_attributes_valid(attributes, None)
 
 
 class EventData(NamedTuple):
@@ -107,12 +107,12 @@ def _parse_structured(message: Message) -> PostedEvent | None:
         if isinstance(value, str) or (isinstance(value, int) and name not in _REQUIRED):
             # Use the JSON text, so that a boolean (an int in Python) becomes `true`.
             attributes[name] = value if isinstance(value, str) else bytes(raw).decode("ascii")
-    return _build_event_if_valid(
+    return _cloudevent_if_attributes_valid(
         attributes, {n: raw for n, raw in members.items() if n.lower() not in _CROWD_ATTRIBUTES}
     )
 
 
-def _build_event_if_valid(
+def _cloudevent_if_attributes_valid(
     attributes: dict[str, str], json_object: dict[str, msgspec.Raw] | None
 ) -> PostedEvent | None:
     if attributes.get("specversion") != "1.0" or not all(map(attributes.get, _REQUIRED)):

@@ -137,7 +137,7 @@ class RequestEncoder:
             extra += signature_headers(
                 signing_keys, batches.batch_id(items), signature_time_s, body
             )
-        head = batches.batch_request_head(
+        head = batches.encode_batch_http_head(
             self._batch_format, self._destination, items, len(body), extra
         )
         if self.has_results_in_body:

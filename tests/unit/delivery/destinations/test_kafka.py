@@ -315,9 +315,9 @@ def test_client_is_replaced_after_its_maximum_age(reactor, brokers, sender, prox
         sent.attempt(MESSAGE, metadata(number))
         assert attempt(reactor, sent) is CONFIRMED
     monkeypatch.setattr("crowd.delivery.destinations.kafka.CONNECTION_AGE_MAX_S", 60.0)
-    client = sent._get_or_create_client(None, isolate_records=False)
+    client = sent._get_or_create_client(None, one_record_per_batch=False)
     assert attempt(reactor, sent) is CONFIRMED
-    assert sent._get_or_create_client(None, isolate_records=False) is client
+    assert sent._get_or_create_client(None, one_record_per_batch=False) is client
     assert len(records(before, 7)) == 7
 
 

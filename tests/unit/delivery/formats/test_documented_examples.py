@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from crowd.delivery.formats.batch import MEDIA_TYPES, batch_body, batch_request_head
+from crowd.delivery.formats.batch import MEDIA_TYPES, batch_body, encode_batch_http_head
 from crowd.delivery.formats.cloudevents import (
     build_event_attributes,
     encode_event_json,
@@ -52,7 +52,7 @@ def test_documented_batch_bodies_match_encoder(form):
 
 def test_documented_batch_headers_match_encoder():
     destination = parse_destination("http://es:9200/in", None)
-    head = batch_request_head("ndjson", destination, ITEMS, 6, ())
+    head = encode_batch_http_head("ndjson", destination, ITEMS, 6, ())
     assert head.decode().splitlines()[:-1] in BLOCKS
     for form, media_type in MEDIA_TYPES.items():
         assert f'\n| `"{form}"` | `{media_type.decode()}` | ' in PAGE

@@ -26,7 +26,7 @@ def test_work_stays_within_its_share_plus_idle_time(steps):
             took_s = min(slice_s, wanted_s)
             worked_s += took_s
             now_s += took_s
-            budget.charge(took_s)
+            budget.deduct_delivery_time_s(took_s)
     assert worked_s <= SHARE * now_s + left_s + 2 * BURST_S + 1e-9
 
 
@@ -34,7 +34,7 @@ def test_work_stays_within_its_share_plus_idle_time(steps):
 def test_exhausted_budget_recovers_after_the_advised_wait(spent_s, now_s):
     budget = ReactorTimeBudget()
     budget.available_s(now_s, 1.0)
-    budget.charge(spent_s)
+    budget.deduct_delivery_time_s(spent_s)
     for _ in range(20):
         now_s += budget.refill_delay_s(now_s) + 1e-6
     assert budget.available_s(now_s, 1.0) > 0
@@ -43,7 +43,7 @@ def test_exhausted_budget_recovers_after_the_advised_wait(spent_s, now_s):
 def test_idle_time_of_a_reactor_iteration_is_not_charged():
     budget = ReactorTimeBudget()
     budget.available_s(0.0, 1.0)
-    budget.charge(3_600.0)
+    budget.deduct_delivery_time_s(3_600.0)
     assert budget.available_s(0.0, 0.0001) == pytest.approx(ITERATION_S - 0.0001)
     assert budget.available_s(0.0, ITERATION_S) <= 0
 
@@ -52,7 +52,7 @@ def test_debt_is_bounded():
     """Work done while no producer waited must not stall delivery once one does."""
     budget = ReactorTimeBudget()
     budget.available_s(0.0, 1.0)
-    budget.charge(3_600.0)
+    budget.deduct_delivery_time_s(3_600.0)
     assert budget.available_s(0.0101, 1.0) > 0
 
 

@@ -58,8 +58,8 @@ from crowd.peers.dialer import client_endpoint
 from crowd.peers.transport import PeerTransport
 from crowd.producers.handshakes import challenge_responders_by_route
 from crowd.producers.ingress import (
-    IngressBackend,
     InProcessIngress,
+    RequestHandlerDependencies,
     build_signature_keyrings,
     utc_now,
     wall_us,
@@ -479,7 +479,7 @@ class Node(Service):
         self._waits.preferred_consumers = [each.name for each in configuration.consumers]
         log = LocalMessageLog(engine)
         if not configuration.node.workers:
-            backend = IngressBackend(log, log, self._waits)
+            backend = RequestHandlerDependencies(log, log, self._waits)
             return InProcessIngress(
                 self._reactor, configuration, backend, endpoints, name, self._tls
             )

@@ -1,4 +1,8 @@
-"""Producer HTTP API: turns a request into a message, submits it and responds (I1, I9)."""
+"""Producer HTTP API: turns a request into a message, submits it to the Raft log and responds.
+
+A success is sent only once a quorum has stored the message (invariant I1), which preserves the
+request as received (I9).
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,7 @@ from crowd.producers.replies import (
     ConfiguredProducerReplies,
     without_cache_headers,
 )
-from crowd.producers.route_admission import AdmissionRegistry
+from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.url_rules import (
     READS_SUFFIX,
     matching_route_pattern,
@@ -125,7 +129,7 @@ _UNCONFIRMED: Final = make_reply(202, ACCEPTED_HEADERS, _BODY)
 
 
 class MessageLog(Protocol):
-    """The replicated log, as seen by the producer API. Reactor thread only."""
+    """Durable store for producers' messages, backed by the Raft log. Reactor thread only."""
 
     @property
     def ids(self) -> MessageIds:
@@ -133,10 +137,10 @@ class MessageLog(Protocol):
 
     @property
     def log_format(self) -> int:
-        """The cluster's log format version. The local configuration may need a newer one."""
+        """Version of the cluster's Raft log encoding. Newer features need a minimum version."""
 
     def route_id(self, path: str) -> RouteId | None:
-        """Return a route's id, or None if the route is not in the ledger yet."""
+        """Return the id of the route at `path`; None until the cluster has committed that route."""
 
     def accept(
         self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes
@@ -154,9 +158,11 @@ class MessageLog(Protocol):
     def accept_bulk_request(
         self, route: RouteId, encoded_messages: Sequence[bytes], idempotency_keys: bytes
     ) -> Deferred[BulkRequestResult]:
-        """Atomically store the messages of one bulk request, with their packed idempotency keys.
+        """Atomically store the messages of one bulk request, other than duplicates.
 
-        The Deferred fires with their outcomes once all are durable. It fails like that of `accept`.
+        `idempotency_keys` joins the results of `pack_idempotency_key_record`. The Deferred fires
+        with the messages' positions once all are durable, or fails with the errors listed at
+        `accept`.
         """
 
 
@@ -169,7 +175,7 @@ class ProducerAPI:
         routes: Sequence[RouteDefinition],
         wall_us: Callable[[], int],
         upstreams: UpstreamRegistry | None = None,
-        admissions: AdmissionRegistry | None = None,
+        admissions: AdmissionChecksByRoute | None = None,
         response_relay: ConsumerResponseRelay | None = None,
         status_api: MessageStatusAPI | None = None,
         replies: Mapping[str, ConfiguredProducerReplies] | None = None,
@@ -186,7 +192,7 @@ class ProducerAPI:
         self.app.url_map.redirect_defaults = False
         self.app.url_map.merge_slashes = False
         if admissions is None:
-            admissions = AdmissionRegistry({}, wall_us, lambda: 0.0)
+            admissions = AdmissionChecksByRoute({}, wall_us, lambda: 0.0)
         admissions.url_map = self.app.url_map
         self._admissions = admissions
         # By route path: crowd's own preflight handler, or the upstream proxy.
@@ -195,43 +201,43 @@ class ProducerAPI:
             status_api.register_routes(self.app)
         header_filter = UntrustedProxyHeaderFilter(admissions.trusted_proxies)
         for route in routes:
-            storing = _IngestRequestHandler(
+            ingest = _IngestRequestHandler(
                 route.path, message_log, wall_us, admissions, admissions.by_route.get(route.path),
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
                 proxy = ReverseProxyRoute(route, upstreams, admissions).handle_request
-            self._register_ingest_route(route, storing, proxy, (handshakes or {}).get(route.path))
+            self._register_ingest_route(route, ingest, proxy, (handshakes or {}).get(route.path))
 
     def add_pass_through(self, path: str, methods: Sequence[str] | None, handler: _Handler) -> None:
         """Register a route that is only proxied, never stored. `methods` is None for every method.
 
-        `handler` also gets the route's CORS preflights on paths that a stored route matches too.
+        If other routes match the same path, `handler` still gets the CORS preflights for `methods`.
         """
         self._register_handler(path, methods, path, handler)
         self._options_handlers[path] = handler
 
     def _register_ingest_route(
-        self, route: RouteDefinition, storing: _IngestRequestHandler, proxy_read: _Handler | None,
-        handshake: WebhookChallengeResponder | None,
+        self, route: RouteDefinition, ingest: _IngestRequestHandler,
+        proxy_handler: _Handler | None, handshake: WebhookChallengeResponder | None,
     ) -> None:  # fmt: skip
         path = route.path
         stored_methods = [m for m in route.methods if m not in METHODS_NEVER_STORED]
         stores_get = "GET" in stored_methods
         if stored_methods:
-            write = storing.store_request_including_get if stores_get else storing.store_request
-            handler = storing.intercept_webhook_challenges(handshake, write)
+            write = ingest.store_request_including_get if stores_get else ingest.store_request
+            handler = ingest.intercept_webhook_challenges(handshake, write)
             self._register_handler(path, stored_methods, path, handler)
-        if proxy_read is not None:
+        if proxy_handler is not None:
             methods = [m for m in READ_METHODS if m != "OPTIONS"]
-            handler = storing.intercept_webhook_challenges(handshake, proxy_read)
+            handler = ingest.intercept_webhook_challenges(handshake, proxy_handler)
             self._register_handler(path, methods, path + READS_SUFFIX, handler)
         elif handshake is not None and handshake.uses_get and not stores_get:
-            handler = storing.intercept_webhook_challenges(handshake, None)
+            handler = ingest.intercept_webhook_challenges(handshake, None)
             self._register_handler(path, ["GET"], path + READS_SUFFIX, handler)
-        has_cors = storing.admission is not None and storing.admission.has_cors
-        own_handler = self._handle_preflight if has_cors else proxy_read
+        has_cors = ingest.admission is not None and ingest.admission.has_cors
+        own_handler = self._handle_preflight if has_cors else proxy_handler
         if own_handler is None:
             return
 
@@ -265,7 +271,7 @@ class _IngestRequestHandler:
     path: str
     message_log: MessageLog
     wall_us: Callable[[], int]
-    admissions: AdmissionRegistry
+    admissions: AdmissionChecksByRoute
     admission: RouteAdmissionChecker | None
     header_filter: UntrustedProxyHeaderFilter
     replies: ConfiguredProducerReplies
@@ -281,7 +287,7 @@ class _IngestRequestHandler:
 
         def handle_request(request: Request) -> None:
             response = handshake.respond_if_challenge(
-                request, lambda: self._check_handshake_sender(request)
+                request, lambda: self._check_challenge_sender(request)
             )
             if response is None and handler is not None:
                 handler(request)
@@ -293,7 +299,7 @@ class _IngestRequestHandler:
 
         return handle_request
 
-    def _check_handshake_sender(self, request: Request) -> RequestRejection | None:
+    def _check_challenge_sender(self, request: Request) -> RequestRejection | None:
         """Run the route's checks on a webhook verification request, without validating its body."""
         if self.admission is None:
             return None
@@ -309,7 +315,7 @@ class _IngestRequestHandler:
         HEAD is not stored: it comes from link checkers, not from a visitor.
         """
         if request.method == b"HEAD":
-            request.reply(self.replies.stored_get or PIXEL)
+            request.reply(self.replies.get_acknowledgement or PIXEL)
             return
         if request.method.upper() == b"GET":  # routing ignores the method's case
             if self.message_log.log_format < STORED_GET_SINCE:
@@ -363,7 +369,7 @@ class _IngestRequestHandler:
             request.uri = without_query_fields(request.uri, admission.query_key_names)
         method, target, replies = request.method, request.uri, self.replies
         if replies is not DEFAULT_REPLIES:
-            replies = replies.select_for_request(method, fields.forwarded)
+            replies = replies.applicable_to_request(method, fields.forwarded)
         responder = _ProducerReplySender(request, verdict.cors_headers, replies, self.message_log)
         if verdict.elements is not None:
             message = Message(
@@ -381,7 +387,7 @@ class _IngestRequestHandler:
             )
         digests = NO_KEY
         if key or verdict.event_ids:
-            digests = self._idempotency_digests(request, body, client_ip, verdict, key, wait)
+            digests = self._pack_idempotency_digests(request, body, client_ip, verdict, key, wait)
         encoded = encode_message_fields(
             method, target, headers, body, self.wall_us(), client_ip, scheme
         )
@@ -392,10 +398,10 @@ class _IngestRequestHandler:
             stored.addCallbacks(responder.await_consumer_response, responder.send_error, (wait,))
 
     def _drop_event_ids_if_old_format(self, admitted: AdmittedRequest) -> AdmittedRequest:
-        """Drop the webhook event ids until the cluster's log format has them; count missing ones.
+        """Disable deduplication by webhook event id while the Raft log format is too old for it.
 
-        The format is upgraded only while all members are up, so rejecting the request instead could
-        take a working route down.
+        Otherwise, count the messages that lack an id. The format is upgraded only while all members
+        are up, so rejecting the request instead could take a working route down.
         """
         if self.message_log.log_format < PROVIDER_ID.since_format:
             return replace(admitted, event_ids=())
@@ -420,10 +426,10 @@ class _IngestRequestHandler:
         """Send the rejection, or resume the request when its deferred admission check completes."""
         assert self.admission is not None, "only admission checks reject or defer a request"
         cors_headers = self.admission.cors_headers(request.fields.forwarded)
-        replies = self.replies.select_for_request(request.method, request.fields.forwarded)
+        replies = self.replies.applicable_to_request(request.method, request.fields.forwarded)
         if isinstance(verdict, RequestRejection):
             rejection = self.admissions.rejection_reply(verdict)
-            request.reply(replies.sorry or rejection, cors_headers)
+            request.reply(replies.failure_redirect or rejection, cors_headers)
             return
 
         def resume(checked: AdmissionResult) -> None:
@@ -434,51 +440,66 @@ class _IngestRequestHandler:
         verdict.addCallback(resume).addErrback(responder.send_error)
 
     def _store_bulk_request(
-        self, route: RouteId, whole_request: Message, admitted: AdmittedRequest, idempotency_key: bytes,
-        responder: _ProducerReplySender,
+        self, route: RouteId, unsplit_message: Message, admitted: AdmittedRequest,
+        idempotency_key: bytes, responder: _ProducerReplySender,
     ) -> None:  # fmt: skip
         assert admitted.elements is not None
         try:
-            messages = encode_bulk_elements(whole_request, admitted.elements)
+            messages = encode_bulk_elements(unsplit_message, admitted.elements)
         except BulkTooLargeError as error:
             too_large = problem_reply(BODY_TOO_LARGE, str(error))
             responder.request.reply(too_large, responder.cors_headers)
             return
-        owner_hash = self._idempotency_sender_hash(admitted, whole_request.client)
-        scope = _idempotency_key_namespace(admitted, may_relay_response=False)
-        keys = pack_event_idempotency_keys(self.path, scope, admitted.event_ids, owner_hash)
+        sender_hash = self._idempotency_sender_hash(admitted, unsplit_message.client)
+        key_namespace = _idempotency_key_namespace(admitted, may_get_consumer_response=False)
+        keys = pack_event_idempotency_keys(
+            self.path, key_namespace, admitted.event_ids, sender_hash
+        )
         if idempotency_key:
             digests = pack_key_and_request_digests(
-                self.path, scope, idempotency_key, whole_request.method, whole_request.target,
-                whole_request.body, len(messages), owner_hash,
+                self.path, key_namespace, idempotency_key, unsplit_message.method,
+                unsplit_message.target, unsplit_message.body, len(messages), sender_hash,
             )  # fmt: skip
             keys = pack_idempotency_key_record(0, digests, len(messages))
-        responder.replies = ConfiguredProducerReplies(
-            stored=responder.replies.stored
-        )  # no form redirects
+        # A bulk request is never redirected.
+        responder.replies = responder.replies._replace(success_redirect=None, failure_redirect=None)
         stored = self.message_log.accept_bulk_request(route, messages, keys)
         stored.addCallbacks(responder.acknowledge_bulk_request, responder.send_error)
 
-    def _idempotency_digests(
+    def _pack_idempotency_digests(
         self, request: Request, body: bytes, client_ip: bytes, admitted: AdmittedRequest,
         idempotency_key: bytes, wait: ConsumerResponseWait | None,
     ) -> bytes:  # fmt: skip
-        """Return the digests by which one message is deduplicated, from its key or its event id."""
+        """Return the hashes by which the cluster recognizes a retry of this single message.
+
+        They cover the Idempotency-Key and the request, or else the CloudEvent or webhook event id.
+        `wait` is set if the producer waits for the consumer's response.
+        """
         relay = self.response_relay
         may_relay = wait is not None or (relay is not None and self.path in relay.timeouts_s)
-        scope = _idempotency_key_namespace(admitted, may_relay_response=may_relay)
-        owner_hash = self._idempotency_sender_hash(admitted, client_ip)
+        key_namespace = _idempotency_key_namespace(admitted, may_get_consumer_response=may_relay)
+        sender_hash = self._idempotency_sender_hash(admitted, client_ip)
         if idempotency_key:
             return pack_key_and_request_digests(
-                self.path, scope, idempotency_key, request.method, request.uri, body, 0, owner_hash
+                self.path,
+                key_namespace,
+                idempotency_key,
+                request.method,
+                request.uri,
+                body,
+                0,
+                sender_hash,
             )
         source, event_id = admitted.event_ids[0]
         if not event_id:
             return NO_KEY
-        return pack_event_id_digests(self.path, scope, source, event_id, owner_hash)
+        return pack_event_id_digests(self.path, key_namespace, source, event_id, sender_hash)
 
     def _idempotency_sender_hash(self, admitted: AdmittedRequest, client_ip: bytes) -> bytes:
-        """Return the hash of an idempotency key's sender; empty if the log format predates it."""
+        """Return a short hash of the request's sender, which selects its idempotency key quota.
+
+        It is empty while the Raft log format is too old for such quotas.
+        """
         if self.message_log.log_format < PRODUCER_TAGS_SINCE:
             return b""
         return idempotency_sender_hash(self.path, admitted.producer_name, client_ip)
@@ -498,7 +519,7 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         if isinstance(result, DuplicateResult):
             result, headers = result.position, (_REPLAYED, *headers)
         message_id = self.message_log.ids.id_for_position(result).encode("ascii")
-        reply = self.replies.thanks or self.replies.stored or accepted
+        reply = self.replies.success_redirect or self.replies.acknowledgement or accepted
         self.request.reply(reply, ((_ID, message_id), *headers))
 
     def acknowledge_bulk_request(self, result: BulkRequestResult) -> None:
@@ -507,29 +528,31 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         if sum(count for _, count, _ in result.replayed) == result.count:
             headers = (_REPLAYED, *headers)
         status = 202 if fields.conditional else 200  # bulk requests never wait for the consumer
-        reply = None if fields.conditional else self.replies.stored
+        reply = None if fields.conditional else self.replies.acknowledgement
         reply = reply or build_bulk_reply(ids, result, fields.encodings, status)
         self.request.reply(reply, headers)
 
     def await_consumer_response(
-        self, stored: Position | DuplicateResult, wait: ConsumerResponseWait
+        self, store_result: Position | DuplicateResult, wait: ConsumerResponseWait
     ) -> None:
         """Delay the response until the consumer has responded, or `wait` times out."""
         request = self.request
-        position = stored.position if isinstance(stored, DuplicateResult) else stored
+        position = (
+            store_result.position if isinstance(store_result, DuplicateResult) else store_result
+        )
 
         def respond(result: DeliveryReport | None) -> None:
             message_id = self.message_log.ids.id_for_position(position).encode("ascii")
             headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
-            if isinstance(stored, DuplicateResult):
+            if isinstance(store_result, DuplicateResult):
                 headers = (_REPLAYED, *headers)
             if result and wait.try_relay_response(request, result, headers):
                 return
-            if self.replies.thanks is not None:
-                request.reply(self.replies.thanks, headers)
+            if self.replies.success_redirect is not None:
+                request.reply(self.replies.success_redirect, headers)
                 return
             accepted = ACCEPTED_GZIP if accepts_gzip(request.fields.encodings) else ACCEPTED
-            reply = self.replies.stored or accepted
+            reply = self.replies.acknowledgement or accepted
             if request.fields.conditional and (result is None or result.state != "delivered"):
                 reply = _UNCONFIRMED
             request.reply(reply, (*wait.delivery_status_headers(result, message_id), *headers))
@@ -540,10 +563,14 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         error = failure_value(failure)
         if not is_expected_error(error):
             _log.failure("internal error while storing a message", failure=failure)
-        self.request.reply(self.replies.sorry or reply_for_exception(error), self.cors_headers)
+        self.request.reply(
+            self.replies.failure_redirect or reply_for_exception(error), self.cors_headers
+        )
 
 
-def _idempotency_key_namespace(admitted: AdmittedRequest, *, may_relay_response: bool) -> str:
+def _idempotency_key_namespace(
+    admitted: AdmittedRequest, *, may_get_consumer_response: bool
+) -> str:
     """Return the namespace of a request's idempotency key, so that senders' keys do not collide.
 
     It is the producer that crowd authenticated, or else a hash of the credentials that the request
@@ -551,7 +578,7 @@ def _idempotency_key_namespace(admitted: AdmittedRequest, *, may_relay_response:
     including cookies, because the response may be private.
     """
     producer = admitted.producer_name
-    if producer and not may_relay_response:
+    if producer and not may_get_consumer_response:
         return producer
-    identity = client_identity(admitted.headers, with_cookies=may_relay_response)
+    identity = client_identity(admitted.headers, with_cookies=may_get_consumer_response)
     return f"{producer}\n{identity.hex()}" if identity else producer

@@ -55,11 +55,11 @@ class BulkTooLargeError(Exception):
 
 
 def encode_bulk_elements(message: Message, elements: BulkMessageBodies) -> list[bytes]:
-    """Encode one message per element, taking everything but the body from `message`.
+    """Encode one message for each body split from a bulk request, with `message`'s other fields.
 
-    Raises BulkTooLargeError, before encoding the elements, if they do not fit in one log entry.
+    Raises BulkTooLargeError, before encoding the bodies, if they do not fit in one log entry.
     """
-    fields = tuple(_element_headers(message.headers, elements.content_type))
+    fields = tuple(_headers_for_split_message(message.headers, elements.content_type))
     template = BulkMessageEncoder(msgspec.structs.replace(message, headers=fields))
     bodies = elements.bodies
     overhead_bytes = (
@@ -74,8 +74,8 @@ def encode_bulk_elements(message: Message, elements: BulkMessageBodies) -> list[
     return template.encode(bodies)
 
 
-def _element_headers(headers: Iterable[Header], content_type: bytes) -> Iterable[Header]:
-    """Yield the request headers that apply to an element, with the element's Content-Type."""
+def _headers_for_split_message(headers: Iterable[Header], content_type: bytes) -> Iterable[Header]:
+    """Yield a bulk request's headers that hold for each message in it, with `content_type`."""
     is_event = content_type == EVENT_MEDIA_TYPE  # its attributes are in its body
     for name, value in headers:
         lowered = name.lower()
@@ -88,15 +88,15 @@ def _element_headers(headers: Iterable[Header], content_type: bytes) -> Iterable
 
 
 def pack_event_idempotency_keys(
-    route_path: str, scope: str, event_ids: Sequence[EventId], owner_hash: bytes
+    route_path: str, key_namespace: str, event_ids: Sequence[EventId], sender_hash: bytes
 ) -> bytes:
     """Return the packed idempotency keys of a bulk request's events, from their sources and ids.
 
-    `scope` and `owner_hash` identify the sender; see ``crowd.producers.idempotency``.
+    `key_namespace` and `sender_hash` identify the sender; see ``crowd.producers.idempotency``.
     """
     records = [
         pack_idempotency_key_record(
-            offset, pack_event_id_digests(route_path, scope, source, event_id, owner_hash)
+            offset, pack_event_id_digests(route_path, key_namespace, source, event_id, sender_hash)
         )
         for offset, (source, event_id) in enumerate(event_ids)
         if event_id

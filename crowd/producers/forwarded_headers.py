@@ -25,7 +25,10 @@ class UntrustedProxyHeaderFilter:
         self._warned = False
 
     def filter_headers(self, request: Request, headers: list[Header]) -> list[Header]:
-        """Drop an untrusted peer's forwarding headers, and add a header that marks HTTP/1.0."""
+        """Return `headers`, without X-Forwarded-Proto and the like unless the peer is trusted.
+
+        An HTTP/1.0 request also gets an internal header with its version, for use in Via.
+        """
         peer = request.connection.client
         if request.fields.has_proxy_only and (
             self._proxies is None or not self._proxies.is_trusted_peer(peer)

@@ -62,12 +62,11 @@ def _rejection(detail: str) -> RequestRejection:
     return RequestRejection(RejectionReason.HANDSHAKE, detail)
 
 
-def _read_request_field(view: MessageView, field_source: str, field_name: str) -> bytes:
-    """Return a query, JSON or form field of the request; empty if absent or unreadable."""
+def _read_request_field(request_view: MessageView, field_source: str, field_name: str) -> bytes:
+    """Return a named value from the request's "query", "json" or "form"; empty if unavailable."""
     with suppress(UnreadableBodyError):
-        return (view.select_text(Selector(field_source, field_name)) or "").encode(
-            "utf-8", "replace"
-        )
+        text = request_view.select_text(Selector(field_source, field_name))
+        return (text or "").encode("utf-8", "replace")
     return b""
 
 
@@ -82,26 +81,28 @@ class WebhookChallengeResponder:
         self._url = policy.url.encode("ascii")
 
     def respond_if_challenge(
-        self, request: Request, authenticate: Callable[[], RequestRejection | None]
+        self, request: Request, check_sender: Callable[[], RequestRejection | None]
     ) -> Reply | RequestRejection | None:
-        """Return the response, or None if `request` is not a handshake.
+        """Respond to a webhook provider's URL verification; return None for any other request.
 
-        `authenticate` runs the route's admission checks, other than those of the body.
+        `check_sender` runs the route's admission checks, other than those of the body.
         """
         if len(request.body) > BODY_BYTES_MAX:
             return None
-        view = MessageView(
+        request_view = MessageView(
             request.uri, request.fields.forwarded, request.body, bytes_max=BODY_BYTES_MAX
         )
         if request.method == b"POST":
-            return self._respond_if_post_is_challenge(view, request.body, authenticate)
+            return self._respond_if_post_is_challenge(request_view, request.body, check_sender)
         if request.method not in {b"GET", b"HEAD"} or not self.uses_get:
             return None
-        challenge = _read_request_field(view, "query", self.parameter)
+        challenge = _read_request_field(request_view, "query", self.parameter)
         if self.parameter and not challenge:
             return None
         try:
-            return _reject_if_too_long(challenge) or self._respond_to_get_challenge(view, challenge)
+            return _reject_if_too_long(challenge) or self._respond_to_get_challenge(
+                request_view, challenge
+            )
         except SecretUnreadableError:
             return _UNREADABLE_SECRET
 
@@ -114,12 +115,15 @@ class WebhookChallengeResponder:
         return self.keyring.current_keys()[0].reveal()
 
     def _respond_to_get_challenge(
-        self, view: MessageView, challenge: bytes
+        self, request_view: MessageView, challenge: bytes
     ) -> Reply | RequestRejection:
         return _ok_reply()
 
     def _respond_if_post_is_challenge(
-        self, view: MessageView, body: bytes, authenticate: Callable[[], RequestRejection | None]
+        self,
+        request_view: MessageView,
+        body: bytes,
+        check_sender: Callable[[], RequestRejection | None],
     ) -> Reply | RequestRejection | None:
         return None
 
@@ -136,12 +140,12 @@ class FacebookChallengeResponder(WebhookChallengeResponder):
     parameter = "hub.challenge"
 
     def _respond_to_get_challenge(
-        self, view: MessageView, challenge: bytes
+        self, request_view: MessageView, challenge: bytes
     ) -> Reply | RequestRejection:
-        if _read_request_field(view, "query", "hub.mode") != b"subscribe":
+        if _read_request_field(request_view, "query", "hub.mode") != b"subscribe":
             return _rejection("Expected hub.mode=subscribe")
         if not hmac.compare_digest(
-            _read_request_field(view, "query", "hub.verify_token"), self._secret()
+            _read_request_field(request_view, "query", "hub.verify_token"), self._secret()
         ):
             return _rejection("hub.verify_token does not match the route's handshake.secret")
         return _ok_reply(challenge)
@@ -157,7 +161,7 @@ class LinkedInChallengeResponder(WebhookChallengeResponder):
     parameter = "challengeCode"
 
     def _respond_to_get_challenge(
-        self, view: MessageView, challenge: bytes
+        self, request_view: MessageView, challenge: bytes
     ) -> Reply | RequestRejection:
         if not _UUID.fullmatch(challenge):
             return _rejection("challengeCode must be a UUID")
@@ -167,20 +171,23 @@ class LinkedInChallengeResponder(WebhookChallengeResponder):
         )
 
     def respond_if_challenge(
-        self, request: Request, authenticate: Callable[[], RequestRejection | None]
+        self, request: Request, check_sender: Callable[[], RequestRejection | None]
     ) -> Reply | RequestRejection | None:
         if _UUID.fullmatch(request.body):
             return _rejection("The body is a challenge code; expected an event")
-        return super().respond_if_challenge(request, authenticate)
+        return super().respond_if_challenge(request, check_sender)
 
 
 class EbayChallengeResponder(WebhookChallengeResponder):
-    """Hashes eBay's challenge (developer.ebay.com, "Marketplace account deletion", and its SDK)."""
+    """Proves ownership of a URL to eBay by hashing its challenge with the secret and the URL.
+
+    See developer.ebay.com, "Marketplace account deletion", and its SDK.
+    """
 
     parameter = "challenge_code"
 
     def _respond_to_get_challenge(
-        self, view: MessageView, challenge: bytes
+        self, request_view: MessageView, challenge: bytes
     ) -> Reply | RequestRejection:
         digest = hashlib.sha256(challenge + self._secret() + self._url)
         return _json_200_reply(challengeResponse=digest.hexdigest())
@@ -192,9 +199,12 @@ class MicrosoftGraphChallengeResponder(WebhookChallengeResponder):
     uses_get = False
 
     def _respond_if_post_is_challenge(
-        self, view: MessageView, body: bytes, authenticate: Callable[[], RequestRejection | None]
+        self,
+        request_view: MessageView,
+        body: bytes,
+        check_sender: Callable[[], RequestRejection | None],
     ) -> Reply | RequestRejection | None:
-        token = b"" if body else _read_request_field(view, "query", "validationToken")
+        token = b"" if body else _read_request_field(request_view, "query", "validationToken")
         return (_reject_if_too_long(token) or _ok_reply(token)) if token else None
 
 
@@ -204,16 +214,19 @@ class SlackChallengeResponder(WebhookChallengeResponder):
     uses_get = False
 
     def _respond_if_post_is_challenge(
-        self, view: MessageView, body: bytes, authenticate: Callable[[], RequestRejection | None]
+        self,
+        request_view: MessageView,
+        body: bytes,
+        check_sender: Callable[[], RequestRejection | None],
     ) -> Reply | RequestRejection | None:
         if (
             b"url_verification" in body
-            and _read_request_field(view, "json", "/type") == b"url_verification"
+            and _read_request_field(request_view, "json", "/type") == b"url_verification"
         ):
-            challenge = _read_request_field(view, "json", "/challenge")
-            return authenticate() or _reject_if_too_long(challenge) or _ok_reply(challenge)
-        if b"ssl_check" in body and _read_request_field(view, "form", "ssl_check") == b"1":
-            return None if _read_request_field(view, "form", "command") else _ok_reply()
+            challenge = _read_request_field(request_view, "json", "/challenge")
+            return check_sender() or _reject_if_too_long(challenge) or _ok_reply(challenge)
+        if b"ssl_check" in body and _read_request_field(request_view, "form", "ssl_check") == b"1":
+            return None if _read_request_field(request_view, "form", "command") else _ok_reply()
         return None
 
 

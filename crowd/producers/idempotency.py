@@ -6,16 +6,16 @@ draft-ietf-httpapi-idempotency-key-header defines the value as a quoted string (
 3.3.3). Most producers send arbitrary unquoted text, which is treated as the same key as its quoted
 form.
 
-The key digest is SHA-256 over the CBOR array of route path, scope (the sender) and key. The array's
-framing ensures that different triples have different encodings. The request digest is SHA-256 over
-the CBOR array of method and target, followed by the body. For a bulk request, the array also has
-the message count.
+The key digest is SHA-256 over the CBOR array of route path, namespace (the sender) and key. The
+array's framing ensures that different triples have different encodings. The request digest is
+SHA-256 over the CBOR array of method and target, followed by the body. For a bulk request, the
+array also has the message count.
 
-If the log format records key owners, the last two bytes of the key digest identify the owner: the
-route and producer, or else the client's address. They do not affect matching, so the same key
-from another address is still a duplicate.
+From log format 2 on, the last two bytes of the key digest are a hash of the sender: the route and
+producer, or else the client's address. They do not affect matching, so the same key from another
+address is still a duplicate.
 
-A CloudEvent that serves as its own key is hashed as the array of path, scope, source and id,
+A CloudEvent that serves as its own key is hashed as the array of path, namespace, source and id,
 whose length sets it apart from other keys. Its request digest is zero, because the event is a
 duplicate whatever its content. A provider's id is hashed in the same way
 (``crowd.producers.admission.provider_ids``).
@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.model.codec import cbor_byte_string_header, pack
 from crowd.model.idempotency import DIGEST_BYTES, KEY_ID_BYTES
-from crowd.producers.admission.rate_limit import ipv4_or_ipv6_prefix
+from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -52,60 +52,65 @@ def parse_idempotency_key(values: Sequence[bytes]) -> bytes:
 
 def pack_key_and_request_digests(
     route_path: str,
-    scope: str,
+    key_namespace: str,
     key: bytes,
     method: bytes,
     target: bytes,
     body: bytes,
-    bulk_count: int = 0,
-    owner_hash: bytes = b"",
+    bulk_message_count: int = 0,
+    sender_hash: bytes = b"",
 ) -> bytes:
     """Return the digest of an idempotency key, followed by the digest of its request.
 
-    Keys match only within one route and `scope`, which identifies the producer or the upstream's
-    client and is empty if anonymous. `bulk_count` is the number of messages in a bulk request,
-    otherwise 0, so a body that is split differently is a different request. `owner_hash` is the
-    result of `idempotency_sender_hash`, if the log format records key owners.
+    Keys match only within one route and `key_namespace`, which identifies the producer or the
+    upstream's client and is empty if anonymous. `bulk_message_count` is 0 unless this is a bulk
+    request, so a body that is split differently is a different request. `sender_hash`, if given,
+    replaces the end of the key's digest and selects the quota that the key counts against.
     """
-    request = sha256(pack((method, target, bulk_count) if bulk_count else (method, target)))
-    request.update(body)
-    key_digest = sha256(
-        b"".join(
-            (_encode_key_digest_prefix(route_path, scope), cbor_byte_string_header(len(key)), key)
-        )
+    request = sha256(
+        pack((method, target, bulk_message_count) if bulk_message_count else (method, target))
     )
+    request.update(body)
+    prefix = _encode_key_digest_prefix(route_path, key_namespace)
+    key_digest = sha256(b"".join((prefix, cbor_byte_string_header(len(key)), key)))
     return (
-        _replace_suffix_with_sender_hash(key_digest.digest(), owner_hash)
+        _replace_suffix_with_sender_hash(key_digest.digest(), sender_hash)
         + request.digest()[:DIGEST_BYTES]
     )
 
 
 @lru_cache(maxsize=4_096)  # Holds the frequent producers; the set of addresses is unlimited.
 def idempotency_sender_hash(route_path: str, producer_name: str, client_ip: bytes) -> bytes:
-    """Return a two-byte hash of who sent an idempotency key: the producer, or else its address.
+    """Return a two-byte hash of the authenticated producer or, if anonymous, the client's address.
 
-    The ledger groups keys by this hash, so that one sender cannot evict the keys of all others.
+    Each hash has its own quota of idempotency keys, so one sender cannot evict all others' keys.
     """
-    identity = (route_path, producer_name) if producer_name else (ipv4_or_ipv6_prefix(client_ip),)
+    identity = (
+        (route_path, producer_name) if producer_name else (ipv4_or_ipv6_64_prefix(client_ip),)
+    )
     return sha256(pack(identity)).digest()[: DIGEST_BYTES - KEY_ID_BYTES]
 
 
-def _replace_suffix_with_sender_hash(digest: bytes, owner_hash: bytes) -> bytes:
-    return digest[: DIGEST_BYTES - len(owner_hash)] + owner_hash
+def _replace_suffix_with_sender_hash(key_digest: bytes, sender_hash: bytes) -> bytes:
+    return key_digest[: DIGEST_BYTES - len(sender_hash)] + sender_hash
 
 
 @lru_cache(maxsize=256)  # Holds the most active producers.
-def _encode_key_digest_prefix(route_path: str, scope: str) -> bytes:
-    """Return the first two items of the CBOR array [route path, scope, idempotency key]."""
-    return b"".join((b"\x83", pack(route_path), pack(scope)))
+def _encode_key_digest_prefix(route_path: str, key_namespace: str) -> bytes:
+    """Return the cacheable start of the CBOR array [route path, namespace, idempotency key]."""
+    return b"".join((b"\x83", pack(route_path), pack(key_namespace)))
 
 
 def pack_event_id_digests(
-    route_path: str, scope: str, event_source: bytes, event_id: bytes, owner_hash: bytes = b""
+    route_path: str,
+    key_namespace: str,
+    event_source: bytes,
+    event_id: bytes,
+    sender_hash: bytes = b"",
 ) -> bytes:
     """Return the key and request digests of an event that is deduplicated by its source and id.
 
-    `scope` and `owner_hash` identify the sender, as in `pack_key_and_request_digests`.
+    `key_namespace` and `sender_hash` are as in `pack_key_and_request_digests`.
     """
-    key_digest = sha256(pack((route_path, scope, event_source, event_id))).digest()
-    return _replace_suffix_with_sender_hash(key_digest, owner_hash) + bytes(DIGEST_BYTES)
+    key_digest = sha256(pack((route_path, key_namespace, event_source, event_id))).digest()
+    return _replace_suffix_with_sender_hash(key_digest, sender_hash) + bytes(DIGEST_BYTES)

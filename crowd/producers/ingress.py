@@ -31,7 +31,7 @@ from crowd.producers.proxy.pass_through_slots import (
 )
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.replies import replies_by_route
-from crowd.producers.route_admission import AdmissionRegistry, RejectionCounters
+from crowd.producers.route_admission import AdmissionChecksByRoute, RejectionCounters
 from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI
 from crowd.producers.validation_queue import ValidationQueue
@@ -101,10 +101,10 @@ class Ingress(Protocol):
         """Stop accepting requests, and finish those in flight."""
 
 
-class IngressBackend(NamedTuple):
+class RequestHandlerDependencies(NamedTuple):
     """What request handlers need from the node: to store messages and to follow their delivery.
 
-    In a worker process, each is a client of the node's main process.
+    In a worker process, all three fields forward their calls to the node's main process.
     """
 
     message_log: MessageLog
@@ -155,7 +155,7 @@ def per_process_limits(configuration: Configuration, process_count: int = 1) -> 
 
 
 def _pass_through_routes_and_policies(configuration: Configuration) -> list[RouteAndPolicy]:
-    """Return each pass-through route's settings, to detect the routes that a reload changes."""
+    """Return each route that only proxies (``store = false``), with its admission policy if any."""
     policies = {policy.path: policy for policy in configuration.policies}
     return [(route, policies.get(route.path)) for route in configuration.pass_through]
 
@@ -169,7 +169,7 @@ class RouterBuilder:
     _log = Logger()
 
     def __init__(
-        self, backend: IngressBackend, upstreams: UpstreamRegistry,
+        self, backend: RequestHandlerDependencies, upstreams: UpstreamRegistry,
         pass_through_limiter: PassThroughConnectionLimiter | None = None,
     ) -> None:  # fmt: skip
         self.counters = RejectionCounters()
@@ -201,7 +201,7 @@ class RouterBuilder:
             }
             networks = node.trusted_proxies
             proxies = TrustedProxies(networks, node.proxy_field) if networks else None
-            admissions = AdmissionRegistry(
+            admissions = AdmissionChecksByRoute(
                 by_route, wall_us, monotonic_s, self.counters, proxies, self._validation_queue
             )
             waits_s = {each.path: each.wait_s for each in policies if each.wait_s}
@@ -246,7 +246,7 @@ class InProcessIngress(Service):
         self,
         reactor: Any,
         configuration: Configuration,
-        backend: IngressBackend,
+        backend: RequestHandlerDependencies,
         endpoints: Sequence[Any],
         node_id: bytes,
         tls: ProducerTLS | None = None,

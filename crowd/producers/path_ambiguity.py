@@ -49,10 +49,10 @@ def possible_path_interpretations(path: bytes) -> tuple[str, ...]:
     return (text, *(path_variant for path_variant in found if path_variant != text))
 
 
-def _possible_path_decodings(unquoted_path: bytes, decoded_path: str) -> list[str]:
-    """Return the variants of `decoded_path` that different decoders and servers would produce."""
-    lenient = _OVERLONG.sub(_decode_overlong_utf8, unquoted_path).decode("utf-8", "replace")
-    variants = [decoded_path, lenient, unquote(decoded_path), unquote(lenient)]
+def _possible_path_decodings(path_octets: bytes, path_as_utf8: str) -> list[str]:
+    """Return the variants of `path_as_utf8` that different decoders and servers would produce."""
+    lenient = _OVERLONG.sub(_decode_overlong_utf8, path_octets).decode("utf-8", "replace")
+    variants = [path_as_utf8, lenient, unquote(path_as_utf8), unquote(lenient)]
     variants += [
         _WIDE.sub(lambda escape: chr(int(escape[1], 16)), variant)
         for variant in variants

@@ -42,27 +42,24 @@ _CACHE_HEADERS: Final = frozenset({
 
 
 class ConfiguredProducerReplies(NamedTuple):
-    """The custom responses that a route sends to producers; None where crowd's default applies.
+    """The responses that a route's configuration substitutes for crowd's own; None if unset.
 
-    `stored` acknowledges a write, and `stored_get` a GET. Browsers that submit a form are
-    redirected to `thanks` or, after a failure, to `sorry`.
+    An acknowledgement confirms that a write, or a GET, is stored. The redirects send browsers that
+    submit a form to the route's ``thanks`` or ``sorry`` page.
     """
 
-    thanks: Reply | None = None
-    sorry: Reply | None = None
-    stored: Reply | None = None
-    stored_get: Reply | None = None
+    success_redirect: Reply | None = None
+    failure_redirect: Reply | None = None
+    acknowledgement: Reply | None = None
+    get_acknowledgement: Reply | None = None
 
-    def select_for_request(
+    def applicable_to_request(
         self, method: bytes, headers: Sequence[Header]
     ) -> ConfiguredProducerReplies:
-        """Return only the responses that apply to one request.
-
-        For a GET, `stored_get` takes the place of `stored`. Only browsers are redirected.
-        """
-        stored = self.stored_get if method == b"GET" else self.stored
-        if (self.thanks or self.sorry) and is_browser_navigation(headers):
-            return ConfiguredProducerReplies(self.thanks, self.sorry, stored)
+        """Return the acknowledgement for a request's method, plus redirects for a browser."""
+        stored = self.get_acknowledgement if method == b"GET" else self.acknowledgement
+        if (self.success_redirect or self.failure_redirect) and is_browser_navigation(headers):
+            return ConfiguredProducerReplies(self.success_redirect, self.failure_redirect, stored)
         return ConfiguredProducerReplies(None, None, stored)
 
 
@@ -72,16 +69,16 @@ DEFAULT_REPLIES: Final = ConfiguredProducerReplies()
 def replies_by_route(
     routes: Iterable[RouteDefinition], policies: Iterable[AdmissionPolicy]
 ) -> dict[str, ConfiguredProducerReplies]:
-    """Return the responses of the routes that do not use only the defaults, by path."""
+    """Return custom acknowledgements and form redirects by route path, for routes that have any."""
     found = {
-        route.path: ConfiguredProducerReplies(stored_get=PIXEL)
+        route.path: ConfiguredProducerReplies(get_acknowledgement=PIXEL)
         for route in routes
         if "GET" in route.methods
     }
     for policy in policies:
         replies = found.get(policy.path, DEFAULT_REPLIES)._replace(
-            thanks=_redirect_if_configured(options.THANKS.value_in(policy)),
-            sorry=_redirect_if_configured(options.SORRY.value_in(policy)),
+            success_redirect=_redirect_if_configured(options.THANKS.value_in(policy)),
+            failure_redirect=_redirect_if_configured(options.SORRY.value_in(policy)),
         )
         if policy.reply is not None:
             headers = tuple(
@@ -89,7 +86,9 @@ def replies_by_route(
                 for name, value in policy.reply.headers
             )
             stored = make_reply(policy.reply.status, headers, policy.reply.body)
-            replies = replies._replace(stored=stored, stored_get=_with_no_store(stored))
+            replies = replies._replace(
+                acknowledgement=stored, get_acknowledgement=_with_no_store(stored)
+            )
         if replies != DEFAULT_REPLIES:
             found[policy.path] = replies
     return found

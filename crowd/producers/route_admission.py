@@ -16,7 +16,7 @@ from crowd.http.server.headers import preflight_method
 from crowd.http.server.response import NO_CONTENT, make_reply
 from crowd.producers.admission.checks import merge_body_validation
 from crowd.producers.admission.provider_ids import NO_PROVIDER_ID
-from crowd.producers.admission.rate_limit import ipv4_or_ipv6_prefix
+from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 from crowd.producers.admission.verdict import RejectionReason, RequestRejection, RequestToCheck
 from crowd.producers.replies import allowed_methods_reply
 from crowd.producers.url_rules import PREFIX_ROOT_SUFFIX, USUAL_METHODS, matching_route_pattern
@@ -49,7 +49,7 @@ class RejectionCounters:
 
 
 @dataclass(eq=False)
-class AdmissionRegistry:
+class AdmissionChecksByRoute:
     """Finds and runs the admission checks (authentication, CORS, validation) of a request's route.
 
     `by_route` is keyed by route path. `trusted_proxies` may report the client's address. Without
@@ -116,7 +116,7 @@ class AdmissionRegistry:
         body_check = admission.body_check
         if self.validation_queue is None or body_check.is_cheap_enough_for_reactor(request):
             return merge_body_validation(verdict, body_check.validate(request))
-        producer = verdict.producer_name or str(ipv4_or_ipv6_prefix(request.client))
+        producer = verdict.producer_name or str(ipv4_or_ipv6_64_prefix(request.client))
         checked = self.validation_queue.submit(body_check, request, producer)
         return checked.addCallback(partial(merge_body_validation, verdict))
 
@@ -135,7 +135,10 @@ class AdmissionRegistry:
         self, endpoint_name: str, connection: RequestConnection, method: bytes,
         fields: ClassifiedHeaders, *, expects_continue: bool,
     ) -> Reply | None:  # fmt: skip
-        """Return a rejection to send before the body is read, or None."""
+        """Check a request's head; return an error response to send without reading the body.
+
+        `endpoint_name` is the Klein endpoint that the request matched. None means no objection yet.
+        """
         admission = self.by_route.get(endpoint_name.removesuffix(PREFIX_ROOT_SUFFIX))
         if admission is None:
             return None
@@ -165,7 +168,7 @@ class AdmissionRegistry:
     def cors_headers(
         self, method: bytes, target: bytes, headers: Sequence[Header]
     ) -> tuple[Header, ...]:
-        """Return the CORS headers for an error response to this request."""
+        """Return the CORS headers that let a browser page read an error response to its request."""
         if not any(name.lower() == b"origin" for name, _ in headers):
             return ()
         admission = self._find_route_checks(method, target)
@@ -184,7 +187,7 @@ class AdmissionRegistry:
         return allowed or (USUAL_METHODS if adapter.test(method="GET") else ())
 
     def rejection_reply(self, rejection: RequestRejection) -> Reply:
-        """Count a rejection and return its error response."""
+        """Return the error response for a failed admission check, and count it in the metrics."""
         self.counters.by_reason[rejection.reason] += 1
         return problems.problem_reply(
             _PROBLEMS[rejection.reason.value],

@@ -84,7 +84,7 @@ class RouteMatcher:
                 methods = named.union(USUAL_METHODS) if rule.methods is None else rule.methods
                 self._add_url_pattern(rule, [method.encode() for method in methods])
 
-    def match(self, method: bytes, path: bytes) -> str:
+    def match_endpoint_name(self, method: bytes, path: bytes) -> str:
         """Return the name of the Klein endpoint (handler) for a request's method and path.
 
         Raises Werkzeug's 404 or 405 exception, or BadPathError for an ambiguous path.

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
     from crowd.producers.replies import ConfiguredProducerReplies
-    from crowd.producers.route_admission import AdmissionRegistry
+    from crowd.producers.route_admission import AdmissionChecksByRoute
 
 
 class KleinRouter:
@@ -53,7 +53,8 @@ class KleinRouter:
     log = Logger()
 
     def __init__(
-        self, app: Klein, hosts: Iterable[bytes] = (), admissions: AdmissionRegistry | None = None,
+        self, app: Klein, hosts: Iterable[bytes] = (),
+        admissions: AdmissionChecksByRoute | None = None,
         replies: Mapping[str, ConfiguredProducerReplies] | None = None,
         streamed_routes: Collection[str] = (),
     ) -> None:  # fmt: skip
@@ -70,7 +71,7 @@ class KleinRouter:
         self._admissions = admissions
         self._execute: Callable[..., Any] = app.execute_endpoint
         self._url_map = app.url_map
-        self._match = RouteMatcher(app.url_map).match
+        self._match = RouteMatcher(app.url_map).match_endpoint_name
 
     def handle(self, request: Request) -> None:
         """Dispatch `request` to its handler. Never raises: exceptions become error responses."""
@@ -128,7 +129,7 @@ class KleinRouter:
             replies = self._replies.get(
                 matching_route_pattern(self._url_map, method, target), DEFAULT_REPLIES
             )
-            reply = replies.sorry or reply
+            reply = replies.failure_redirect or reply
         return reply, extra
 
     def _on_handler_failure(self, failure: Failure, request: Request) -> None:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from crowd.http.server.request import Request
     from crowd.ledger.message_status import MessageStatus
     from crowd.model.message import MessageIds, Position
-    from crowd.producers.route_admission import AdmissionRegistry
+    from crowd.producers.route_admission import AdmissionChecksByRoute
 
 STATUS_PATH_PREFIX: Final = "/.crowd/messages/"
 _METHODS: Final = ("GET", "HEAD", "OPTIONS")
@@ -73,7 +73,7 @@ class MessageStatusAPI:
 
     statuses: MessageStatusSource
     route_paths: Container[str]
-    admissions: AdmissionRegistry
+    admissions: AdmissionChecksByRoute
     routes_listing_consumers: Container[str] = ()
 
     def register_routes(self, app: Klein) -> None:

@@ -28,7 +28,7 @@ USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PU
 
 
 def url_patterns_and_endpoints(path: str, endpoint: str) -> Sequence[tuple[str, str]]:
-    """Return the (rule, endpoint) pairs to register in the Klein app for a route."""
+    """Return the Werkzeug URL patterns that a route's `path` needs, each with a handler name."""
     front, converter, _ = path.rpartition("<path:")
     if converter and front.endswith("/") and path.endswith(">"):
         # A trailing wildcard also matches the bare prefix, which Werkzeug's path converter does
@@ -70,9 +70,8 @@ def matching_route_pattern(url_map: Map, method: bytes, target: bytes) -> str:
 def _match_decoded_path(url_map: Map, method: bytes, path: str) -> str:
     # Werkzeug's patterns do not match a newline, so substitute another character.
     adapter = url_map.bind("", path_info=path.replace("\n", "\v"))
-    if (
-        method != b"HEAD" and method.upper() == b"HEAD"
-    ):  # servers disagree on whether the response to "head" has a body
+    # Servers disagree on whether the response to "head" has a body.
+    if method != b"HEAD" and method.upper() == b"HEAD":
         raise MethodNotAllowed(list(adapter.allowed_methods()))
     endpoint: str = adapter.match(method=method.decode("ascii"))[0]
     return endpoint

@@ -21,18 +21,19 @@ NICE: Final = 5
 """Lower priority, so that the reactor's process runs first when all cores are busy."""
 
 CACHED_MAX: Final = 64
-"""Number of compiled checks that are cached. The parent mirrors the FIFO eviction and resends the
-settings of an evicted check.
+"""Number of validators that are cached. The parent mirrors the FIFO eviction and resends the
+settings of an evicted one.
 """
 
 
 class BodyValidationRequest(msgspec.Struct, frozen=True, array_like=True):
     """Request to the helper process to validate one body.
 
-    `check_id` identifies the compiled check; `settings` defines a check that is not cached.
+    The first request with a `validator_id` has the route's validation `settings`. The helper caches
+    them under that id, so later requests omit them.
     """
 
-    check_id: int
+    validator_id: int
     settings: BodyValidatorSettings | None
     method: bytes
     headers: list[Header]
@@ -54,7 +55,7 @@ class BodyValidationResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BodyValidationServer:
-    """Validates request bodies in the helper process, and caches the routes' compiled checks."""
+    """Validates request bodies in the helper process, and caches the routes' validators."""
 
     def __init__(
         self,
@@ -71,10 +72,10 @@ class BodyValidationServer:
                 if len(checks) == CACHED_MAX:
                     del checks[next(iter(checks))]
                 # The parent sends them only once, so they must survive a failure to compile.
-                checks[request.check_id] = request.settings
-            check = checks[request.check_id]
+                checks[request.validator_id] = request.settings
+            check = checks[request.validator_id]
             if isinstance(check, BodyValidatorSettings):
-                check = checks[request.check_id] = self._compile_check(check)
+                check = checks[request.validator_id] = self._compile_check(check)
             candidate = RequestToCheck(
                 request.method, request.headers, request.body, b"", 0.0, 0.0, target=request.target
             )

@@ -77,16 +77,17 @@ class ValidationQueue:
         self._timeout: Timer | None = None
         self._connection: HelperProcessConnection | None = None
         self._kill_helper: Callable[[], None] = lambda: None
-        # checks cached by the helper, with their numbers
-        self._check_numbers: dict[BodyValidatorSettings, int] = {}
-        self._last_number = 0
+        # The validators that the helper has cached.
+        self._validator_ids: dict[BodyValidatorSettings, int] = {}
+        self._last_validator_id = 0
 
     def submit(
         self, body_check: RouteBodyValidator, request: RequestToCheck, producer_id: str
     ) -> Deferred[ValidatedBody | RequestRejection]:
         """Queue a request's body for validation, behind earlier bodies of the same producer.
 
-        The Deferred fails with RefusedError on timeout or error.
+        The Deferred fires with the validated body, or a rejection if it is invalid. It fails with
+        RefusedError on timeout or an internal error.
         """
         done: Deferred[ValidatedBody | RequestRejection] = Deferred()
         job = _BodyValidationJob(body_check, request, self._clock.seconds() + WAIT_S, done)
@@ -110,7 +111,7 @@ class ValidationQueue:
     def _send_job_to_helper_process(self, job: _BodyValidationJob) -> None:
         if self._connection is None:
             connection = HelperProcessConnection(
-                self._on_result, self._on_helper_process_lost, BodyValidationResponse
+                self._on_validation_response, self._on_helper_process_lost, BodyValidationResponse
             )
             try:
                 self._kill_helper = self._spawn_helper(connection)
@@ -121,22 +122,24 @@ class ValidationQueue:
                 job.done.errback(RefusedError(_BROKEN))
                 return
             self._connection = connection
-        number = self._check_numbers.get(job.check.settings)
+        validator_id = self._validator_ids.get(job.check.settings)
         settings = None
-        if number is None:
+        if validator_id is None:
             settings = job.check.settings
-            if len(self._check_numbers) == CACHED_MAX:
-                del self._check_numbers[next(iter(self._check_numbers))]
-            number = self._check_numbers[settings] = self._last_number = self._last_number + 1
+            if len(self._validator_ids) == CACHED_MAX:
+                del self._validator_ids[next(iter(self._validator_ids))]
+            validator_id = self._validator_ids[settings] = self._last_validator_id = (
+                self._last_validator_id + 1
+            )
         request, headers = job.request, job.check.headers_needed_for_check(job.request)
         message = BodyValidationRequest(
-            number, settings, request.method, headers, request.body, request.target
+            validator_id, settings, request.method, headers, request.body, request.target
         )
         self._in_flight = job
         self._timeout = self._clock.callLater(CHECK_S, self._kill_helper)
         self._connection.transport.write(encode_frame(msgspec.msgpack.encode(message)))
 
-    def _on_result(self, result: BodyValidationResponse) -> None:
+    def _on_validation_response(self, result: BodyValidationResponse) -> None:
         job = self._pop_in_flight_job()
         if job is None:
             return
@@ -152,7 +155,7 @@ class ValidationQueue:
     def _on_helper_process_lost(self) -> None:
         """Fail the job in flight, which may have killed the helper, and continue with a new one."""
         self._connection = None
-        self._check_numbers.clear()
+        self._validator_ids.clear()
         job = self._pop_in_flight_job()
         self._kill_helper()
         if job is not None:

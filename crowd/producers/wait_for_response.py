@@ -77,17 +77,21 @@ class DeliveryResultSource(Protocol):
         """Wait for a message's delivery to `consumer`. Fires with None on timeout; never fails."""
 
     def cancel_delivery_wait(
-        self, position: Position, consumer: ConsumerId, pending: Deferred[DeliveryReport | None], /
+        self,
+        position: Position,
+        consumer: ConsumerId,
+        result_deferred: Deferred[DeliveryReport | None],
+        /,
     ) -> None:
-        """Stop waiting for a delivery result: the producer left. `pending` will not fire."""
+        """Stop waiting for a delivery result: the producer left. The Deferred will not fire."""
 
 
 @dataclass(eq=False)
 class ConsumerResponseRelay:
     """Decides which producers wait for the consumer's response, and for how long.
 
-    `timeouts_s` is the maximum wait by route path. On `upstream_routes`, which must also be in
-    `timeouts_s`, every producer waits and gets the consumer's response.
+    `timeouts_s` is the maximum wait by route path. `upstream_routes` are those among these paths
+    with ``answer = "upstream"``, where every producer waits and gets the consumer's response.
     """
 
     results: DeliveryResultSource
@@ -132,7 +136,10 @@ class ConsumerResponseRelay:
             has_cors,
         )
         # The client may leave while its message is being stored, before the wait starts.
-        request.on_lost, request.on_half_close = wait.cancel_for_disconnect, wait.on_half_close
+        request.on_lost, request.on_half_close = (
+            wait.cancel_and_take_deferred,
+            wait.on_client_half_close,
+        )
         return wait, rest
 
 
@@ -178,8 +185,8 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         self._started = (position, self.consumer, pending)
         pending.addCallback(on_result)
 
-    def cancel_for_disconnect(self) -> Deferred[DeliveryReport | None] | None:
-        """Record that the client left. If the wait is in progress, cancel it and return it."""
+    def cancel_and_take_deferred(self) -> Deferred[DeliveryReport | None] | None:
+        """Stop waiting because the client left; return the result's unfired Deferred, if any."""
         self._is_disconnected = True
         if self._started is None:
             return None
@@ -189,9 +196,9 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         self.relay.results.cancel_delivery_wait(position, consumer, pending)
         return pending
 
-    def on_half_close(self) -> None:
+    def on_client_half_close(self) -> None:
         def end_wait() -> None:
-            if (cancelled := self.cancel_for_disconnect()) is not None:
+            if (cancelled := self.cancel_and_take_deferred()) is not None:
                 cancelled.callback(None)
 
         self.relay.clock.callLater(HALF_CLOSED_S, end_wait)

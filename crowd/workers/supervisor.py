@@ -22,7 +22,12 @@ from twisted.logger import Logger
 
 from crowd.http.server.listener import set_zero_listen_backlog
 from crowd.model.backoff import exponential_delay_s
-from crowd.producers.ingress import DRAIN_S, IngressBackend, ReadinessCheckResult, RouterBuilder
+from crowd.producers.ingress import (
+    DRAIN_S,
+    ReadinessCheckResult,
+    RequestHandlerDependencies,
+    RouterBuilder,
+)
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.workers.wire import (
     DrainWorker,
@@ -75,7 +80,7 @@ EXIT_GRACE_S: Final = 2.0
 
 _ACCEPTING: Final = "crowd_http_accepting"
 
-_NO_DEPENDENCIES: Final[Any] = IngressBackend(*[None] * 3)  # type: ignore[arg-type]
+_NO_DEPENDENCIES: Final[Any] = RequestHandlerDependencies(*[None] * 3)  # type: ignore[arg-type]
 """A placeholder: the main process only validates routes, and the workers serve them."""
 
 

@@ -15,7 +15,7 @@ from twisted.logger import Logger
 
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError, MalformedFrameError
-from crowd.producers.ingress import IngressBackend, InProcessIngress, utc_now
+from crowd.producers.ingress import InProcessIngress, RequestHandlerDependencies, utc_now
 from crowd.workers import wire
 from crowd.workers.ipc import WorkerLink
 from crowd.workers.proposal_client import ProposalClient
@@ -150,7 +150,7 @@ class WorkerService:
         if files is not None:
             # The main process sends the contents, because it may have read them as another user.
             tls = ProducerTLS(files, utc_now, lambda path: self._files.get(path, b""))
-        backend = IngressBackend(message_log, self._queries, self._queries)
+        backend = RequestHandlerDependencies(message_log, self._queries, self._queries)
         self._ingress = InProcessIngress(
             self._clock, configuration, backend, self._endpoints, frame.node_id, tls,
             process_count=frame.workers,

@@ -31,7 +31,7 @@ from crowd.delivery.http_sender import HTTPSender
 from crowd.http.server.listener import HTTPChannelFactory
 from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.response_waits import WaitingClientRegistry
-from crowd.producers.ingress import IngressBackend, RouterBuilder, per_process_limits
+from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder, per_process_limits
 from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from tests.bench.batching import Stage
@@ -165,7 +165,7 @@ class Workload:
         if engine is self.leader and self._scenario.reaches_api:
             dispatcher.start_delivering()
         waits = WaitingClientRegistry(clock, engine, dispatcher.awaited)
-        behind = IngressBackend(LocalMessageLog(engine), LocalMessageLog(engine), waits)
+        behind = RequestHandlerDependencies(LocalMessageLog(engine), LocalMessageLog(engine), waits)
         slots = PassThroughConnectionLimiter(1024, 1024)
         router = RouterBuilder(behind, UpstreamRegistry(clock, 1024, b"node"), slots).build_router(
             configuration

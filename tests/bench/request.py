@@ -32,7 +32,7 @@ from crowd.model.message import MessageIds, Position, RouteId
 from crowd.node import gc_tuning, reactor_patch
 from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.api import ProducerAPI
-from crowd.producers.route_admission import AdmissionRegistry
+from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.router import KleinRouter
 from tests.bench.traffic import Traffic
 
@@ -109,7 +109,7 @@ def serve(candidate, seconds):
         admission_by_path[PATH] = RouteAdmissionChecker(
             AdmissionPolicy(PATH, ("POST",), keys=KEYS, key_from=("bearer",))
         )
-    admissions = AdmissionRegistry(
+    admissions = AdmissionChecksByRoute(
         admission_by_path, lambda: time.time_ns() // 1000, time.monotonic
     )
     producer_api = ProducerAPI(

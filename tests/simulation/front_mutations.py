@@ -17,7 +17,7 @@ FRONT = (
     ),
     Mutation(
         "keys of all sessions", "cookies count where the response is returned",
-        "crowd/producers/api.py", "with_cookies=may_relay_response", "with_cookies=False", profile="front",
+        "crowd/producers/api.py", "with_cookies=may_get_consumer_response", "with_cookies=False", profile="front",
     ),
     Mutation(
         "a rejection is a delivery", "a rejection that the client receives is logged", PIPELINE,

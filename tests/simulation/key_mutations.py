@@ -18,12 +18,14 @@ KEYED = (
     # --- Key scope and digests --------------------------------------------------------------------
     Mutation(
         "keys ignore the credential", "an idempotency key is scoped to its credential", NAMED,
-        "_encode_key_digest_prefix(route_path, scope)", '_encode_key_digest_prefix(route_path, "")',
+        "_encode_key_digest_prefix(route_path, key_namespace)",
+        '_encode_key_digest_prefix(route_path, "")',
         profile="keys",
     ),
     Mutation(
         "keys ignore the route", "an idempotency key is scoped to its route", NAMED,
-        "_encode_key_digest_prefix(route_path, scope)", '_encode_key_digest_prefix("", scope)',
+        "_encode_key_digest_prefix(route_path, key_namespace)",
+        '_encode_key_digest_prefix("", key_namespace)',
         profile="keys",
     ),
     Mutation(
@@ -33,13 +35,14 @@ KEYED = (
     ),
     Mutation(
         "request digest omits the target", "a different target is a different request", NAMED,
-        "if bulk_count else (method, target)))",
-        "if bulk_count else (method,)))",
+        "if bulk_message_count else (method, target))",
+        "if bulk_message_count else (method,))",
         profile="keys",
     ),
     Mutation(
         "event key omits the source", "two event sources may use the same id", NAMED,
-        "pack((route_path, scope, event_source, event_id))", "pack((route_path, scope, event_id))",
+        "pack((route_path, key_namespace, event_source, event_id))",
+        "pack((route_path, key_namespace, event_id))",
         profile="keys",
     ),
     # --- Provider ids -----------------------------------------------------------------------------
@@ -55,7 +58,8 @@ KEYED = (
     ),
     Mutation(
         "provider id ignores the producer", "two producers may use the same id", NAMED,
-        "pack((route_path, scope, event_source, event_id))", "pack((route_path, event_source, event_id))",
+        "pack((route_path, key_namespace, event_source, event_id))",
+        "pack((route_path, event_source, event_id))",
         profile="ids",
     ),
     Mutation(

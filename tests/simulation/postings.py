@@ -17,7 +17,7 @@ import msgspec
 from crowd.config import options
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy
 from crowd.producers.admission.checks import RouteAdmissionChecker
-from crowd.producers.route_admission import AdmissionRegistry
+from crowd.producers.route_admission import AdmissionChecksByRoute
 from tests.simulation.front import ROUTE
 from tests.simulation.manners import KEYS
 
@@ -71,7 +71,7 @@ def route_options(path):
 
 def admissions(wall_us, seconds):
     """Return the admission checks of the keyed routes."""
-    return AdmissionRegistry(
+    return AdmissionChecksByRoute(
         {policy.path: RouteAdmissionChecker(policy) for policy in POLICIES}, wall_us, seconds
     )
 

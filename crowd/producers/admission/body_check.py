@@ -51,9 +51,8 @@ class ValidatedBody(msgspec.Struct, frozen=True, gc=False):
 
 def body_validator_settings(policy: AdmissionPolicy) -> BodyValidatorSettings:
     by_event = policy.idempotency == "event"
-    route = (
-        policy.path if policy.idempotency_selectors else ""
-    )  # other routes may share a compiled check
+    # Without the path, routes with equal settings share one compiled validator.
+    route = policy.path if policy.idempotency_selectors else ""
     return BodyValidatorSettings(
         policy.content,
         policy.many,
@@ -65,9 +64,9 @@ def body_validator_settings(policy: AdmissionPolicy) -> BodyValidatorSettings:
 
 
 class RouteBodyValidator:
-    """Compiled validation and bulk splitting of a route's request bodies.
+    """Validates one route's request bodies, and splits JSON arrays and NDJSON into messages.
 
-    The constructor raises ValueError for an invalid schema.
+    The constructor compiles the route's JSON Schema, and raises ValueError if it is invalid.
     """
 
     def __init__(self, settings: BodyValidatorSettings) -> None:

@@ -14,7 +14,7 @@ from crowd.producers.admission.body_check import RouteBodyValidator, body_valida
 from crowd.producers.admission.certificates import CertificateAuthenticator
 from crowd.producers.admission.content import BODILESS_METHODS
 from crowd.producers.admission.cors import CorsChecker
-from crowd.producers.admission.rate_limit import ProducerRateLimiter, ipv4_or_ipv6_prefix
+from crowd.producers.admission.rate_limit import ProducerRateLimiter, ipv4_or_ipv6_64_prefix
 from crowd.producers.admission.signatures import SignatureAuthenticator
 from crowd.producers.admission.verdict import (
     AdmittedRequest,
@@ -137,8 +137,8 @@ class RouteAdmissionChecker:
     def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | RequestRejection:
         return _NO_BROWSERS if self._cors is None else self._cors.preflight_headers(headers)
 
-    def cors_headers(self, headers: Sequence[Header]) -> tuple[Header, ...]:
-        return () if self._cors is None else self._cors.cors_headers(headers)
+    def cors_headers(self, request_headers: Sequence[Header]) -> tuple[Header, ...]:
+        return () if self._cors is None else self._cors.cors_headers(request_headers)
 
     def check_before_body(
         self, request: RequestToCheck, body_bytes: int | None, *, expects_continue: bool
@@ -174,7 +174,7 @@ class RouteAdmissionChecker:
         """Apply the per-address rate limit. It precedes authentication, so guesses count too."""
         if self._rate is None or not self._rate.by_address:
             return None
-        return self._rate.check_rate(ipv4_or_ipv6_prefix(request.client), request.now_s)
+        return self._rate.check_rate(ipv4_or_ipv6_64_prefix(request.client), request.now_s)
 
     def _check_origin(self, request: RequestToCheck) -> tuple[Header, ...] | RequestRejection:
         if self._cors is None:
@@ -219,7 +219,10 @@ class RouteAdmissionChecker:
 def merge_body_validation(
     admitted: AdmittedRequest, body_result: ValidatedBody | RequestRejection
 ) -> AdmissionResult:
-    """Add a valid body's messages and event ids to `admitted`, or return the body's rejection."""
+    """Return the final result for a request that passed all checks other than body validation.
+
+    That is the body's rejection, or `admitted` plus the messages and deduplication ids in the body.
+    """
     if isinstance(body_result, RequestRejection):
         return body_result
     return replace(admitted, elements=body_result.elements, event_ids=body_result.event_ids)

@@ -58,7 +58,7 @@ class ContentPolicyChecker:
         return None
 
     def check_type_unless_bodiless(self, request: RequestToCheck) -> RequestRejection | None:
-        """Check the Content-Type of a complete request. A bodiless GET or DELETE is exempt."""
+        """Reject a Content-Type that the route does not allow, except on an empty GET or DELETE."""
         return None if _is_bodiless(request) else self.check_content_type(request)
 
     def check_body(

@@ -68,9 +68,9 @@ class CorsChecker:
                 return (_VARY_ORIGIN,)
         return RequestRejection(RejectionReason.FOREIGN_PAGE, _NOT_ALLOWED, headers=(_VARY_ORIGIN,))
 
-    def cors_headers(self, headers: Sequence[Header]) -> tuple[Header, ...]:
-        """Return the CORS headers for an error response; empty if the Origin is not allowed."""
-        verdict = self.check_origin(headers)
+    def cors_headers(self, request_headers: Sequence[Header]) -> tuple[Header, ...]:
+        """Return the CORS headers that let a page read the response; none for a foreign Origin."""
+        verdict = self.check_origin(request_headers)
         return () if isinstance(verdict, RequestRejection) else verdict
 
     def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | RequestRejection:

@@ -80,7 +80,10 @@ class WebhookEventIdReader:
 def _read_selector_values(
     view: MessageView, selectors: Sequence[Selector]
 ) -> list[str | None] | None:
-    """Return each selector's value; None if any is absent, unreadable or a placeholder id."""
+    """Return the request values that `selectors` (such as ``json:/id``) point to.
+
+    The result is None if any is absent, unreadable, or a stand-in for a missing id such as "null".
+    """
     try:
         values = [_read_selector_value(view, each) for each in selectors]
     except UnreadableBodyError:

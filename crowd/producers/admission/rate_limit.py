@@ -56,7 +56,7 @@ class ProducerRateLimiter:
 
 
 @lru_cache(maxsize=4_096)  # Holds the frequent clients; the set of addresses is unlimited.
-def ipv4_or_ipv6_prefix(client_ip: bytes) -> bytes:
+def ipv4_or_ipv6_64_prefix(client_ip: bytes) -> bytes:
     """Return the key that identifies a client: its IPv4 address, or its IPv6 /64 prefix."""
     if b":" not in client_ip:
         return client_ip

@@ -68,10 +68,10 @@ class SharedSecret(msgspec.Struct, frozen=True):
     secret: Secret
 
     def has_valid_signature(
-        self, scheme: SignatureScheme, content: bytes, signatures: Sequence[bytes]
+        self, scheme: SignatureScheme, signed_payload: bytes, signatures: Sequence[bytes]
     ) -> bool:
-        """Return whether any of `signatures`, including its prefix, is valid for `content`."""
-        digest = hmac.digest(self.secret.reveal(), content, scheme.hash)
+        """Return whether any of `signatures`, including its prefix, is the payload's HMAC."""
+        digest = hmac.digest(self.secret.reveal(), signed_payload, scheme.hash)
         expected = scheme.prefix.encode("ascii")
         if scheme.encoding == "hex":
             expected = expected.lower() + digest.hex().encode("ascii")
@@ -88,12 +88,12 @@ class PublicKey(msgspec.Struct, frozen=True):
     key: Ed25519PublicKey
 
     def has_valid_signature(
-        self, _scheme: SignatureScheme, content: bytes, signatures: Sequence[bytes]
+        self, _scheme: SignatureScheme, signed_payload: bytes, signatures: Sequence[bytes]
     ) -> bool:
         encoded = [each[4:] for each in signatures if each.startswith(b"v1a,")]
         for signature in encoded[:PUBLIC_SIGNATURES_MAX]:
             with suppress(binascii.Error, InvalidSignature):
-                self.key.verify(b64decode(signature, validate=True), content)
+                self.key.verify(b64decode(signature, validate=True), signed_payload)
                 return True
         return False
 

@@ -69,9 +69,8 @@ class _ClientResponseBodyStreamer:
         self.stream = ResponseStream(request, self)
 
     def start_body(self) -> None:
-        self._clock.callLater(
-            0, self._write_chunks
-        )  # within this call the stream buffers every write
+        # Write later, because within this call the stream buffers every write.
+        self._clock.callLater(0, self._write_chunks)
 
     def pauseProducing(self) -> None:  # noqa: N802  Twisted's name
         self._is_paused = True

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
         RouteAndPolicy,
     )
     from crowd.producers.proxy.upstream import UpstreamRegistry
-    from crowd.producers.route_admission import AdmissionRegistry
+    from crowd.producers.route_admission import AdmissionChecksByRoute
 
 GRACEFUL_CLOSE_S: Final = 8.0
 """Time for a stream to end. Below the 10 s after which a stopping node resets connections."""
@@ -74,7 +74,7 @@ _NOT_ALLOWED: Final = problem_reply(problems.NOT_ALLOWED, allow=USUAL_METHODS)
 
 
 def pass_through_methods(route: RouteDefinition) -> Sequence[str] | None:
-    """Return the methods that a pass-through route matches, or None for all."""
+    """Return the HTTP methods that a route with ``store = false`` proxies, or None for all."""
     if ANY_METHOD in route.methods:
         return None
     return (*route.methods, *(READ_METHODS if route.reads == "proxy" else ()))
@@ -103,11 +103,15 @@ def _accepts_only_event_stream(headers: list[Header]) -> bool:
 
 
 class PassThroughRoute(ReverseProxyRoute):
-    """Handler that checks and forwards the requests of one route with ``store = false``."""
+    """Reverse proxy for a route that stores nothing (``store = false``).
+
+    Unlike its base class, it forwards writes and WebSockets too, and it authenticates and rate
+    limits requests first.
+    """
 
     def __init__(
-        self, route_config: RouteAndPolicy, upstreams: UpstreamRegistry, admissions: AdmissionRegistry,
-        limiter: PassThroughConnectionLimiter,
+        self, route_config: RouteAndPolicy, upstreams: UpstreamRegistry,
+        admissions: AdmissionChecksByRoute, limiter: PassThroughConnectionLimiter,
     ) -> None:  # fmt: skip
         super().__init__(route_config[0], upstreams, admissions)
         self.route_config = route_config
@@ -182,19 +186,17 @@ class PassThroughRequest(ProxiedRequest):
         return False
 
     def _send_upstream(
-        self, message: Message, visited_node_ids: Sequence[bytes], client_connection: object
+        self, message: Message, via_node_ids: Sequence[bytes], client_connection: object
     ) -> Deferred[Any]:
         if self._upload is None:
             return self._upstream.send_request(
-                message, visited_node_ids, client_connection, b"", PassThroughExchange
+                message, via_node_ids, client_connection, b"", PassThroughExchange
             )
         headers = tuple(each for each in message.headers if each[0].lower() != b"content-length")
         message = msgspec.structs.replace(message, headers=headers)
         hop = framing_or_upgrade_header_lines(self._upload, is_websocket=self._upgrades)
         exchange = partial(FullDuplexExchange, source=self._upload, is_websocket=self._upgrades)
-        return self._upstream.send_request(
-            message, visited_node_ids, client_connection, hop, exchange
-        )
+        return self._upstream.send_request(message, via_node_ids, client_connection, hop, exchange)
 
     def _start_streaming(self, stream: ResponseStream, head: ProxiedResponseHead) -> None:
         if head.switches_protocol:
@@ -225,7 +227,7 @@ class PassThroughRequest(ProxiedRequest):
         if data:
             super().dataReceived(data)
         if is_closing:
-            self._close_if_between_frames_or_events()
+            self._close_if_at_ws_or_sse_boundary()
 
     def connectionLost(self, reason: Failure) -> None:
         """Relay the end of the upstream's response. A timed-out WebSocket gets a Close frame."""
@@ -261,9 +263,9 @@ class PassThroughRequest(ProxiedRequest):
         is_live = stream is not None and stream.phase is StreamPhase.STREAMING
         if stream is not None and is_live and self._is_long_lived and self._close_timer is None:
             self._close_timer = self._clock.callLater(GRACEFUL_CLOSE_S, stream.close_as_incomplete)
-            self._close_if_between_frames_or_events()
+            self._close_if_at_ws_or_sse_boundary()
 
-    def _close_if_between_frames_or_events(self) -> None:
+    def _close_if_at_ws_or_sse_boundary(self) -> None:
         stream = self._stream
         if stream is None:
             return

@@ -42,7 +42,10 @@ class InFlightPassThroughRequest(Protocol):
 
 
 class PassThroughConnectionLimiter:
-    """Concurrency limiter for pass-through routes; requests and streams have separate limits."""
+    """Limits the concurrent requests on routes that only proxy (``store = false``).
+
+    WebSockets and Server-Sent Events count against a separate limit.
+    """
 
     def __init__(
         self, requests_max: int, streams_max: int,
@@ -67,7 +70,7 @@ class PassThroughConnectionLimiter:
         return min(configured, descriptors_max // DESCRIPTORS_PER_SLOT)
 
     def describe_limit(self, kind: ConnectionLimitKind) -> str:
-        """Return which limit was reached, and the setting that raises it."""
+        """Return the error text for a client that hit the `kind` limit, with how to raise it."""
         limit = self.limit(kind)
         setting = f"limits.{kind.value}" if limit == self._configured[kind] else "ulimit -n"
         return f"The limit of {limit:,} connections per process is reached; raise {setting}"

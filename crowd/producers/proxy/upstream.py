@@ -51,6 +51,8 @@ _FAILURE_LABELS: Final[dict[str, str]] = {
 _STATUS_CLASSES: Final = ("2xx", "2xx", "2xx", "3xx", "4xx", *["5xx"] * 5)
 """By first digit. An accepted WebSocket (101) is a success, and a status above 599 a failure."""
 
+StartTimeSeconds = float
+
 
 class ProxyMetrics:
     """Metrics of proxied requests since startup, shared by all upstreams of a process."""
@@ -111,26 +113,28 @@ class Upstream:
     def is_at_concurrency_limit(self) -> bool:
         return self._in_flight >= self._reads_max
 
-    def record_request_start(self) -> float:
+    def record_request_start(self) -> StartTimeSeconds:
         """Count a request as in flight; return the start time to pass to `record_request_end`."""
         self._in_flight += 1
         self.counters.in_flight += 1
         return self._clock.seconds()
 
-    def record_request_end(self, started_s: float) -> None:
+    def record_request_end(self, started_s: StartTimeSeconds) -> None:
         self._in_flight -= 1
         self.counters.in_flight -= 1
         self.counters.seconds += self._clock.seconds() - started_s
 
     def send_request(
-        self, message: Message, visited_node_ids: Iterable[bytes], client_connection: object = None,
-        hop_by_hop_lines: bytes = b"",
+        self, message: Message, via_node_ids: Iterable[bytes], client_connection: object = None,
+        extra_header_lines: bytes = b"",
         make_exchange: Callable[..., StreamedResponseExchange] = StreamedResponseExchange,
     ) -> Deferred[Any]:  # fmt: skip
         """Send a request. Fires with a treq response once the head arrives; cancelling aborts it.
 
-        `visited_node_ids` are the crowd nodes that it has passed, for loop detection.
-        `client_connection` ties NTLM authentication to one client. Fails with AttemptFailedError.
+        `via_node_ids` are the crowd nodes that it has passed, for loop detection.
+        `client_connection` ties NTLM authentication to one client. `extra_header_lines` are
+        serialized hop-by-hop headers. `make_exchange` builds the object that writes the request and
+        reads the response. Fails with AttemptFailedError.
         """
         try:
             auth_headers = self._credentials.auth_headers()
@@ -139,7 +143,7 @@ class Upstream:
         if auth_headers:
             message = replace_headers(message, auth_headers)
         head, uses_connection_auth = build_upstream_request_head(
-            message, self._destination, visited_node_ids, hop_by_hop_lines
+            message, self._destination, via_node_ids, extra_header_lines
         )
         auth_client = client_connection if uses_connection_auth else None
         return self._client.send_request(make_exchange(head, message.body, auth_client))

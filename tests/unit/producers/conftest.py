@@ -23,7 +23,7 @@ from crowd.producers.api import ProducerAPI
 from crowd.producers.handshakes import challenge_responders_by_route
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.replies import replies_by_route
-from crowd.producers.route_admission import AdmissionRegistry, RejectionCounters
+from crowd.producers.route_admission import AdmissionChecksByRoute, RejectionCounters
 from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI, NotFoundReason
 from crowd.producers.wait_for_response import ConsumerResponseRelay
@@ -259,7 +259,7 @@ class InMemoryServer:
             for policy in policies
             if not policy.admits_every_request
         }
-        self.admissions = AdmissionRegistry(
+        self.admissions = AdmissionChecksByRoute(
             admission_checks, self.wall_us, self.clock.seconds, self.counters, proxies
         )
         taken = [RouteDefinition(*route, "refuse", None) for route in routes] or ROUTES

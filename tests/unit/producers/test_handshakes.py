@@ -16,7 +16,7 @@ from crowd.config.loader import from_text
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory
 from crowd.model.errors import ConfigurationError
-from crowd.producers.ingress import IngressBackend, RouterBuilder
+from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from tests.unit.producers.conftest import FakeMessageLog, FakeStatuses, FakeWaits, Producer
 
@@ -43,7 +43,7 @@ class Hook:
         self.clock, self.log = Clock(), FakeMessageLog()
         self.log.routes = {}
         configuration = from_text(ROUTE + keys.replace("SECRET", f"file:{self.secret}"), "test")
-        backend = IngressBackend(self.log, FakeStatuses(), FakeWaits())
+        backend = RequestHandlerDependencies(self.log, FakeStatuses(), FakeWaits())
         router = RouterBuilder(backend, UpstreamRegistry(self.clock, 1, b"node")).build_router(
             configuration
         )

@@ -100,7 +100,7 @@ def test_key_owner_is_credential_or_client_address():
     request = ("/a", "", b"k", b"POST", b"/a", b"x")
     plain, owned = (
         pack_key_and_request_digests(*request),
-        pack_key_and_request_digests(*request, owner_hash=b"me"),
+        pack_key_and_request_digests(*request, sender_hash=b"me"),
     )
     assert owned == plain[:KEY_ID_BYTES] + b"me" + plain[DIGEST_BYTES:]
 

@@ -15,7 +15,7 @@ from crowd.config.loader import from_text
 from crowd.http.long_lived import GOING_AWAY
 from crowd.http.server.limits import PARSE_BYTES_MAX, HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory
-from crowd.producers.ingress import IngressBackend, RouterBuilder
+from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder
 from crowd.producers.proxy.pass_through_slots import (
     ConnectionLimitKind,
     PassThroughConnectionLimiter,
@@ -98,7 +98,7 @@ class Proxy:
     def __init__(self, passed="", stored="", *, requests=4, streams=2, **limits):
         self.clock, self.log, self.endpoint = Clock(), FakeMessageLog(), Endpoint()
         self.slots = PassThroughConnectionLimiter(requests, streams)
-        behind = IngressBackend(self.log, FakeStatuses(), FakeWaits())
+        behind = RequestHandlerDependencies(self.log, FakeStatuses(), FakeWaits())
         upstreams = UpstreamRegistry(self.clock, 1, b"node", lambda *_: self.endpoint)
         routes = RouterBuilder(behind, upstreams, self.slots)
         configuration = from_text(CONFIGURATION.format(passed=passed, stored=stored), "test")

@@ -70,7 +70,7 @@ def test_matcher_agrees_with_werkzeug_on_random_routes(seed):
             request = rng.choice(METHODS), path + rng.choice([b"", b"", b"/"])
             expected = outcome(match_klein_endpoint, url_map, *request)
             uses = url_map.uses
-            assert outcome(matcher.match, *request) == expected, (routes, request)
+            assert outcome(matcher.match_endpoint_name, *request) == expected, (routes, request)
             matched_by_tree += url_map.uses == uses
     assert matched_by_tree > 300
 
@@ -88,5 +88,5 @@ def test_matcher_agrees_with_werkzeug_on_random_routes(seed):
 def test_simple_rules_are_matched_without_werkzeug(path, endpoint):
     paths = ("/orders", "/orders/<order>/items", "/<path:rest>", "/users/<int:user>")
     url_map = make_map([(each, ["POST"]) for each in paths])
-    assert RouteMatcher(url_map).match(b"POST", path) == endpoint
+    assert RouteMatcher(url_map).match_endpoint_name(b"POST", path) == endpoint
     assert url_map.uses == 0

@@ -35,7 +35,7 @@ from crowd.peers.certificates import create_cluster_ca, create_node_certificate
 from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.api import ProducerAPI
 from crowd.producers.proxy.upstream import UpstreamRegistry
-from crowd.producers.route_admission import AdmissionRegistry
+from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI, NotFoundReason
 from crowd.producers.wait_for_response import ConsumerResponseRelay
@@ -356,7 +356,7 @@ async def record_transcript(later: Callable[..., object]) -> str:
     upstreams = UpstreamRegistry(reactor, 16, b"thisnode")
     later(upstreams.abort)
     admission_checks = {policy.path: RouteAdmissionChecker(policy) for policy in (POLICY, MANY)}
-    admissions = AdmissionRegistry(admission_checks, lambda: 0, time.monotonic)
+    admissions = AdmissionChecksByRoute(admission_checks, lambda: 0, time.monotonic)
     pages = MessageStatusAPI(Statuses(), {"/leads", "/keyed"}, admissions)
     producer_api = ProducerAPI(
         message_log, (*routes, reads), lambda: time.time_ns() // 1000, upstreams, admissions,
@@ -522,7 +522,7 @@ class TestListener(TestCase):
                 ("POST",),
                 certificates=(CertificatePolicy("shop", ("dns:shop.leads.crowd",)),),
             )
-            admissions = AdmissionRegistry(
+            admissions = AdmissionChecksByRoute(
                 {"/leads": RouteAdmissionChecker(policy)}, lambda: 0, time.monotonic
             )
             routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy, RateLimitPolicy
 from crowd.producers.admission import rate_limit as rates
 from crowd.producers.admission.checks import RouteAdmissionChecker
-from crowd.producers.admission.rate_limit import ProducerRateLimiter, ipv4_or_ipv6_prefix
+from crowd.producers.admission.rate_limit import ProducerRateLimiter, ipv4_or_ipv6_64_prefix
 from crowd.producers.admission.verdict import AdmittedRequest, RejectionReason, RequestToCheck
 
 
@@ -89,7 +89,7 @@ def test_tracked_producers_are_limited_with_lru_eviction():
     ],
 )
 def test_ipv6_64_prefix_counts_as_one_producer(client, same):
-    assert ipv4_or_ipv6_prefix(client) == same
+    assert ipv4_or_ipv6_64_prefix(client) == same
 
 
 def test_address_limit_applies_before_authentication_credential_limit_after():

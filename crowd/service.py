@@ -253,7 +253,7 @@ class Node(Service):
         for text in (node.admin, *(parse_listener(text).endpoint for text in node.http)):
             remove_stale_socket(text)
         self.dispatcher.startService()  # type: ignore[no-untyped-call]  # Twisted's
-        self._config.start_tracking_consumer_origins()
+        self._config.watch_for_orphaned_consumers()
         self._start_admin(token)
         self.ingress.listening.addErrback(self._on_listen_failed, ", ".join(node.http))
         self.ingress.listening.addCallback(self._readiness_reporter.on_ports_open)

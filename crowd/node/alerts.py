@@ -71,7 +71,7 @@ def sort_by_severity(alerts: Iterable[Alert]) -> list[Alert]:
     return sorted(alerts, key=lambda alert: (*URGENT, UNCLAIMED, *NON_URGENT).index(alert.name))
 
 
-def local_rejection_reason(engine: Engine) -> str:
+def why_node_rejects_messages(engine: Engine) -> str:
     """Return the node-local reason for rejecting messages, or "" if there is none."""
     if engine.raft.leader is None:
         return "no leader is reachable, so messages are being rejected"
@@ -80,7 +80,7 @@ def local_rejection_reason(engine: Engine) -> str:
     return ""
 
 
-def cluster_rejection_reason(engine: Engine) -> str:
+def why_cluster_rejects_messages(engine: Engine) -> str:
     """Return the cluster-wide reason for rejecting messages on any route, or ""."""
     proposer = engine.proposer
     if engine.backpressure.is_disk_full:
@@ -112,7 +112,7 @@ def backlog_full_alerts(engine: Engine, open_breakers: Mapping[str, str]) -> lis
 
     `open_breakers` maps each consumer whose circuit breaker is open to the remedy.
     """
-    detail = cluster_rejection_reason(engine)
+    detail = why_cluster_rejects_messages(engine)
     if not detail:
         return []
     names = {name for names in engine.ledger.routes_with_full_backlog().values() for name in names}

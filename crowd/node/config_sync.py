@@ -44,11 +44,11 @@ class ConfigFileProposer:
         self._engine = engine
         self._dispatcher = dispatcher
         self._is_leader = False
-        engine.applied_hooks.append(self._repropose_config_or_start_delivery)
+        engine.applied_hooks.append(self._on_entries_applied)
         engine.leading_hooks.append(self._on_leadership_changed)
         self._propose_routes_and_consumers()
 
-    def start_tracking_consumer_origins(self) -> None:
+    def watch_for_orphaned_consumers(self) -> None:
         """Start recording which consumers come from a file, to warn when one is dropped from it.
 
         The data directory must be open.
@@ -100,7 +100,7 @@ class ConfigFileProposer:
             lambda: _to_log_command(own),
         )
 
-    def _repropose_config_or_start_delivery(self) -> None:
+    def _on_entries_applied(self) -> None:
         """Propose this node's configuration again if it is not committed; otherwise allow delivery.
 
         The ledger drops it when the member is removed, and the member may be added again. An older
@@ -123,7 +123,7 @@ class ConfigFileProposer:
         self._is_leader = is_leader
         if is_leader:
             self._clock.callLater(CONFIG_SYNC_TIMEOUT_S, self._start_delivery_if_leader)
-            self._repropose_config_or_start_delivery()
+            self._on_entries_applied()
         else:
             self._dispatcher.stop_delivering()
 

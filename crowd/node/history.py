@@ -38,7 +38,7 @@ RATE_WINDOW_S: Final = 10.0
 """Window over which the current rates are computed."""
 
 
-class _ConsumerCountSeries(NamedTuple):
+class _ConsumerMessageTotalsOverTime(NamedTuple):
     """One consumer's running totals of accepted and finished messages, at each sample time."""
 
     accepted: array[int]
@@ -68,7 +68,7 @@ class ThroughputHistory:
         self._passed_s = 0
         self._at_us = array("q")
         self._accepted = array("q")
-        self._consumers: dict[ConsumerId, _ConsumerCountSeries] = {}
+        self._consumers: dict[ConsumerId, _ConsumerMessageTotalsOverTime] = {}
         self._sample_loop = LoopingCall(self.sample_if_due)
         self._sample_loop.clock = self._clock
 
@@ -91,7 +91,7 @@ class ThroughputHistory:
             del self._consumers[gone]
         for consumer in consumers.values():
             if consumer.id not in self._consumers:
-                self._consumers[consumer.id] = _ConsumerCountSeries(
+                self._consumers[consumer.id] = _ConsumerMessageTotalsOverTime(
                     array("q", [consumer.total_count]) * len(self._at_us),
                     array("q", [consumer.settled_count]) * len(self._at_us),
                 )

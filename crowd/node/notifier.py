@@ -24,7 +24,7 @@ from crowd.delivery.scheduling.outcome import Outcome, describe_result, outcome_
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.backoff import exponential_delay_s
 from crowd.model.message import Message, Position
-from crowd.node.alerts import cluster_rejection_reason, local_rejection_reason
+from crowd.node.alerts import why_cluster_rejects_messages, why_node_rejects_messages
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -72,11 +72,11 @@ class AlertConditionDebouncer:
         self._reported: set[AlertCondition] = set()
         self._inherited: set[AlertCondition] = set()
 
-    def reset_for_new_leader(self, inherited: Collection[AlertCondition]) -> None:
-        """Forget all alerts, but expect to report the end of those `inherited` from the last leader."""
+    def reset_for_new_leader(self, previous_leader_alerts: Collection[AlertCondition]) -> None:
+        """Forget all alerts, but expect to report the end of those `previous_leader_alerts` from the last leader."""
         self._since_s.clear()
         self._reported.clear()
-        self._inherited = set(inherited)
+        self._inherited = set(previous_leader_alerts)
 
     def detect_alert_transitions(
         self,
@@ -159,23 +159,25 @@ class WebhookNotifier:
         """On becoming leader, read the previous leader's alerts before they are overwritten."""
         self._is_leader = is_leader
         if is_leader:
-            inherited = self._breakers_logged_as_open() | self._cluster_rejection_alerts().keys()
-            self._cluster_conditions.reset_for_new_leader(inherited)
+            previous_leader_alerts = (
+                self._previous_leader_breaker_alerts() | self._cluster_backpressure_alerts().keys()
+            )
+            self._cluster_conditions.reset_for_new_leader(previous_leader_alerts)
 
     def _poll_alert_conditions(self) -> None:
-        now_s, reason = self._clock.seconds(), local_rejection_reason(self._engine)
+        now_s, reason = self._clock.seconds(), why_node_rejects_messages(self._engine)
         own = {AlertCondition(REFUSED, self._engine.member.node): reason} if reason else {}
         transitions = self._node_conditions.detect_alert_transitions(now_s, own, lambda _: True)
         self._enqueue_notifications(transitions, own)
         if self._is_leader:
-            active = self._cluster_rejection_alerts() | self._open_breaker_alerts(now_s)
+            active = self._cluster_backpressure_alerts() | self._open_breaker_alerts(now_s)
             transitions = self._cluster_conditions.detect_alert_transitions(
                 now_s, active, self._is_alert_resolved
             )
             self._enqueue_notifications(transitions, active)
 
-    def _cluster_rejection_alerts(self) -> dict[AlertCondition, str]:
-        reason = cluster_rejection_reason(self._engine)
+    def _cluster_backpressure_alerts(self) -> dict[AlertCondition, str]:
+        reason = why_cluster_rejects_messages(self._engine)
         return {AlertCondition(REFUSED, ""): reason} if reason else {}
 
     def _open_breaker_alerts(self, now_s: float) -> dict[AlertCondition, str]:
@@ -187,7 +189,7 @@ class WebhookNotifier:
             if pipeline.scheduler.breaker.is_open and not pipeline.is_replay
         }
 
-    def _breakers_logged_as_open(self) -> set[AlertCondition]:
+    def _previous_leader_breaker_alerts(self) -> set[AlertCondition]:
         """Return the open circuit breakers that the previous leader recorded in the log."""
         ledger = self._engine.ledger
         return {

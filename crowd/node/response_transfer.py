@@ -51,7 +51,9 @@ class ConsumerResponseChunker:
         self._timeouts: dict[str, Timer] = {}
         self.queued_bytes = 0
 
-    def try_enqueue(self, peer: str, position: int, consumer: int, result: DeliveryReport) -> bool:
+    def try_send_in_chunks(
+        self, peer: str, position: int, consumer: int, result: DeliveryReport
+    ) -> bool:
         """Queue a response for a peer; return False if the memory limit does not allow it."""
         if self.queued_bytes + len(result.body) > QUEUED_BYTES_MAX:
             return False
@@ -76,7 +78,9 @@ class ConsumerResponseChunker:
 
     def _send_chunk(self, peer: str, transfer: _QueuedResponse) -> None:
         result, offset = transfer.result, transfer.offset
-        self._timeouts[peer] = self._clock.callLater(ACK_TIMEOUT_S, self._drop_queue, peer)
+        self._timeouts[peer] = self._clock.callLater(
+            ACK_TIMEOUT_S, self._drop_responses_queued_for, peer
+        )
         chunk = ResponseBodyChunk(
             transfer.position, transfer.consumer, result.state, result.status,
             result.headers if offset + CHUNK_BYTES >= len(result.body) else (),
@@ -84,7 +88,7 @@ class ConsumerResponseChunker:
         )  # fmt: skip
         self._send(peer, chunk)
 
-    def _drop_queue(self, peer: str) -> None:
+    def _drop_responses_queued_for(self, peer: str) -> None:
         """Drop the responses queued for an unresponsive peer. Its clients get an error on timeout."""
         del self._timeouts[peer]
         self.queued_bytes -= sum(len(each.result.body) for each in self._queues.pop(peer))

@@ -126,15 +126,15 @@ class WaitingClientRegistry:
         timer = self._clock.callLater(within_s, self._on_wait_timeout, key, pending)
         self._waiting.setdefault(key, {})[pending] = timer, self._clock.seconds() + within_s
         self.in_flight += 1
-        if not self._try_subscribe_at_leader(key, within_s):
+        if not self._try_subscribe_to_delivery(key, within_s):
             self._respond_to_clients(key, UNKNOWN)
         return pending
 
-    def _try_subscribe_at_leader(self, key: _WaitKey, within_s: float) -> bool:
+    def _try_subscribe_to_delivery(self, key: _WaitKey, within_s: float) -> bool:
         """Ask the leader to forward a consumer's response; return False if it is unreachable."""
         raft = self._engine.raft
         if raft.is_leader:
-            self._subscribe_locally(
+            self._subscribe_to_delivery_as_leader(
                 *key, within_s, _LOCAL_NODE, partial(self._respond_to_clients, key)
             )
             return True
@@ -152,9 +152,9 @@ class WaitingClientRegistry:
         wait[0].cancel()
         self.in_flight -= 1
         self.counters.gone += 1
-        self._unsubscribe_if_no_clients(key)
+        self._unsubscribe_from_unawaited_delivery(key)
 
-    def _unsubscribe_if_no_clients(self, key: _WaitKey) -> None:
+    def _unsubscribe_from_unawaited_delivery(self, key: _WaitKey) -> None:
         """Cancel a message's wait at the leader if no client of this node waits for it any more."""
         if self._waiting[key]:
             return
@@ -178,7 +178,7 @@ class WaitingClientRegistry:
         self._closed = True
         self._respond_to_all_waiting_clients()
 
-    def _subscribe_locally(
+    def _subscribe_to_delivery_as_leader(
         self, position: Position, consumer: ConsumerId, within_s: float, subscriber_node: str,
         on_result: Callable[[DeliveryReport], None],
     ) -> None:  # fmt: skip
@@ -210,7 +210,9 @@ class WaitingClientRegistry:
             self._send_response_to_peer(peer, position, consumer, UNKNOWN)
         elif message.within_ms:
             on_result = partial(self._send_response_to_peer, peer, position, consumer)
-            self._subscribe_locally(position, consumer, message.within_ms / 1000, peer, on_result)
+            self._subscribe_to_delivery_as_leader(
+                position, consumer, message.within_ms / 1000, peer, on_result
+            )
         else:
             self._waiters.remove_waiter(consumer, position, peer)
 
@@ -223,7 +225,7 @@ class WaitingClientRegistry:
             if version < CHUNKS_SINCE:
                 reason = f"its response is too large for the older version that {peer} runs"
                 result = build_502_response_unavailable(result.state, reason)
-            elif self._sender.try_enqueue(peer, position, consumer, result):
+            elif self._sender.try_send_in_chunks(peer, position, consumer, result):
                 return
             else:
                 result = build_502_response_unavailable(result.state, NO_MEMORY)
@@ -235,7 +237,7 @@ class WaitingClientRegistry:
     def _respond_to_clients(self, key: _WaitKey, result: DeliveryReport) -> None:
         """Complete all waits for a message. A late or unsolicited outcome is ignored."""
         if key in self._resent and result.state == "delivered" and not result.status:
-            result = self._bad_gateway_for_lost_response(key) or result
+            result = self._error_if_consumer_response_lost(key) or result
         self._resent.discard(key)
         waiting = self._waiting.pop(key, {})
         self.in_flight -= len(waiting)
@@ -246,7 +248,7 @@ class WaitingClientRegistry:
 
     def _on_wait_timeout(self, key: _WaitKey, result: Deferred[DeliveryReport | None]) -> None:
         del self._waiting[key][result]
-        self._unsubscribe_if_no_clients(key)
+        self._unsubscribe_from_unawaited_delivery(key)
         self.in_flight -= 1
         self.counters.late += 1
         result.callback(self._locally_known_outcome(key))
@@ -256,10 +258,10 @@ class WaitingClientRegistry:
         (position, consumer), ledger = key, self._engine.ledger
         end = ledger.final_outcome(consumer, position) if consumer in ledger.consumers else None
         if end == "delivered":
-            return self._bad_gateway_for_lost_response(key)
+            return self._error_if_consumer_response_lost(key)
         return DeliveryReport(end) if end in {"rejected", "dead", "filtered"} else None
 
-    def _bad_gateway_for_lost_response(self, key: _WaitKey) -> DeliveryReport | None:
+    def _error_if_consumer_response_lost(self, key: _WaitKey) -> DeliveryReport | None:
         """Return the 502 for a delivered message whose consumer's response was lost between nodes.
 
         Returns None if clients never get that consumer's response anyway.
@@ -275,15 +277,15 @@ class WaitingClientRegistry:
         """
         if self._waiting and not self._resend_scheduled:
             self._resend_scheduled = True
-            self._clock.callLater(0, self._resend_waits_to_new_leader)
+            self._clock.callLater(0, self._resubscribe_to_deliveries)
 
-    def _resend_waits_to_new_leader(self) -> None:
+    def _resubscribe_to_deliveries(self) -> None:
         self._resend_scheduled = False
         for key, waits in list(self._waiting.items()):
             self._resent.add(key)
             until_s = max((until_s for _, until_s in waits.values()), default=0.0)
             if until_s > self._clock.seconds():
-                self._try_subscribe_at_leader(key, until_s - self._clock.seconds())
+                self._try_subscribe_to_delivery(key, until_s - self._clock.seconds())
 
     def _respond_to_all_waiting_clients(self) -> None:
         for key in list(self._waiting):

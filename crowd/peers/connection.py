@@ -77,7 +77,7 @@ class PeerConnectionOwner(Protocol):
     def on_hello_received(self, connection: PeerConnection, hello: Hello) -> None:
         """Check the peer's handshake message, then mark the handshake complete or close."""
 
-    def on_transfer_progress(self, connection: PeerConnection) -> None:
+    def on_partial_message_transferred(self, connection: PeerConnection) -> None:
         """Note that part of a large message was sent or received, so the peer is alive."""
 
     def on_message_received(self, connection: PeerConnection, message: PeerMessage) -> None: ...
@@ -113,7 +113,9 @@ class PeerConnection(TwistedProtocol):
         self._paused = False
         self._waiting_ticks = 0  # since connecting, or since closing began
         self._silent_ticks = 0  # since data was last received
-        self._activity_bytes = 0  # of an incomplete message, since the last `on_transfer_progress`
+        self._activity_bytes = (
+            0  # of an incomplete message, since the last `on_partial_message_transferred`
+        )
         self._quiet_ticks = 0  # since a frame was sent
 
     def connectionMade(self) -> None:  # noqa: N802 - Twisted's
@@ -146,7 +148,7 @@ class PeerConnection(TwistedProtocol):
         self._activity_bytes = min(self._activity_bytes + len(data), self._decoder.buffered_bytes)
         if self._activity_bytes >= ACTIVITY_BYTES and self.state is PeerConnectionState.OPEN:
             self._activity_bytes = 0
-            self._owner.on_transfer_progress(self)
+            self._owner.on_partial_message_transferred(self)
 
     def _decode_and_dispatch_frame(self, frame: bytes) -> None:
         # Check the state for each frame, because handling the previous one may have closed the
@@ -169,7 +171,7 @@ class PeerConnection(TwistedProtocol):
         """Write queued frames until the transport is full again."""
         self._paused = False
         if self._sent_bytes and self.state is PeerConnectionState.OPEN:
-            self._owner.on_transfer_progress(self)
+            self._owner.on_partial_message_transferred(self)
         self._write_queued_frames()
 
     def _write_queued_frames(self) -> None:

@@ -89,7 +89,7 @@ class Dialer:
     factory: Any
     on_failure: Callable[[str], None]
     rng: Callable[[], float]
-    is_fallback: bool = False
+    peer_dials_first: bool = False
 
     def __post_init__(self) -> None:
         self._failures = 0
@@ -101,7 +101,7 @@ class Dialer:
         """Start dialing, or wait for `on_connection_closed` if a connection already exists."""
         self._running = True
         if not is_connected:
-            (self._schedule_redial if self.is_fallback else self._dial)()
+            (self._schedule_redial if self.peer_dials_first else self._dial)()
 
     def stop(self) -> None:
         """Stop dialing and cancel any attempt. An established connection is left open."""
@@ -141,5 +141,7 @@ class Dialer:
     def _schedule_redial(self) -> None:
         if self._running and self._redial_timer is None and self._connecting is None:
             self._failures += 1
-            wait_s = redial_delay_s(self._failures, self.rng(), peer_dials_first=self.is_fallback)
+            wait_s = redial_delay_s(
+                self._failures, self.rng(), peer_dials_first=self.peer_dials_first
+            )
             self._redial_timer = self.clock.callLater(wait_s, self._dial)

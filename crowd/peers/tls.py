@@ -136,9 +136,9 @@ class MutualTLS:
         node name of this cluster. Wildcards, host names and names in other clusters never match.
         """
         description = f"exactly one node of cluster {self._cluster}"
-        return _identify_peer(transport, self._candidate_identities, description)
+        return _identify_peer(transport, self._expected_dns_name_by_node, description)
 
-    def _candidate_identities(self, certificate: x509.Certificate) -> dict[str, str]:
+    def _expected_dns_name_by_node(self, certificate: x509.Certificate) -> dict[str, str]:
         """Map the first label of each of the certificate's names to that node's DNS name."""
         identities = {}
         for each in _literal_dns_names(certificate):

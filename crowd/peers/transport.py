@@ -125,7 +125,7 @@ class PeerTransport(Service):
         self._all_closed: Deferred[None] | None = None
         self._encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # the last message sent
 
-    def _create_dialer(self, peer: str, address: str, *, is_fallback: bool) -> Dialer:
+    def _create_dialer(self, peer: str, address: str, *, peer_dials_first: bool) -> Dialer:
         try:
             endpoint = self.dial(address)
         except ValueError as error:
@@ -133,7 +133,7 @@ class PeerTransport(Service):
 
         def on_failure(reason: str) -> None:
             detail = f"cannot connect to {address}: {reason}"
-            if is_fallback:
+            if peer_dials_first:
                 detail = f"the peer has not dialed this node, and this node {detail}. If the peer is running, allow connections in at least one direction"
             self._log_connection_error(peer, detail)
 
@@ -143,7 +143,7 @@ class PeerTransport(Service):
             PeerConnectionFactory(self, peer),
             on_failure=on_failure,
             rng=self.rng,
-            is_fallback=is_fallback,
+            peer_dials_first=peer_dials_first,
         )
 
     def startService(self) -> None:  # noqa: N802 - Twisted's
@@ -212,10 +212,10 @@ class PeerTransport(Service):
         }
         for name, dialer in list(self._dialers.items()):
             address, should_dial = self._peers.get(name), name in to_dial
-            if address == before[name] and should_dial is not dialer.is_fallback:
+            if address == before[name] and should_dial is not dialer.peer_dials_first:
                 continue
             self._dialers.pop(name).stop()
-            if should_dial and not dialer.is_fallback and address is not None:
+            if should_dial and not dialer.peer_dials_first and address is not None:
                 close_reasons[name] = f"address changed to {address}"
         for name in close_reasons:
             self._clear_logged_errors(name)
@@ -225,7 +225,7 @@ class PeerTransport(Service):
                 connection.close(close_reasons[name])
         for name, address in self._peers.items():
             if name not in self._dialers:
-                dialer = self._create_dialer(name, address, is_fallback=name not in to_dial)
+                dialer = self._create_dialer(name, address, peer_dials_first=name not in to_dial)
                 self._dialers[name] = dialer
                 if self.running:
                     dialer.start(is_connected=self._has_connection(name))
@@ -341,13 +341,13 @@ class PeerTransport(Service):
         """Return whether both nodes dialed each other at once and the older connection is kept."""
         is_own, was_own = connection.dialed_peer is not None, older.dialed_peer is not None
         is_lower = self.node_name < (connection.name or "")
-        return not self._is_stable(older) and is_own is not was_own and was_own is is_lower
+        return not self._is_long_lived(older) and is_own is not was_own and was_own is is_lower
 
-    def _is_stable(self, connection: PeerConnection) -> bool:
+    def _is_long_lived(self, connection: PeerConnection) -> bool:
         since_s = connection.opened_at_s
         return since_s is not None and self.clock.seconds() - since_s >= STABLE_CONNECTION_S
 
-    def on_transfer_progress(self, connection: PeerConnection) -> None:
+    def on_partial_message_transferred(self, connection: PeerConnection) -> None:
         assert connection.name is not None, "data before authentication"
         self.listener.on_large_message_progress(connection.name)
 
@@ -373,7 +373,7 @@ class PeerTransport(Service):
         peer = connection.dialed_peer or connection.name or ""
         dialer = self._dialers.get(peer)
         if dialer is not None and not self._has_connection(peer):
-            dialer.on_connection_closed(was_stable=self._is_stable(connection))
+            dialer.on_connection_closed(was_stable=self._is_long_lived(connection))
         self._finish_stop_if_disconnected()
 
     def _notify_listener_of_disconnect(self, connection: PeerConnection) -> None:

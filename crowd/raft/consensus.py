@@ -39,7 +39,7 @@ from crowd.peers.wire import (
 )
 from crowd.raft.follower import append_entries, find_conflict_index, validate_message_terms
 from crowd.raft.interfaces import HEARTBEAT_S, REGULAR, Role
-from crowd.raft.read_index import READ_INDEX_PROBE, ReadIndexProbeMatcher, ReadIndexRound
+from crowd.raft.read_index import READ_INDEX_PROBE, OutstandingPreVotes, ReadIndexRound
 from crowd.raft.replication import BATCH_BYTES_MAX, DEFAULT_WINDOW, FlowControlWindow, Replication
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ them.
 APPLY_BUDGET_S: Final = 0.005
 """Maximum time for which applying entries blocks the reactor."""
 
-NeedsTick = bool
+MustScheduleTick = bool
 """Whether the caller must schedule `RaftConsensus.tick`, because Raft has work to do."""
 
 _LEADER: Final = Role.LEADER.value
@@ -143,7 +143,7 @@ class _DeterministicallyHashedNode(Node):  # type: ignore[misc]  # pysyncobj has
 _node_by_name: Final = cache(_DeterministicallyHashedNode)
 
 
-class _NullPoller:
+class _NoOpSocketPoller:
     """Stub poller: the reactor does all polling, and pysyncobj has no file descriptors."""
 
     def poll(self, timeout: float) -> None: ...
@@ -191,7 +191,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._votes: set[str] = set()
         self._campaigned_s = 0.0
         self._pre_votes: set[str] = set()
-        self._probe_matcher = ReadIndexProbeMatcher()
+        self._outstanding_pre_votes = OutstandingPreVotes()
         self._pre_vote_term = 0
         self._pre_vote_until_s = 0.0
         self._leader_contact_s = 0.0
@@ -230,7 +230,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             conf=conf,
             transport=_TransportAdapter(self._send_once_hard_state_is_durable, self._members),
         )
-        self._poller = _NullPoller()
+        self._poller = _NoOpSocketPoller()
         self._SyncObj__raftLeader: Any = None
         # The journal stores the term, vote, commit index and entries together (D6-D9).
         self._SyncObj__raftLog = log
@@ -338,7 +338,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """
         return self._last_quorum_activity_s({})
 
-    def _last_quorum_activity_s(self, transferred_at_s: dict[str, float]) -> float:
+    def _last_quorum_activity_s(self, last_transfer_s_by_peer: dict[str, float]) -> float:
         """Return when a quorum last acknowledged a heartbeat or transferred data, in seconds."""
         if not self.is_leader:
             return float("-inf")
@@ -346,14 +346,17 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if not needed:
             return self._now()
         contact_s = [
-            max(progress.sent_us / 1e6 or float("-inf"), transferred_at_s.get(peer, float("-inf")))
+            max(
+                progress.sent_us / 1e6 or float("-inf"),
+                last_transfer_s_by_peer.get(peer, float("-inf")),
+            )
             for peer, progress in self._voting_followers().items()
         ]
         return sorted(contact_s)[-needed] if len(contact_s) >= needed else float("-inf")
 
     # --- Inputs from the engine ---
 
-    def tick(self) -> NeedsTick:
+    def tick(self) -> MustScheduleTick:
         """Run one Raft step: campaign if due, commit, apply for a limited time, and replicate.
 
         Returns True if committed entries remain to be applied, so the caller should tick again
@@ -363,7 +366,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return False  # a sole voter commits on the tick, so wait until its writes are durable
         self.doTick(0)
         self._replicate_to_followers()
-        self._notify_host_of_role_change()
+        self._report_role_if_changed()
         return (
             self.commit_index > self.applied_index
             and not self._is_blocked_by_corruption
@@ -381,7 +384,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._batch.append(entry)
         self._batch_bytes += len(entry)
 
-    def on_log_durable(self) -> NeedsTick:
+    def on_log_durable(self) -> MustScheduleTick:
         """Resume work that waited for a log or vote fsync. Return whether to call `tick`."""
         if not self._log.vote_pending:
             deferred = list(self._deferred)
@@ -399,7 +402,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def on_peer_connected(self, peer: str) -> None:
         """Record a new connection to a peer. Messages sent on the previous one may have been lost."""
-        self._probe_matcher.forget_peer(peer)
+        self._outstanding_pre_votes.forget_peer(peer)
         self._SyncObj__connectedNodes.add(_node_by_name(peer))
         self._replication.on_peer_connected(peer)
         if self.is_leader:
@@ -407,7 +410,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def on_peer_disconnected(self, peer: str) -> None:
         """Record a disconnect. A follower that lost its leader starts a pre-vote soon."""
-        self._probe_matcher.forget_peer(peer)
+        self._outstanding_pre_votes.forget_peer(peer)
         self._SyncObj__connectedNodes.discard(_node_by_name(peer))
         self._replication.on_peer_disconnected(peer)
         self._deferred = deque((each for each in self._deferred if each[0] != peer), DEFERRED_MAX)
@@ -416,7 +419,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._leader_contact_s = float("-inf")
             wait_s = self._rng.uniform(LEADER_LOST_MIN_S, LEADER_LOST_MAX_S)
             self._SyncObj__raftElectionDeadline = self._now() + wait_s
-            self._notify_host_of_role_change()
+            self._report_role_if_changed()
 
     def on_config_changed(self) -> None:
         """Switch to the cluster membership (Raft configuration) that has just become durable.
@@ -460,7 +463,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._SyncObj__setState(Role.FOLLOWER.value)  # keep the term and its own vote
             self._SyncObj__raftLeader = None
             self._matched = self._acked = 0
-            self._notify_host_of_role_change()
+            self._report_role_if_changed()
 
     def on_log_repaired(self) -> None:
         """Resume applying committed entries after a corrupt log entry was repaired."""
@@ -487,12 +490,12 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         round_.record_response(own, response, is_voter=self._is_voter())
         for peer in sorted(voters - {own}):
             if self._outbox.send(peer, READ_INDEX_PROBE):
-                self._probe_matcher.record_pre_vote_sent(peer, round_)
+                self._outstanding_pre_votes.record_pre_vote_sent(peer, round_)
         return round_
 
     # --- Messages from peers ---
 
-    def receive_message(self, peer: str, message: PeerMessage) -> NeedsTick:
+    def receive_message(self, peer: str, message: PeerMessage) -> MustScheduleTick:
         """Process a peer's Raft message, and return whether the caller must schedule `tick`.
 
         Raises PeerRejectedError, changing nothing, if the message violates the protocol. Raises
@@ -522,7 +525,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                     self._SyncObj__raftElectionDeadline = 0.0
                     self._SyncObj__transferInProgress = True
                     self._transfer_term = self.term + 1
-        self._notify_host_of_role_change()
+        self._report_role_if_changed()
         return needs_tick
 
     def record_peer_activity(self, peer: str) -> None:
@@ -662,7 +665,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return PreVoteResponse(term, granted, commit_index, self._log.term_at(commit_index))
 
     def _on_pre_vote_response(self, peer: str, message: PreVoteResponse) -> None:
-        if (round_ := self._probe_matcher.round_of_next_response(peer)) is not None:
+        if (round_ := self._outstanding_pre_votes.pop_read_index_round_if_any(peer)) is not None:
             round_.record_response(peer, message, is_voter=self._members.is_voter(peer))
             return
         self.known_commit = max(self.known_commit, message.commit_index)
@@ -816,7 +819,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._acked = acked
             self._send_append_response(leader, success=True, next_index=acked + 1, sent_us=sent_us)
 
-    def _notify_host_of_role_change(self) -> None:
+    def _report_role_if_changed(self) -> None:
         role = (self.term, self._SyncObj__raftState, self._SyncObj__raftLeader)
         if role != self._reported_role:
             self._reported_role = role
@@ -881,7 +884,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             )
             for peer in sorted(node.id for node in self._SyncObj__otherNodes):
                 if self._outbox.send(peer, request):
-                    self._probe_matcher.record_pre_vote_sent(peer, None)
+                    self._outstanding_pre_votes.record_pre_vote_sent(peer, None)
         return False
 
     def _start_campaign(self) -> bool:

@@ -106,7 +106,7 @@ class RaftConfiguration(msgspec.Struct, frozen=True):
     def has_voter_with_journal_id(self, journal_id: bytes) -> bool:
         return any(member.journal_id == journal_id for member in self.members)
 
-    def voter_ids_known_to(self, node: str, node_journal_id: bytes) -> frozenset[VoterId]:
+    def voter_ids_including(self, node: str, node_journal_id: bytes) -> frozenset[VoterId]:
         """Return the ids that identify the cluster of `node`, which holds this configuration.
 
         They are those of the voters and of the node itself, since a learner may have been promoted
@@ -271,7 +271,7 @@ class Membership:
         another cluster's.
         """
         theirs = decode_raft_config(self._cluster, hello.raft_config) if hello.raft_config else None
-        identities = theirs.voter_ids_known_to(peer, hello.journal_id) if theirs else frozenset()
+        identities = theirs.voter_ids_including(peer, hello.journal_id) if theirs else frozenset()
         ours, switches = self._newest, False
         if theirs and ours.members and not is_same_cluster(self._known_voter_ids, identities):
             is_provisional = has_no_data and not ours.has_voter_with_journal_id(self._journal_id)
@@ -295,7 +295,7 @@ class Membership:
 
     @property
     def _known_voter_ids(self) -> frozenset[VoterId]:
-        return self._newest.voter_ids_known_to(self._name, self._journal_id)
+        return self._newest.voter_ids_including(self._name, self._journal_id)
 
     @property
     def peers_of_unknown_cluster(self) -> list[str]:

@@ -58,7 +58,7 @@ class ReadIndexRound:
         return self._leader_commit if has_quorum else None
 
 
-class ReadIndexProbeMatcher:
+class OutstandingPreVotes:
     """Matches each `PreVoteResponse` to its request: a ReadIndex probe, or an election's pre-vote.
 
     Both are sent as `PreVote`. The queues are bounded because an unresponsive connection is closed.
@@ -67,11 +67,11 @@ class ReadIndexProbeMatcher:
     def __init__(self) -> None:
         self._by_peer: dict[str, deque[ReadIndexRound | None]] = {}
 
-    def record_pre_vote_sent(self, peer: str, probe_of: ReadIndexRound | None) -> None:
+    def record_pre_vote_sent(self, peer: str, read_index_round: ReadIndexRound | None) -> None:
         """Expect a response from `peer`, which belongs to a read, or to an election if None."""
-        self._by_peer.setdefault(peer, deque()).append(probe_of)
+        self._by_peer.setdefault(peer, deque()).append(read_index_round)
 
-    def round_of_next_response(self, peer: str) -> ReadIndexRound | None:
+    def pop_read_index_round_if_any(self, peer: str) -> ReadIndexRound | None:
         """Consume a response from `peer`; return the read it belongs to, or None for an election."""
         pending = self._by_peer.get(peer)
         return pending.popleft() if pending else None

@@ -52,8 +52,10 @@ class _RetryAfterEstimator:
     def retry_after_s(self, backlog: BacklogSize, limit: BacklogSize) -> int:
         """Return the seconds until `backlog` is below `limit`, or 0 if it already is."""
         average_bytes = backlog.size_bytes // max(1, backlog.messages)
-        in_bytes = self._bytes.level(backlog.size_bytes, limit.size_bytes, average_bytes)
-        in_messages = self._messages.level(backlog.messages, limit.messages, 1)
+        in_bytes = self._bytes.with_size_and_limit(
+            backlog.size_bytes, limit.size_bytes, average_bytes
+        )
+        in_messages = self._messages.with_size_and_limit(backlog.messages, limit.messages, 1)
         return estimate_retry_after_s((in_bytes, in_messages))
 
 
@@ -84,7 +86,7 @@ class Backpressure:
         return not self._journal.full and self.can_accept_entries
 
     @property
-    def has_disk_stayed_full(self) -> bool:
+    def must_step_down_for_full_disk(self) -> bool:
         """Whether writes have failed for lack of space for so long that a leader should resign."""
         since_s = self._full_since_s
         return since_s is not None and self._clock.seconds() - since_s >= FULL_STEP_DOWN_S
@@ -143,16 +145,19 @@ class Backpressure:
     @property
     def is_disk_full(self) -> bool:
         """Whether the disk is full or has less than the required minimum of free space."""
-        return self._is_free_space_below(reserves=1)
+        return self._is_free_space_below(multiple_of_minimum=1)
 
     @property
     def is_disk_nearly_full(self) -> bool:
         """Whether free disk space is below twice the required minimum, which cancels replays."""
-        return self._is_free_space_below(reserves=LOW_DISK_FACTOR)
+        return self._is_free_space_below(multiple_of_minimum=LOW_DISK_FACTOR)
 
-    def _is_free_space_below(self, *, reserves: int) -> bool:
+    def _is_free_space_below(self, *, multiple_of_minimum: int) -> bool:
         space = self._space()
-        return self._journal.full or space.free_bytes < reserves * self.reserved_disk_bytes(space)
+        return (
+            self._journal.full
+            or space.free_bytes < multiple_of_minimum * self.reserved_disk_bytes(space)
+        )
 
     @property
     def disk_space(self) -> DiskSpace:

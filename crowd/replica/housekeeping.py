@@ -67,17 +67,17 @@ class PeriodicMaintenance:
 
     def propose_until(
         self,
-        request_key: str,
+        replacement_key: str,
         is_done: Callable[[Ledger], bool],
         build_command: Callable[[], Command],
     ) -> None:
         """Keep proposing `build_command()` until `is_done(ledger)`.
 
-        A later request with the same `request_key` replaces this one.
+        A later request with the same `replacement_key` replaces this one.
         """
-        if request_key not in self._retried:
+        if replacement_key not in self._retried:
             self.is_due = True
-        self._retried[request_key] = (is_done, build_command)
+        self._retried[replacement_key] = (is_done, build_command)
 
     def drop_completed_proposals(self) -> None:
         for name, (is_done, _) in list(self._retried.items()):
@@ -102,7 +102,7 @@ class PeriodicMaintenance:
         replica.letters.run_periodic_tasks()
         replica.backpressure.sample_drain_rates()
         replica.backpressure.retry_write_if_disk_full()
-        if replica.backpressure.has_disk_stayed_full or replica.letters.is_blocked_by_disk:
+        if replica.backpressure.must_step_down_for_full_disk or replica.letters.is_blocked_by_disk:
             raft.step_down()  # this node cannot commit, and others may have disk space
         self.reject_producers_while_full()
         # After a restart the log may already be durable, and no further durability report may
@@ -113,7 +113,7 @@ class PeriodicMaintenance:
                 _BOOTSTRAP, lambda ledger: ledger.tag is not None, self._build_bootstrap_command
             )
         if replica.is_leading:
-            self._propose_due_maintenance_commands()
+            self._propose_promotion_and_compaction()
         if not replica.journal.disk.is_stalled:  # otherwise fetched entries would pile up in memory
             replica.repairs.send_due_requests()
         if replica.repairs.highest_corrupt_index > raft.commit_index:
@@ -144,7 +144,7 @@ class PeriodicMaintenance:
         cluster, tag = self._replica.member.cluster, self._rng.randbytes(4).hex()
         return self._replica.reconfiguration.build_bootstrap_command(cluster, tag)
 
-    def _propose_due_maintenance_commands(self) -> None:
+    def _propose_promotion_and_compaction(self) -> None:
         """Propose the leader's due commands.
 
         They promote or demote a member, allow log compaction, remove a finished replay, or copy old
@@ -161,7 +161,7 @@ class PeriodicMaintenance:
         if release is not None and not raft.is_replicated_on_quorum(release.floor):
             # A quorum must first store everything being released, including dead letter payloads.
             release = None
-        removals = replay_removal_commands(
+        removals = commands_to_end_replays(
             replica.ledger, is_disk_nearly_full=replica.backpressure.is_disk_nearly_full
         )
         for command in (change, release, *removals):
@@ -187,7 +187,7 @@ class PeriodicMaintenance:
             replica.try_append_or_forward(command, encode_command(command))
 
 
-def replay_removal_commands(ledger: Ledger, *, is_disk_nearly_full: bool) -> list[RemoveConsumer]:
+def commands_to_end_replays(ledger: Ledger, *, is_disk_nearly_full: bool) -> list[RemoveConsumer]:
     """Return the commands that the leader should propose to remove replays.
 
     A finished replay is kept while it has dead letters, because they are listed and redelivered
@@ -198,7 +198,7 @@ def replay_removal_commands(ledger: Ledger, *, is_disk_nearly_full: bool) -> lis
     for replay in ledger.consumers.values():
         if replay.replay_of is None:
             continue
-        if not replay.backlog and not _has_dead_letters(ledger, replay):
+        if not replay.backlog and not _replay_has_dead_letters(ledger, replay):
             commands.append(RemoveConsumer(consumer=replay.id, backlog="refuse"))
         elif is_replay_text_filter_erased(replay.definition):
             # Only in a restored backup that has the erased definition but not the entry that
@@ -216,6 +216,6 @@ def replay_removal_commands(ledger: Ledger, *, is_disk_nearly_full: bool) -> lis
     return commands
 
 
-def _has_dead_letters(ledger: Ledger, replay: Consumer) -> bool:
+def _replay_has_dead_letters(ledger: Ledger, replay: Consumer) -> bool:
     stored = ledger.dead_letters.consumer_counters(replay.id).queued_message_count
     return stored > 0 or bool(ledger.dead_letters.dead_letters_to_redeliver(replay.id, 0, 1))

@@ -42,7 +42,7 @@ _JITTER_STRIDE: Final = 5
 """Coprime with `JITTER_SLOTS`, so consecutive producers land far apart and every slot is used."""
 
 
-class _Sample(msgspec.Struct, frozen=True, gc=False):
+class _DrainedTotalAtTime(msgspec.Struct, frozen=True, gc=False):
     at_s: float
     drained: int
 
@@ -51,7 +51,7 @@ class BacklogDrainRate:
     """Estimator of how fast a backlog drains, from a cumulative count of bytes or messages."""
 
     def __init__(self) -> None:
-        self._samples: deque[_Sample] = deque()
+        self._samples: deque[_DrainedTotalAtTime] = deque()
 
     def record_sample(self, now_s: float, total_drained: int, *, is_empty: bool = False) -> None:
         """Record how much has left the backlog so far, at monotonic time `now_s`.
@@ -64,19 +64,22 @@ class BacklogDrainRate:
             samples.clear()
         if len(samples) > 1 and samples[-1].at_s - samples[-2].at_s < SAMPLE_INTERVAL_S:
             samples.pop()
-        samples.append(_Sample(now_s, total_drained))
+        samples.append(_DrainedTotalAtTime(now_s, total_drained))
         while now_s - samples[0].at_s > LONG_WINDOW_S:
             samples.popleft()
 
     @property
-    def per_second(self) -> float:
+    def drained_per_second(self) -> float:
         """Bytes or messages that leave the backlog per second; 0 if stalled or not yet known."""
         samples = self._samples
         if not samples:
             return 0.0
         since_s = samples[-1].at_s - SHORT_WINDOW_S
         recent = next(each for each in samples if each.at_s >= since_s)
-        return max(_rate_between(samples[0], samples[-1]), _rate_between(recent, samples[-1]))
+        return max(
+            _drained_per_second_between(samples[0], samples[-1]),
+            _drained_per_second_between(recent, samples[-1]),
+        )
 
     @property
     def seconds_without_progress(self) -> float:
@@ -87,19 +90,21 @@ class BacklogDrainRate:
         first = next(each for each in samples if each.drained == samples[-1].drained)
         return samples[-1].at_s - first.at_s
 
-    def level(self, size: int, limit: int, one_message: int) -> BacklogFillLevel:
+    def with_size_and_limit(
+        self, size: int, limit: int, message_size: int
+    ) -> BacklogSizeAndDrainRate:
         """Combine this drain rate with the backlog's size and limit, in the same unit."""
-        return BacklogFillLevel(
-            size, limit, self.per_second, one_message, self.seconds_without_progress
+        return BacklogSizeAndDrainRate(
+            size, limit, self.drained_per_second, message_size, self.seconds_without_progress
         )
 
 
-def _rate_between(first: _Sample, last: _Sample) -> float:
+def _drained_per_second_between(first: _DrainedTotalAtTime, last: _DrainedTotalAtTime) -> float:
     elapsed_s = last.at_s - first.at_s
     return (last.drained - first.drained) / elapsed_s if elapsed_s >= SAMPLE_INTERVAL_S else 0.0
 
 
-class BacklogFillLevel(msgspec.Struct, frozen=True, gc=False):
+class BacklogSizeAndDrainRate(msgspec.Struct, frozen=True, gc=False):
     """A backlog's `size`, `limit` and drain `rate` per second, for estimating Retry-After.
 
     The unit is bytes or messages. `smallest` is the least amount that frees capacity, about one
@@ -127,7 +132,7 @@ class BacklogFillLevel(msgspec.Struct, frozen=True, gc=False):
         return max(math.ceil(min(excess / self.rate, WAIT_MAX_S)), WAIT_MIN_S)
 
 
-def estimate_retry_after_s(backlogs: Sequence[BacklogFillLevel]) -> int:
+def estimate_retry_after_s(backlogs: Sequence[BacklogSizeAndDrainRate]) -> int:
     """Return the estimated seconds until none of `backlogs` is full, or 0 if none is full now."""
     return max((each.retry_after_s for each in backlogs if each.is_full), default=0)
 

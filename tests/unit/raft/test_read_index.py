@@ -3,7 +3,7 @@
 import pytest
 
 from crowd.peers.wire import PreVoteResponse
-from crowd.raft.read_index import ReadIndexProbeMatcher, ReadIndexRound
+from crowd.raft.read_index import OutstandingPreVotes, ReadIndexRound
 from tests.unit.replica.cluster import Cluster
 
 
@@ -52,13 +52,13 @@ def test_leader_must_have_committed_in_its_own_term():
 
 
 def test_response_to_an_earlier_request_does_not_count_for_a_round():
-    pending, round_ = ReadIndexProbeMatcher(), ReadIndexRound(4, "a", {"a", "b"})
+    pending, round_ = OutstandingPreVotes(), ReadIndexRound(4, "a", {"a", "b"})
     pending.record_pre_vote_sent("a", None)
     pending.record_pre_vote_sent("a", round_)
     pending.record_pre_vote_sent("a", round_)
-    assert [pending.round_of_next_response("a"), pending.round_of_next_response("a")] == [
+    assert [pending.pop_read_index_round_if_any("a"), pending.pop_read_index_round_if_any("a")] == [
         None,
         round_,
     ]
     pending.forget_peer("a")
-    assert pending.round_of_next_response("a") is None
+    assert pending.pop_read_index_round_if_any("a") is None

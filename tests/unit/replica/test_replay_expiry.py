@@ -11,7 +11,7 @@ from crowd.model.command import (
     ReplayDeadLetters,
     UpgradeLogFormat,
 )
-from crowd.replica.housekeeping import replay_removal_commands
+from crowd.replica.housekeeping import commands_to_end_replays
 from tests.unit.ledger.history import History, consumer, route
 
 CRM = consumer("crm", from_="beginning")
@@ -31,16 +31,16 @@ def history():
 
 def test_replay_is_removed_when_no_messages_or_letters_remain(history):
     ledger = history.ledger
-    assert replay_removal_commands(ledger, is_disk_nearly_full=False) == []
+    assert commands_to_end_replays(ledger, is_disk_nearly_full=False) == []
     history.settle(3, (1, 2))
     history.create_dead_letters(3, 3)
-    assert replay_removal_commands(ledger, is_disk_nearly_full=False) == [], (
+    assert commands_to_end_replays(ledger, is_disk_nearly_full=False) == [], (
         "its dead letter is found under its name"
     )
     history.apply(ReplayDeadLetters(3, (1,)))
-    assert replay_removal_commands(ledger, is_disk_nearly_full=True) == []
+    assert commands_to_end_replays(ledger, is_disk_nearly_full=True) == []
     history.apply(PurgeDeadLetters("operator", (1,)))
-    assert replay_removal_commands(ledger, is_disk_nearly_full=False) == [
+    assert commands_to_end_replays(ledger, is_disk_nearly_full=False) == [
         RemoveConsumer(3, "refuse")
     ]
 
@@ -51,10 +51,10 @@ def test_replay_is_kept_while_other_consumers_letters_are_replayed_to_it(history
     history.define(build_replay_consumer(CRM, "crm.replay-2", (), "9/s", 4, 4))
     history.settle(4, (4, 4))
     history.apply(ReplayDeadLetters(4, (1,)))
-    assert replay_removal_commands(history.ledger, is_disk_nearly_full=False) == []
+    assert commands_to_end_replays(history.ledger, is_disk_nearly_full=False) == []
 
 
 def test_replay_is_dropped_when_disk_is_nearly_full(history):
-    assert replay_removal_commands(history.ledger, is_disk_nearly_full=True) == [
+    assert commands_to_end_replays(history.ledger, is_disk_nearly_full=True) == [
         RemoveConsumer(3, "drop")
     ]

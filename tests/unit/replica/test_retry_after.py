@@ -16,7 +16,7 @@ from crowd.replica.retry_after import (
     WAIT_MAX_S,
     WAIT_MIN_S,
     BacklogDrainRate,
-    BacklogFillLevel,
+    BacklogSizeAndDrainRate,
     estimate_retry_after_s,
     with_jitter,
 )
@@ -55,7 +55,7 @@ def steady(rate, seconds, *, since=0):
     ],
 )
 def test_drain_rate_uses_short_window_or_last_minute(figures, rate):
-    assert drained(*figures).per_second == pytest.approx(rate, rel=0.02)
+    assert drained(*figures).drained_per_second == pytest.approx(rate, rel=0.02)
 
 
 @pytest.mark.parametrize(
@@ -71,10 +71,12 @@ def test_drain_rate_uses_short_window_or_last_minute(figures, rate):
 )
 def test_retry_after_equals_stall_duration_up_to_60s(figures, still_s, wait):
     drain = drained(*figures)
-    assert drain.per_second == 0
+    assert drain.drained_per_second == 0
     assert drain.seconds_without_progress == still_s
     assert (
-        BacklogFillLevel(10, 10, drain.per_second, 1, drain.seconds_without_progress).retry_after_s
+        BacklogSizeAndDrainRate(
+            10, 10, drain.drained_per_second, 1, drain.seconds_without_progress
+        ).retry_after_s
         == wait
     )
 
@@ -82,15 +84,15 @@ def test_retry_after_equals_stall_duration_up_to_60s(figures, still_s, wait):
 def test_idle_time_does_not_lower_drain_rate():
     drain = drained(*range(60))
     drain.record_sample(200.0, 60, is_empty=True)
-    assert (drain.per_second, drain.seconds_without_progress) == (0, 0)
+    assert (drain.drained_per_second, drain.seconds_without_progress) == (0, 0)
     drain.record_sample(202.0, 100)
-    assert drain.per_second == 20
+    assert drain.drained_per_second == 20
 
 
 def test_frequent_samples_keep_rate_accurate_and_memory_limited():
     """Admission samples twice a second, and more often when urgent."""
     often = drained(*range(6_000), every_s=0.1)
-    assert often.per_second == pytest.approx(10, rel=0.02)
+    assert often.drained_per_second == pytest.approx(10, rel=0.02)
     assert len(often._samples) <= LONG_WINDOW_S + 2
 
 
@@ -113,7 +115,7 @@ def test_frequent_samples_keep_rate_accurate_and_memory_limited():
     ],
 )
 def test_retry_after_is_excess_plus_margin_divided_by_rate(held, bound, rate, least, wait):
-    level = BacklogFillLevel(held, bound, rate, least)
+    level = BacklogSizeAndDrainRate(held, bound, rate, least)
     assert level.is_full
     assert level.retry_after_s == wait
 
@@ -121,15 +123,18 @@ def test_retry_after_is_excess_plus_margin_divided_by_rate(held, bound, rate, le
 def test_retry_after_is_longest_wait_among_full_backlogs():
     """A limit of 0 means unlimited."""
     assert (
-        estimate_retry_after_s([BacklogFillLevel(9, 10, 1.0), BacklogFillLevel(10**9, 0, 0.0)]) == 0
+        estimate_retry_after_s(
+            [BacklogSizeAndDrainRate(9, 10, 1.0), BacklogSizeAndDrainRate(10**9, 0, 0.0)]
+        )
+        == 0
     )
     assert estimate_retry_after_s([]) == 0
     assert (
         estimate_retry_after_s(
             [
-                BacklogFillLevel(10, 10, 0.1),
-                BacklogFillLevel(10, 10, 1.0),
-                BacklogFillLevel(9, 10, 0.0),
+                BacklogSizeAndDrainRate(10, 10, 0.1),
+                BacklogSizeAndDrainRate(10, 10, 1.0),
+                BacklogSizeAndDrainRate(9, 10, 0.0),
             ]
         )
         == 10
@@ -143,7 +148,7 @@ def test_retry_after_is_longest_wait_among_full_backlogs():
     st.integers(1, 1 << 24),
 )
 def test_retry_after_is_within_limits_and_covers_excess(held, bound, rate, least):
-    level = BacklogFillLevel(held, bound, rate, least)
+    level = BacklogSizeAndDrainRate(held, bound, rate, least)
     wait = level.retry_after_s
     assert WAIT_MIN_S <= wait <= WAIT_MAX_S
     if rate and wait < WAIT_MAX_S:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.model.command import Index, split_time_and_command
+from crowd.model.command import Index, split_timestamp_and_command
 from crowd.model.errors import CorruptEntryError
 from crowd.model.message import Position
 from crowd.raft.interfaces import REGULAR
@@ -72,7 +72,7 @@ class BacklogAgeCalculator:
         except CorruptEntryError as error:
             self._engine.repairs.on_corrupt_entry(error)
             return None
-        return split_time_and_command(command, len(REGULAR))[0]
+        return split_timestamp_and_command(command, len(REGULAR))[0]
 
     def _oldest_retried_dead_letter_time_us(self, consumer: Consumer) -> int | None:
         """Return the first attempt's time for a consumer's oldest still-retried dead letter."""

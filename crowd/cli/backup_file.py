@@ -11,9 +11,9 @@ import msgspec
 from crowd.ledger.snapshot_header import parse_snapshot_header
 from crowd.model.command import (
     BootstrapCluster,
-    ForkCluster,
+    BootstrapFromExistingLog,
     decode_logged_command,
-    split_time_and_command,
+    split_timestamp_and_command,
 )
 from crowd.model.errors import CorruptDataError, MalformedError
 from crowd.raft.interfaces import REGULAR
@@ -160,10 +160,10 @@ def read_restore_history(path: Path, header: BackupHeader) -> RestoredFromCluste
             head = parse_snapshot_header(checkpoint.bodies[1])
             tag, ancestors = head.tag, {each.tag: each.index for each in head.accepted.predecessors}
         if kind == "entry" and fields[2][:1] == REGULAR:
-            command = decode_logged_command(split_time_and_command(fields[2], len(REGULAR))[1])
+            command = decode_logged_command(split_timestamp_and_command(fields[2], len(REGULAR))[1])
             if isinstance(command, BootstrapCluster):
                 tag = tag or command.tag
-            elif isinstance(command, ForkCluster) and tag is not None:
+            elif isinstance(command, BootstrapFromExistingLog) and tag is not None:
                 ancestors[tag], tag = fields[0], command.tag
     ancestors.pop(header.tag, None)
     return ancestors

@@ -15,7 +15,7 @@ from crowd.model.definition import (
     url_origin,
 )
 from crowd.model.message_filter import conditions_imply
-from crowd.model.selector import Selector, route_regex
+from crowd.model.selector import MessageFieldSelector, route_regex
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
@@ -207,7 +207,7 @@ def _check_filter_order_and_body(
     It reports a path variable that none of `route_paths` has, and a filter that matches nothing.
     """
 
-    def check_path_variables(key: str, selectors: Iterable[Selector]) -> None:
+    def check_path_variables(key: str, selectors: Iterable[MessageFieldSelector]) -> None:
         for name in sorted({each.name for each in selectors if each.source == "path"}):
             if route_paths and all(
                 name not in route_regex(path).groupindex for path in route_paths
@@ -219,16 +219,20 @@ def _check_filter_order_and_body(
     for key, tables in (("only", only), ("unless", unless)):
         check_path_variables(key, (condition.selector for each in tables for condition in each))
     if consumer.order.startswith("path:"):
-        check_path_variables("order", [Selector.parse(consumer.order)])
+        check_path_variables("order", [MessageFieldSelector.parse(consumer.order)])
     if only and all(any(conditions_imply(wanted, each) for each in unless) for wanted in only):
         expected = "conditions that do not exclude every message that matches only"
         table.add_problem("unless", expected)
     check_path_variables("body", _selectors_in_template(options.BODY_CONVERSION.value_in(consumer)))
 
 
-def _selectors_in_template(template: str | value_types.BodyTemplate) -> Iterator[Selector]:
+def _selectors_in_template(
+    template: str | value_types.BodyTemplate,
+) -> Iterator[MessageFieldSelector]:
     for value in () if isinstance(template, str) else template.values():
-        yield from (value,) if isinstance(value, Selector) else _selectors_in_template(value)
+        yield from (
+            (value,) if isinstance(value, MessageFieldSelector) else _selectors_in_template(value)
+        )
 
 
 def _check_retry_delays(table: TableReader, consumer: ConsumerDefinition) -> None:

@@ -24,7 +24,7 @@ from crowd.config.value_type import (
 )
 from crowd.config.value_types import CUSTOM_HEADERS_MAX, parse_http_token
 from crowd.model.definition import NETWORKS_MAX
-from crowd.model.selector import Selector
+from crowd.model.selector import MessageFieldSelector
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -57,7 +57,7 @@ _RESERVED_REPLY_HEADER = re.compile(
 def _parse_api_key_source(value: Any) -> str:
     if value in {"bearer", "basic"}:
         return str(value)
-    selector = Selector.parse(value)
+    selector = MessageFieldSelector.parse(value)
     is_reserved = selector.name in _RESERVED_HEADERS or selector.name.startswith("crowd")
     if selector.source in {"path", "producer"} or (selector.source == "header" and is_reserved):
         raise ValueError
@@ -65,7 +65,7 @@ def _parse_api_key_source(value: Any) -> str:
 
 
 def _parse_event_id_selector(value: Any) -> str:
-    text = str(Selector.parse(value))
+    text = str(MessageFieldSelector.parse(value))
     if text == "producer" or text.startswith("header:crowd-"):  # Crowd-* is dropped on arrival
         raise ValueError
     return text

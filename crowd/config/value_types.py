@@ -34,8 +34,8 @@ from crowd.model.definition import (
     parse_consumer_start_point,
 )
 from crowd.model.idempotency import KEYS_MAX
-from crowd.model.message_filter import Tables, parse_filter_tables
-from crowd.model.selector import SYNTAX, Selector
+from crowd.model.message_filter import AnyOfConditionSets, parse_filter_conditions
+from crowd.model.selector import SYNTAX, MessageFieldSelector
 from crowd.model.struct import INTEGER_MAX
 from crowd.model.units import format_utc_time, normalize_rate_unit, parse_rate_per_s
 
@@ -51,7 +51,7 @@ WORKERS_MAX: Final = 64
 TEMPLATE_DEPTH_MAX: Final = 8
 """Maximum nesting of tables in a ``body`` template. APIs rarely need more than three levels."""
 
-BodyTemplate: TypeAlias = "dict[str, Selector | BodyTemplate]"
+BodyTemplate: TypeAlias = "dict[str, MessageFieldSelector | BodyTemplate]"
 """A consumer's ``body`` table: the shape of a JSON object, and the request values that fill it."""
 
 _ASCII: Final = "".join(map(chr, range(0x21, 0x7F)))
@@ -225,7 +225,7 @@ def _parse_peers(value: Any) -> dict[str, str]:
 def _parse_delivery_order(value: Any) -> str:
     text = _parse_text(value)
     if text not in {"none", "all", "path"}:
-        Selector.parse(text)
+        MessageFieldSelector.parse(text)
     return text
 
 
@@ -269,7 +269,9 @@ def _parse_body_template(value: Any, depth: int = 1) -> BodyTemplate:
     if type(value) is not dict or not value or depth > TEMPLATE_DEPTH_MAX:
         raise ValueError
     return {
-        key: _parse_body_template(item, depth + 1) if type(item) is dict else Selector.parse(item)
+        key: _parse_body_template(item, depth + 1)
+        if type(item) is dict
+        else MessageFieldSelector.parse(item)
         for key, item in value.items()
     }
 
@@ -361,11 +363,11 @@ RATE_PER_S: Final = RATE.map(parse_rate_per_s)
 ORDERING: Final = ValueType(
     f'"none", "all", "path", or a selector: {SYNTAX}', "none", _parse_delivery_order
 )
-FILTER: Final[ValueType[Tables]] = ValueType(
+FILTER: Final[ValueType[AnyOfConditionSets]] = ValueType(
     'a table such as { "json:/type" = ["invoice.*"] }, or an array of tables, whose values are '
     f"strings of at most 256 characters, integers or booleans, and whose keys are {SYNTAX}",
     (),
-    parse_filter_tables,
+    parse_filter_conditions,
 )
 BODY_CONVERSION: Final[ValueType[str | BodyTemplate]] = ValueType(
     '"original", "json", or a table such as { Email = "form:email" } whose values are tables or '

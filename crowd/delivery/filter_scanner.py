@@ -1,7 +1,7 @@
 """Applies one consumer's message filter (``only``, ``unless``) before its messages are queued.
 
 The scanner has its own cursor, so it also advances while the consumer is paused or its circuit
-breaker is open. Messages that do not pass leave the backlog through a `SettleFilteredMessages`
+breaker is open. Messages that do not pass leave the backlog through a `MarkMessagesFilteredOut`
 entry. No other state is replicated: a new leader, or a changed filter, starts again at the oldest
 pending message.
 
@@ -19,9 +19,9 @@ from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
 from crowd.delivery.response_waiters import DeliveryReport
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
-from crowd.model.command import SettleFilteredMessages
+from crowd.model.command import MarkMessagesFilteredOut
 from crowd.model.errors import MalformedMessageError
-from crowd.model.message import Position, wait_for_consumer_header
+from crowd.model.message import Position, make_waiting_client_header
 from crowd.model.selector import MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class BacklogFilterScanner:
         self._leadership = leadership
         self._reader = reader
         self._waiters = waiters
-        self._wait_mark = (wait_for_consumer_header(consumer),)
+        self._wait_mark = (make_waiting_client_header(consumer),)
         self._cursor = ledger.delivery_watermark(consumer)  # the last position examined
         self._queued_through = self._cursor  # the queue needs no position up to here
         self._last_unreadable = 0
@@ -77,7 +77,7 @@ class BacklogFilterScanner:
         )
         is_due = now_s >= self._propose_at_s or len(self._unproposed) >= SETTLE_AT
         if is_due and self._may_propose_exclusions:
-            command = SettleFilteredMessages(self._consumer, positions_to_ranges(self._unproposed))
+            command = MarkMessagesFilteredOut(self._consumer, positions_to_ranges(self._unproposed))
             if self._leadership.propose(command):
                 self._proposed.append(self._unproposed)
                 self._unproposed = []

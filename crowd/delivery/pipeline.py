@@ -43,9 +43,9 @@ from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.delivery.stats import DeliveryStats
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
-from crowd.model.command import SettleDeadLetters, SettleMessages
+from crowd.model.command import MarkMessagesDelivered, RemoveDeliveredDeadLetters
 from crowd.model.errors import FatalError, MalformedMessageError
-from crowd.model.message import wait_for_consumer_header
+from crowd.model.message import make_waiting_client_header
 
 if TYPE_CHECKING:
     import random
@@ -137,7 +137,7 @@ class DeliveryPipeline:
         self._closed = self._is_replaced = False
         self._rate_text = ""
         self._seen_successes = 0  # the breaker's delivery count after the last result
-        self._wait_mark = (wait_for_consumer_header(consumer),)
+        self._wait_mark = (make_waiting_client_header(consumer),)
         self._skipped = ledger.consumers[consumer].skipped_positions  # covered by the watermark
 
         now_s = clock.seconds()
@@ -646,9 +646,11 @@ class DeliveryPipeline:
                     report = self._passthrough.build_client_report("delivered", result)
                     deps.waiters.notify_waiters_after_commit(self.consumer, position, report, now_s)
         if messages := sorted(position for position in delivered if position > 0):
-            deps.leadership.propose(SettleMessages(self.consumer, positions_to_ranges(messages)))
+            deps.leadership.propose(
+                MarkMessagesDelivered(self.consumer, positions_to_ranges(messages))
+            )
         if numbers := sorted(dead_letter_number(each) for each in delivered if each < 0):
-            deps.leadership.propose(SettleDeadLetters(self.consumer, tuple(numbers)))
+            deps.leadership.propose(RemoveDeliveredDeadLetters(self.consumer, tuple(numbers)))
 
     def close(self, *, abort: bool = False) -> None:
         """Close the pipeline. Attempts in flight are aborted, or finish without being reported."""

@@ -25,9 +25,9 @@ from crowd.model.command import (
     REJECT_SINCE,
     CreateDeadLetters,
     DeadLetterPayload,
-    RecordRejectedWrites,
-    SettleDeadLetters,
-    SettleMessages,
+    MarkMessagesDelivered,
+    RecordConsumerRejections,
+    RemoveDeliveredDeadLetters,
     StoredRetryState,
     StoreRetryStates,
     UpgradeLogFormat,
@@ -184,7 +184,7 @@ class ProgressReporter:
     def _try_propose_all_deliveries(self) -> bool:
         results = self._uncommitted
         while results.delivered and results.proposals_in_flight < SETTLE_PROPOSED_MAX:
-            command = SettleMessages(self._consumer, results.delivered_ranges_to_propose())
+            command = MarkMessagesDelivered(self._consumer, results.delivered_ranges_to_propose())
             if not self._leadership.propose(command):
                 return False
             results.on_deliveries_proposed()
@@ -195,7 +195,7 @@ class ProgressReporter:
         redelivered = self._uncommitted.redelivered[:DEAD_LETTER_BATCH_MAX]
         if not redelivered:
             return True
-        command = SettleDeadLetters(self._consumer, tuple(sorted(redelivered)))
+        command = RemoveDeliveredDeadLetters(self._consumer, tuple(sorted(redelivered)))
         if not self._leadership.propose(command):
             return False
         self._uncommitted.on_redeliveries_proposed(len(redelivered), now_s)
@@ -227,7 +227,7 @@ class ProgressReporter:
         ordered = tuple(sorted(set(positions)))
         return all(
             self._leadership.propose(
-                RecordRejectedWrites(
+                RecordConsumerRejections(
                     self._consumer, ordered[start : start + REJECT_BATCH_MAX], are_dead_letters
                 )
             )

@@ -40,15 +40,15 @@ from crowd.delivery.scheduling.outcome import (
     is_write_rejected_by_consumer,
     outcome_of,
 )
-from crowd.model.client_identity import client_identity
+from crowd.model.client_identity import hash_client_credentials
 from crowd.model.errors import MalformedMessageError
 from crowd.model.message import (
     RESPONSE_MARK,
     ConsumerId,
     Position,
+    make_waiting_client_header,
     pack_headers,
-    peek_last_headers_and_received_us,
-    wait_for_consumer_header,
+    peek_headers_tail_and_time,
 )
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class ResponseRelay:
         self._ledger = ledger
         self._clock = clock
         self._reader = reader
-        self._marks = (RESPONSE_MARK, wait_for_consumer_header(consumer))
+        self._marks = (RESPONSE_MARK, make_waiting_client_header(consumer))
         self._old_through = self._last_position = ledger.last_position
         """Clients of messages up to here have had `REGISTER_WAIT_S` to register as waiters."""
         self._sampled_s = clock.seconds()
@@ -214,7 +214,7 @@ class ResponseRelay:
         if stored is None or stored.find(_MARK, 0, _HEAD_BYTES_MAX) < 0:
             return None  # nearly always, and without decoding
         try:
-            marks, _ = peek_last_headers_and_received_us(stored)
+            marks, _ = peek_headers_tail_and_time(stored)
         except MalformedMessageError:
             return None
         return ConsumerId(int(marks[1][1])) if marks[:1] == (RESPONSE_MARK,) and marks[1:] else None
@@ -302,4 +302,4 @@ class ResponseRelay:
 
 def _client_id(message: Message) -> bytes:
     """Return a hash of the request's credentials or, if it has none, the client's address."""
-    return client_identity(message.headers, with_cookies=True) or message.client
+    return hash_client_credentials(message.headers, with_cookies=True) or message.client

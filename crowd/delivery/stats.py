@@ -121,7 +121,7 @@ class DeliveryStats:
             self.delays.observe(max(0.0, at_s - received_us[0] / 1e6))
         else:
             ages_s = [max(0.0, at_s - us / 1e6) for us in sorted(received_us)]
-            self.delays.observe_many_longest_first(ages_s)
+            self.delays.observe_sorted_descending(ages_s)
 
     def count_result(
         self, result: AttemptResult, outcome: Outcome, now_s: float, *, is_dead_lettered: bool

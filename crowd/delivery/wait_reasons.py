@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from crowd.delivery.pipeline import DeliveryPipeline
     from crowd.delivery.scheduling.attempt_history import AttemptRecord
     from crowd.ledger.consumers import Consumer
-    from crowd.model.message import MessageIds, Position
+    from crowd.model.message import MessageIdCodec, Position
 
 NO_ACTION: Final = "Nothing"
 """Advice that the dashboard recognizes and hides."""
@@ -44,7 +44,7 @@ def explain_why_pending(
     pipeline: DeliveryPipeline,
     consumer: Consumer,
     message: PendingMessageHistory,
-    message_ids: MessageIds,
+    message_ids: MessageIdCodec,
     now_s: float,
 ) -> WaitReason:
     """Explain why a message is pending for a consumer that is not paused. Takes up to 10 ms."""
@@ -71,7 +71,7 @@ def _open_breaker_wait_reason(pipeline: DeliveryPipeline, now_s: float) -> WaitR
 
 
 def _message_specific_wait_reason(
-    pipeline: DeliveryPipeline, message: PendingMessageHistory, ids: MessageIds, now_s: float
+    pipeline: DeliveryPipeline, message: PendingMessageHistory, ids: MessageIdCodec, now_s: float
 ) -> WaitReason | None:
     """Return why this message is pending, if the cause is the message or its ordering key."""
     scheduler, name = pipeline.scheduler, pipeline.definition.name

@@ -23,7 +23,7 @@ from crowd.config import options
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.definition import definition_as_cbor_values
-from crowd.model.message import Position, SkippedPositions
+from crowd.model.message import Position, SkippedOrErasedMessages
 from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
@@ -125,7 +125,7 @@ class Consumer:
         self.settled_bytes = 0
         """Bytes settled on this ledger instance, for the drain rate. Not replicated."""
         # Cache, not replicated; None when it must be rebuilt.
-        self._skipped_positions: SkippedPositions | None = SkippedPositions()
+        self._skipped_positions: SkippedOrErasedMessages | None = SkippedOrErasedMessages()
         self.change_count = 0
         """Counter of applied changes that may affect delivery. Not replicated."""
         self._subscriptions = [_RouteSubscription(from_position, route_mask)]
@@ -188,14 +188,14 @@ class Consumer:
         return Position(max(self.watermark, self.settled.end_of_last_range_below(INTEGER_MAX) or 0))
 
     @property
-    def skipped_positions(self) -> SkippedPositions:
+    def skipped_positions(self) -> SkippedOrErasedMessages:
         """The messages that needed no more delivery attempts as of the last skip or erasure.
 
         The dispatcher cancels their attempts whenever this is a new object. It is built on demand,
         so applying an entry never copies anything, and its size does not grow with past erasures.
         """
         if self._skipped_positions is None:
-            self._skipped_positions = SkippedPositions(self.watermark, self.settled.copy())
+            self._skipped_positions = SkippedOrErasedMessages(self.watermark, self.settled.copy())
         return self._skipped_positions
 
     @property

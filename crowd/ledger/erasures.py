@@ -22,12 +22,12 @@ from crowd.config import options
 from crowd.config.replays import is_replay_text_filter_erased
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import decode_ranges
-from crowd.model.command import ApplyConfig, OperatorRequest
+from crowd.model.command import ApplyConfig, IdempotentOperatorCommand
 from crowd.model.idempotency import (
     MISMATCH,
     BulkRequestResult,
-    PackedDuplicates,
-    unpack_duplicate_spans,
+    PackedDuplicateRanges,
+    unpack_duplicate_message_ranges,
 )
 from crowd.model.message import Position
 from crowd.model.tombstone import is_tombstone
@@ -64,13 +64,13 @@ class ErasureTask(msgspec.Struct, frozen=True):
 
 
 def _position_of_each_message(
-    first: Position, count: int, duplicates: PackedDuplicates
+    first: Position, count: int, duplicates: PackedDuplicateRanges
 ) -> list[int]:
     """Return the position of each of a batch's `count` messages, which start at `first`.
 
     A duplicate gets the position of the original, or 0 if it reused another request's key.
     """
-    spans = tuple(unpack_duplicate_spans(duplicates))
+    spans = tuple(unpack_duplicate_message_ranges(duplicates))
     positions = BulkRequestResult(first, count, spans).positions()
     for offset, size, position in spans:
         if position == MISMATCH:
@@ -179,7 +179,7 @@ class ErasureTracker:
         `consumer_names` exist after `command`. If the replay is not among them, the command had no
         effect or is a late duplicate, and the text is erased now.
         """
-        inner = command.command if isinstance(command, OperatorRequest) else command
+        inner = command.command if isinstance(command, IdempotentOperatorCommand) else command
         for each in inner.consumers if isinstance(inner, ApplyConfig) else ():
             if options.REPLAY_TEXT.value_in(each) is None:
                 continue

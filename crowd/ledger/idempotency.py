@@ -52,10 +52,10 @@ from crowd.model.idempotency import (
     KEY_RECORD_BYTES,
     MISMATCH,
     PRODUCER_TAGS_SINCE,
-    PackedDuplicates,
-    PackedKeys,
-    pack_duplicate_spans,
-    unpack_key_records,
+    PackedDuplicateRanges,
+    PackedIdempotencyKeys,
+    pack_duplicate_message_ranges,
+    unpack_idempotency_keys,
 )
 from crowd.model.struct import INTEGER_MAX
 
@@ -139,8 +139,8 @@ class IdempotencyTable:
         self._schedule_next_key_expiry()
 
     def deduplicate_batch(
-        self, keys: PackedKeys, first_position: int, log_time_us: int
-    ) -> PackedDuplicates:
+        self, keys: PackedIdempotencyKeys, first_position: int, log_time_us: int
+    ) -> PackedDuplicateRanges:
         """Store a batch's new idempotency keys, and return which of its messages are duplicates.
 
         The others get consecutive positions from `first_position`. A key that covers several
@@ -152,7 +152,7 @@ class IdempotencyTable:
         self._drop_budget = DROP_BUDGET_KEYS + len(keys) // KEY_RECORD_BYTES
         duplicates: list[tuple[int, int, int]] = []
         omitted = mismatches = 0
-        for offset, count, key, request in unpack_key_records(keys):
+        for offset, count, key, request in unpack_idempotency_keys(keys):
             record = self._index.find_record(key[:KEY_ID_BYTES])
             if record is None:
                 self._insert_key(key, request, first_position + offset - omitted, log_time_us)
@@ -170,14 +170,16 @@ class IdempotencyTable:
             replays=self.counters.replays + omitted - mismatches,
             mismatches=self.counters.mismatches + mismatches,
         )
-        return pack_duplicate_spans(duplicates)
+        return pack_duplicate_message_ranges(duplicates)
 
     def delete_idempotency_key_of(self, position: int) -> None:
         """Make the key of the message at `position` usable again, if it has one."""
         for partition in self._partitions.values():
             partition.delete_idempotency_key_of(position)
 
-    def find_duplicates(self, keys: PackedKeys, log_time_us: int) -> PackedDuplicates:
+    def find_duplicates(
+        self, keys: PackedIdempotencyKeys, log_time_us: int
+    ) -> PackedDuplicateRanges:
         """Return the original messages of `keys` if every key is known, otherwise empty bytes.
 
         Changes nothing. A key that has expired by `log_time_us` counts as absent, even though it
@@ -189,12 +191,12 @@ class IdempotencyTable:
             for partition in self._partitions.values()
         )
         spans: list[tuple[int, int, int]] = []
-        for offset, count, key, request in unpack_key_records(keys):
+        for offset, count, key, request in unpack_idempotency_keys(keys):
             record = self._index.find_record(key[:KEY_ID_BYTES]) if self.limits.count_max else None
             if record is None or message_position_of_key_record(record) <= expired_through:
                 return b""
             spans.append((offset, count, _original_position_if_same_request(record, request)))
-        return pack_duplicate_spans(spans)
+        return pack_duplicate_message_ranges(spans)
 
     def _insert_key(
         self, key_digest: bytes, request_digest: bytes, position: int, log_time_us: int

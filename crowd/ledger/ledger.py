@@ -46,33 +46,37 @@ from crowd.model.command import (
     AllowCompaction,
     ApplyConfig,
     BootstrapCluster,
+    BootstrapFromExistingLog,
+    BootstrapFromUncommittedLog,
     Command,
+    CopyMessagesForCompaction,
     CreateDeadLetters,
     EraseMessages,
-    ForkCluster,
-    ForkClusterAtPosition,
+    IdempotentOperatorCommand,
     Index,
-    OpenSession,
-    OperatorRequest,
+    MarkMessagesDelivered,
+    MarkMessagesFilteredOut,
+    OpenProposalSession,
     PauseOrResumeConsumer,
     PurgeDeadLetters,
-    RecordRejectedWrites,
-    RelocateMessages,
+    RecordConsumerRejections,
     RemoveConsumer,
+    RemoveDeliveredDeadLetters,
     RemoveMember,
     ReplayDeadLetters,
     SessionId,
-    SettleDeadLetters,
-    SettleFilteredMessages,
-    SettleMessages,
     SkipMessages,
     StoreRetryStates,
     Term,
     UpgradeLogFormat,
 )
 from crowd.model.errors import MalformedError, UnsupportedFormatError
-from crowd.model.idempotency import PRODUCER_TAGS_SINCE, PackedDuplicates, duplicate_offsets
-from crowd.model.message import MessageIds, Position, PredecessorCluster
+from crowd.model.idempotency import (
+    PRODUCER_TAGS_SINCE,
+    PackedDuplicateRanges,
+    batch_offsets_of_duplicates,
+)
+from crowd.model.message import MessageIdCodec, Position, PredecessorCluster
 from crowd.model.tombstone import TOMBSTONE_UPPER_BOUND
 
 if TYPE_CHECKING:
@@ -84,7 +88,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _ConsumerCommand: TypeAlias = (
-    SettleMessages
+    MarkMessagesDelivered
     | PauseOrResumeConsumer
     | CreateDeadLetters
     | ReplayDeadLetters
@@ -112,12 +116,12 @@ class Ledger(LedgerQueries):
         self.log_time_us = max(self.log_time_us, log_time_us)
         if isinstance(command, AcceptMessages):  # checked first as the most common
             self._accept_batch(command)
-        elif isinstance(command, SettleMessages):
+        elif isinstance(command, MarkMessagesDelivered):
             self._update_consumer(command)
-        elif isinstance(command, RecordRejectedWrites):
+        elif isinstance(command, RecordConsumerRejections):
             self._record_consumer_rejections(command)
         else:
-            if not isinstance(command, OperatorRequest):
+            if not isinstance(command, IdempotentOperatorCommand):
                 self._apply_non_message_command(command)
             elif self.tag is not None and self._applied_requests.record_request_if_new(command):
                 self._apply_non_message_command(command.command)
@@ -156,27 +160,29 @@ class Ledger(LedgerQueries):
             self._bootstrap_cluster(command)
         elif self.tag is None:
             return
-        elif isinstance(command, OpenSession):
+        elif isinstance(command, OpenProposalSession):
             self._open_proposal_session(command)
         elif isinstance(command, EraseMessages):
             self._erase_messages([each for each in command.positions if each <= self.last_position])
         elif isinstance(command, ApplyConfig):
             self._apply_config(command)
-        elif isinstance(command, MembershipChange | ForkCluster):
+        elif isinstance(command, MembershipChange | BootstrapFromExistingLog):
             self._apply_membership_change(command)
         elif isinstance(command, AllowCompaction):
             self._allow_log_compaction_through(command.floor)
-        elif isinstance(command, RelocateMessages):
+        elif isinstance(command, CopyMessagesForCompaction):
             self._apply_compaction_copies(command)
         elif isinstance(command, UpgradeLogFormat):
             self.format = max(self.format, command.version)
             self._enable_fair_key_eviction_by_format()
-        elif isinstance(command, SettleDeadLetters | PurgeDeadLetters):
+        elif isinstance(command, RemoveDeliveredDeadLetters | PurgeDeadLetters):
             self._delete_dead_letters(command)
-        elif not isinstance(command, AcceptMessages | OperatorRequest | RecordRejectedWrites):
+        elif not isinstance(
+            command, AcceptMessages | IdempotentOperatorCommand | RecordConsumerRejections
+        ):
             self._update_consumer(command)
 
-    def _open_proposal_session(self, command: OpenSession) -> None:
+    def _open_proposal_session(self, command: OpenProposalSession) -> None:
         if command.node in self.members:
             self.sessions.open(SessionId(self.applied_index), command.node, command.nonce)
 
@@ -198,7 +204,7 @@ class Ledger(LedgerQueries):
                 )
                 self.relocations.restart_copying_after(consumer.watermark)
 
-    def _record_consumer_rejections(self, command: RecordRejectedWrites) -> None:
+    def _record_consumer_rejections(self, command: RecordConsumerRejections) -> None:
         """Record that a consumer rejected these messages, so that they are never replayed.
 
         Messages that it has already settled are ignored, unless they are its dead letters.
@@ -228,9 +234,9 @@ class Ledger(LedgerQueries):
             self._create_dead_letters(command, consumer)
         if consumer is None:
             return
-        if isinstance(command, SettleFilteredMessages):
+        if isinstance(command, MarkMessagesFilteredOut):
             consumer.drop_filtered_out_messages(command.ranges)
-        elif isinstance(command, SettleMessages):
+        elif isinstance(command, MarkMessagesDelivered):
             consumer.remove_from_backlog(command.ranges)
         elif isinstance(command, StoreRetryStates):
             self._retry_states.save(command)
@@ -264,8 +270,8 @@ class Ledger(LedgerQueries):
             consumer.skip_ranges([(position, position) for position in positions])
         self._batch_hash = hashlib.sha256(pack([self.applied_index, positions])).digest()
 
-    def _delete_dead_letters(self, command: SettleDeadLetters | PurgeDeadLetters) -> None:
-        if isinstance(command, SettleDeadLetters):
+    def _delete_dead_letters(self, command: RemoveDeliveredDeadLetters | PurgeDeadLetters) -> None:
+        if isinstance(command, RemoveDeliveredDeadLetters):
             self.dead_letters.remove_delivered(command.consumer, command.letters)
         elif command.reason == "age":
             self.dead_letters.remove_expired(
@@ -300,7 +306,7 @@ class Ledger(LedgerQueries):
     def _bootstrap_cluster(self, command: BootstrapCluster) -> None:
         if self.tag is None:
             self.cluster, self.tag, self.format = command.cluster, command.tag, command.format
-            self.ids = MessageIds(command.tag)
+            self.ids = MessageIdCodec(command.tag)
             self._members.bootstrap(command.members, self.applied_index)
             self._enable_fair_key_eviction_by_format()
 
@@ -308,8 +314,10 @@ class Ledger(LedgerQueries):
         if self.format >= PRODUCER_TAGS_SINCE:
             self.idempotency.enable_fair_eviction_by_producer(self.log_time_us)
 
-    def _apply_membership_change(self, command: MembershipChange | ForkCluster) -> None:
-        if isinstance(command, ForkCluster):
+    def _apply_membership_change(
+        self, command: MembershipChange | BootstrapFromExistingLog
+    ) -> None:
+        if isinstance(command, BootstrapFromExistingLog):
             self._replace_cluster_id_and_members(command)
             return
         changed = self._members.try_apply_change(command, self.applied_index)
@@ -320,17 +328,17 @@ class Ledger(LedgerQueries):
         self.sessions.remove_node_sessions(name)
         self._definitions.forget_config_file_of_node(name)
 
-    def _replace_cluster_id_and_members(self, command: ForkCluster) -> None:
+    def _replace_cluster_id_and_members(self, command: BootstrapFromExistingLog) -> None:
         """Replace the cluster's name, message id prefix and members after a restore or recovery."""
         for name in self.members:
             self._forget_member(name)
         assert self.tag is not None
         through = self.last_position
-        if isinstance(command, ForkClusterAtPosition):
+        if isinstance(command, BootstrapFromUncommittedLog):
             earlier = self.ids.origins[-1].through if self.ids.origins else 0
             through = Position(max(earlier, min(command.through, through)))
         origins = *self.ids.origins, PredecessorCluster(through, self.tag, self.applied_index)
-        self.ids = MessageIds(command.tag, origins[-PREDECESSORS_MAX:])
+        self.ids = MessageIdCodec(command.tag, origins[-PREDECESSORS_MAX:])
         self.cluster, self.tag = command.cluster, command.tag
         self._members.bootstrap([command.founder], self.applied_index, command.learners)
 
@@ -351,13 +359,13 @@ class Ledger(LedgerQueries):
             self.erasures.forget_erasures_through(through)
             self._rejections.discard_through(through)
 
-    def _apply_compaction_copies(self, command: RelocateMessages) -> None:
+    def _apply_compaction_copies(self, command: CopyMessagesForCompaction) -> None:
         adopted = self._index_compaction_copies(command)
         self.erasures.erase_copies_of_erased_messages(
             self.applied_index, command.positions, adopted, self.released_position
         )
 
-    def _index_compaction_copies(self, command: RelocateMessages) -> Container[Position]:
+    def _index_compaction_copies(self, command: CopyMessagesForCompaction) -> Container[Position]:
         """Record the new log locations of the messages `command` copies; return their positions.
 
         The entry has no effect unless it starts from the oldest message or where the previous one
@@ -422,7 +430,7 @@ class Ledger(LedgerQueries):
         if duplicates:
             self.erasures.erase_retries_of_erased_messages(self.applied_index, batch, session)
             if self.format >= ERASE_SINCE:
-                messages = _omit_items_at_offsets(messages, duplicate_offsets(duplicates))
+                messages = _omit_items_at_offsets(messages, batch_offsets_of_duplicates(duplicates))
         if messages and min(messages) < TOMBSTONE_UPPER_BOUND:
             self.erasures.has_hashed_tombstones = True
         # Hash the messages too, so that equal digests imply equal messages.
@@ -439,13 +447,13 @@ class Ledger(LedgerQueries):
         routes: Sequence[RouteId],
         sizes: Sequence[int],
         count_by_route: Mapping[RouteId, int],
-        duplicates: PackedDuplicates,
+        duplicates: PackedDuplicateRanges,
     ) -> None:
         """Give a batch's messages their positions and add them to the consumers' backlogs.
 
         The `duplicates` get no position, although `count_by_route` includes them.
         """
-        before, omitted = self.last_position, duplicate_offsets(duplicates)
+        before, omitted = self.last_position, batch_offsets_of_duplicates(duplicates)
         if len(omitted) == len(routes):
             return
         if self.log_time_us >= self._time_index.due_us or before >= self._time_index.due_position:
@@ -574,7 +582,7 @@ class Ledger(LedgerQueries):
         self._applied_requests.restore(header.applied_requests)
         self.erasures.restore(header.accepted.erased)
         self._rejections.restore(header)
-        self.ids = MessageIds(header.tag or "", header.accepted.predecessors)
+        self.ids = MessageIdCodec(header.tag or "", header.accepted.predecessors)
 
 
 def _require_supported_format(command: BootstrapCluster | UpgradeLogFormat) -> None:

@@ -25,8 +25,12 @@ from crowd.ledger.sessions import ProposalSessionTable
 from crowd.ledger.time_index import TimeToPositionIndex
 from crowd.model.command import Index, Term
 from crowd.model.definition import parse_consumer_start_point
-from crowd.model.idempotency import PackedDuplicates, PackedKeys, duplicate_offsets
-from crowd.model.message import ConsumerId, MessageIds, Position, RouteId
+from crowd.model.idempotency import (
+    PackedDuplicateRanges,
+    PackedIdempotencyKeys,
+    batch_offsets_of_duplicates,
+)
+from crowd.model.message import ConsumerId, MessageIdCodec, Position, RouteId
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -54,7 +58,7 @@ class LedgerQueries:
         self.cluster: str | None = None
         self.tag: str | None = None
         """Cluster tag that is embedded in the ids of new messages."""
-        self.ids = MessageIds()
+        self.ids = MessageIdCodec()
         """Mapping between positions and message ids, including those of predecessor clusters."""
         self.refused = 0
         """Number of rejected proposals, such as duplicates and those of closed sessions."""
@@ -99,7 +103,9 @@ class LedgerQueries:
         """Position of the last accepted message, or 0."""
         return self.position_index.last
 
-    def find_duplicates(self, keys: PackedKeys, message_count: int) -> PackedDuplicates:
+    def find_duplicates(
+        self, keys: PackedIdempotencyKeys, message_count: int
+    ) -> PackedDuplicateRanges:
         """Return the original messages of a request that is a retry, by its idempotency `keys`.
 
         The result is empty unless all its messages are duplicates. A non-empty result holds on
@@ -107,7 +113,7 @@ class LedgerQueries:
         microseconds per key.
         """
         spans = self.idempotency.find_duplicates(keys, self.log_time_us)
-        return spans if len(duplicate_offsets(spans)) == message_count else b""
+        return spans if len(batch_offsets_of_duplicates(spans)) == message_count else b""
 
     # --- Routes, consumers and messages -----------------------------------------------------------
 

@@ -2,14 +2,14 @@
 
 The log can only be truncated from its start, so one old pending message would keep every later
 entry on disk. As in the cleaner of a log-structured file system (Rosenblum and Ousterhout, 1992),
-the leader copies the live messages forward in `RelocateMessages` entries, and the old entries are
+the leader copies the live messages forward in `CopyMessagesForCompaction` entries, and the old entries are
 then compacted. A relocated message keeps its position and stays pending: only its location changes.
 
 Messages are copied in *passes*, in ascending order. For example:
 
     entry  10  AcceptMessages    position 1, for a consumer that is down
     ...        AcceptMessages    positions 2 to 9000, all delivered; entry 800 ends at position 7000
-    entry 901  RelocateMessages  covers positions 1 to 7000 with a copy of 1, and starts a pass
+    entry 901  CopyMessagesForCompaction of 1 covers positions 1 to 7000, and starts a pass
     entry 990  AllowCompaction   up to 800: the pass has covered 7000, and started after entry 800
 
 Invariant: every pending message up to `cursor`, the last position that the pass has covered, has a
@@ -83,7 +83,7 @@ class CompactionCopyIndex:
         self._digest: bytes | None = None  # cached: hashing all records takes up to 30 ms
 
     def can_record_copied_messages(self, after: Position, through: Position, count: int) -> bool:
-        """Return whether a `RelocateMessages` with `count` messages is in sequence and fits."""
+        """Return whether a `CopyMessagesForCompaction` with `count` messages is in sequence and fits."""
         replaced = len(self._rows_between(after + 1, through))
         return after in {0, self.cursor} and len(self) - replaced + count <= RECORDS_MAX
 

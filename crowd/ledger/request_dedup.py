@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.model.errors import MalformedError
 
 if TYPE_CHECKING:
-    from crowd.model.command import OperatorRequest
+    from crowd.model.command import IdempotentOperatorCommand
 
 REQUEST_ID_BYTES: Final = 16
 
@@ -33,7 +33,7 @@ class OperatorRequestDeduplicator:
     def __contains__(self, request_id: object) -> bool:
         return request_id in self._request_ids
 
-    def record_request_if_new(self, request: OperatorRequest) -> bool:
+    def record_request_if_new(self, request: IdempotentOperatorCommand) -> bool:
         """Record a request's id and return whether it is new and should be applied."""
         if request.request_id in self._request_ids:
             return False

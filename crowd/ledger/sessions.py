@@ -22,7 +22,7 @@ import msgspec
 
 from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 from crowd.model.command import MESSAGES_MAX, PROPOSALS_MAX
-from crowd.model.idempotency import PackedDuplicates, are_valid_duplicate_spans
+from crowd.model.idempotency import PackedDuplicateRanges, are_valid_duplicate_ranges
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from crowd.model.command import SessionId
 
 NONCES_MAX: Final = 8
-"""Nonces kept per node, so that a delayed duplicate of an old `OpenSession` is ignored. A duplicate
+"""Nonces kept per node, so that a delayed duplicate of an old `OpenProposalSession` is ignored. A duplicate
 outlives its proposer by seconds, and a node does not restart eight times that fast.
 """
 
@@ -49,7 +49,7 @@ class ProposalSession(msgspec.Struct):
     is_open: bool = True
     low: int = 1
     accepted: dict[int, Position] = msgspec.field(default_factory=dict)
-    duplicates: dict[int, PackedDuplicates] = msgspec.field(default_factory=dict)
+    duplicates: dict[int, PackedDuplicateRanges] = msgspec.field(default_factory=dict)
 
     def can_accept_proposal(self, number: int) -> bool:
         return self.is_open and number >= self.low and number not in self.accepted
@@ -81,7 +81,7 @@ class ProposalSession(msgspec.Struct):
         require_consistent_snapshot(
             self.duplicates.keys() <= self.accepted.keys(),
             all(
-                are_valid_duplicate_spans(packed, MESSAGES_MAX, last_position)
+                are_valid_duplicate_ranges(packed, MESSAGES_MAX, last_position)
                 for packed in self.duplicates.values()
             ),
             all(
@@ -163,7 +163,9 @@ class ProposalSessionTable:
         known = self._by_id.get(session)
         return None if known is None else known.accepted.get(number)
 
-    def duplicate_messages_of_proposal(self, session: SessionId, number: int) -> PackedDuplicates:
+    def duplicate_messages_of_proposal(
+        self, session: SessionId, number: int
+    ) -> PackedDuplicateRanges:
         """Return the messages with a known idempotency key in the batch proposed as `number`.
 
         Usually empty. Available for as long as `first_position_of_proposal` is.

@@ -154,7 +154,7 @@ class ProposalSessionSnapshot(CborStruct, frozen=True):
 
     ``numbers`` alternates proposal numbers and the first positions of their batches. ``duplicates``
     maps proposal numbers to deduplicated messages, as encoded by
-    `crowd.model.idempotency.pack_duplicate_spans`.
+    `crowd.model.idempotency.pack_duplicate_message_ranges`.
     """
 
     id: Annotated[SessionId, _POSITIVE]

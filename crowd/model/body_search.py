@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from crowd.model.message import Message
 
-PausableSearch: TypeAlias = Generator[int, None, bool]
+IncrementalSearch: TypeAlias = Generator[int, None, bool]
 """Generator that yields the bytes scanned in each step, and returns whether the text was found."""
 
 DECODED_BYTES_MAX: Final = 16 << 20
@@ -39,7 +39,7 @@ not searched in decompressed form.
 CONTENT_ENCODING_HEADER: Final = b"content-encoding"
 
 
-def search_text_encodings(text: str) -> tuple[bytes, ...]:
+def escaped_variants_of_text(text: str) -> tuple[bytes, ...]:
     """Return the encodings of `text` that a body or URL may contain, with ASCII lowercased."""
     found: dict[bytes, None] = {}
     for one in (text, text.lower(), text.upper()):
@@ -63,10 +63,10 @@ class BodySearch:
     """
 
     def __init__(self, text: str) -> None:
-        self._needles = search_text_encodings(text)
+        self._needles = escaped_variants_of_text(text)
         self._overlap = max(map(len, self._needles)) - 1
 
-    def search(self, encoded_message: bytes) -> PausableSearch:
+    def search(self, encoded_message: bytes) -> IncrementalSearch:
         """Search a message's body for the text, in steps of at most about one chunk.
 
         An erased message never matches. A malformed one is searched as raw bytes, to miss no match.
@@ -88,7 +88,7 @@ class BodySearch:
                 return (yield from self._search_chunks(chunks))
         return (yield from self._search_chunks((searchable_content(message),)))
 
-    def _search_chunks(self, parts: Iterable[bytes]) -> PausableSearch:
+    def _search_chunks(self, parts: Iterable[bytes]) -> IncrementalSearch:
         """Search `parts` for the text, reading past a match to detect decompression errors."""
         found, before = False, b""
         for part in parts:

@@ -14,7 +14,7 @@ _CREDENTIALS: Final = (b"authorization", b"api-key", b"apikey", b"auth-token", b
 """Endings of header names: ``X-Api-Key`` and ``X-Shopify-Access-Token`` match."""
 
 
-def client_identity(headers: Iterable[tuple[bytes, bytes]], *, with_cookies: bool) -> bytes:
+def hash_client_credentials(headers: Iterable[tuple[bytes, bytes]], *, with_cookies: bool) -> bytes:
     """Hash the credential headers, ignoring their order and name case; empty if there are none."""
     found = [
         (lowered, value)

@@ -33,7 +33,7 @@ from crowd.model.definition import (
     definition_as_cbor_values,
 )
 from crowd.model.errors import MalformedCommandError, MalformedError, UnsupportedFormatError
-from crowd.model.idempotency import KEY_RECORD_BYTES, are_valid_key_records
+from crowd.model.idempotency import KEY_RECORD_BYTES, are_valid_idempotency_keys
 from crowd.model.message import ConsumerId, Position, RouteId
 from crowd.model.struct import (
     INTEGER_MAX,
@@ -43,7 +43,7 @@ from crowd.model.struct import (
     CborStruct,
     Counted,
     Name,
-    classes_by_tag,
+    struct_classes_by_type_tag,
 )
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ in flight; this limits the ledger's state per session even if a proposer misbeha
 """
 
 RANGES_MAX: Final = 16_384
-"""Maximum ranges per `SettleMessages`. The dispatcher settles about 500 results at a time."""
+"""Maximum ranges per `MarkMessagesDelivered`. The dispatcher settles about 500 results at a time."""
 
 DEAD_LETTER_BATCH_MAX: Final = 1_024
 """Maximum dead letters per command. A 1 MiB entry holds fewer with realistic payloads."""
@@ -100,10 +100,10 @@ ERASE_BATCH_MAX: Final = 256
 """Maximum messages per erasure. With a thousand consumers, applying it takes a second per node."""
 
 REJECT_BATCH_MAX: Final = 256
-"""Maximum messages per `RecordRejectedWrites`. Each is settled for every consumer."""
+"""Maximum messages per `RecordConsumerRejections`. Each is settled for every consumer."""
 
 RELOCATE_BATCH_MAX: Final = 1_024
-"""Maximum messages per `RelocateMessages`, which then takes a few milliseconds to apply."""
+"""Maximum messages per `CopyMessagesForCompaction`, which then takes a few milliseconds to apply."""
 
 RETRY_STATES_MAX: Final = 10_000
 """Maximum retry states per `StoreRetryStates`. Beyond that, the leader replicates a subset."""
@@ -148,7 +148,7 @@ class BootstrapCluster(CborStruct, frozen=True, tag=1):
     format: Counted
 
 
-class OpenSession(CborStruct, frozen=True, tag=2):
+class OpenProposalSession(CborStruct, frozen=True, tag=2):
     """Log command that opens a proposal session for a node and closes its older sessions.
 
     The session's id is this entry's index. ``nonce`` (16 random bytes) identifies duplicates of
@@ -175,7 +175,7 @@ class AcceptMessages(CborStruct, frozen=True, tag=3):
     keys: Annotated[bytes, Meta(max_length=KEY_RECORD_BYTES * MESSAGES_MAX)] = b""
 
 
-class SettleMessages(CborStruct, frozen=True, tag=4):
+class MarkMessagesDelivered(CborStruct, frozen=True, tag=4):
     """Log command that removes delivered messages from a consumer's backlog.
 
     Position ranges are inclusive, ascending and disjoint.
@@ -185,7 +185,7 @@ class SettleMessages(CborStruct, frozen=True, tag=4):
     ranges: Annotated[tuple[_Range, ...], Meta(min_length=1, max_length=RANGES_MAX)]
 
 
-class SettleFilteredMessages(SettleMessages, frozen=True, tag=27):
+class MarkMessagesFilteredOut(MarkMessagesDelivered, frozen=True, tag=27):
     """Log command that removes from a consumer's backlog the messages that its filter excluded."""
 
 
@@ -200,7 +200,7 @@ class ApplyConfig(CborStruct, frozen=True, tag=5):
     then keeps the hash of the last file from ``node``, so restarting that node with the same file
     does not undo the request. ``keys`` sets the idempotency key limits, unless it is None.
 
-    The command is encoded with the tag `DEFINE_WITH_OPTIONS` if any definition has options, or if
+    The command is encoded with the tag `CONFIG_WITH_OPTIONS_TAG` if any definition has options, or if
     it has more routes than log format 1 allows.
     """
 
@@ -301,7 +301,7 @@ class CreateDeadLetters(CborStruct, frozen=True, tag=13):
     target: Amount = 0
 
 
-class SettleDeadLetters(CborStruct, frozen=True, tag=14):
+class RemoveDeliveredDeadLetters(CborStruct, frozen=True, tag=14):
     """Log command that removes dead letters once they have been delivered to ``consumer``.
 
     The dead-letter numbers ascend. One that has since been redirected to another consumer stays.
@@ -381,7 +381,7 @@ class EraseMessages(CborStruct, frozen=True, tag=22):
     positions: Annotated[tuple[ValidPosition, ...], Meta(min_length=1, max_length=ERASE_BATCH_MAX)]
 
 
-class ForkCluster(CborStruct, frozen=True, tag=23):
+class BootstrapFromExistingLog(CborStruct, frozen=True, tag=23):
     """Log command that starts a new cluster from one copy of a log, keeping all its contents.
 
     Existing messages keep their ids. New messages get ids with ``tag``, so they cannot collide with
@@ -395,7 +395,7 @@ class ForkCluster(CborStruct, frozen=True, tag=23):
     learners: Annotated[tuple[tuple[Name, Address], ...], Meta(max_length=MEMBERS_MAX - 1)] = ()
 
 
-class RecordRejectedWrites(CborStruct, frozen=True, tag=24):
+class RecordConsumerRejections(CborStruct, frozen=True, tag=24):
     """Log command that records writes which ``consumer`` rejected while their clients waited.
 
     The writes, by ascending position, are excluded from replays, and their idempotency keys are
@@ -408,7 +408,7 @@ class RecordRejectedWrites(CborStruct, frozen=True, tag=24):
     as_letters: bool
 
 
-class ForkClusterAtPosition(ForkCluster, frozen=True, tag=25):
+class BootstrapFromUncommittedLog(BootstrapFromExistingLog, frozen=True, tag=25):
     """Log command that starts a new cluster from a log whose tail may be uncommitted.
 
     It requires log format 3. Only messages up to position ``through`` keep their message ids. The
@@ -419,7 +419,7 @@ class ForkClusterAtPosition(ForkCluster, frozen=True, tag=25):
     through: Amount = 0
 
 
-class RelocateMessages(CborStruct, frozen=True, tag=26):
+class CopyMessagesForCompaction(CborStruct, frozen=True, tag=26):
     """Log command that copies old pending messages to the end of the log, to allow compaction.
 
     It covers the positions above ``after`` and up to ``through``. ``positions`` ascend, and each
@@ -445,7 +445,7 @@ OperatorCommand = (
 """The log commands that an operator can request."""
 
 
-class OperatorRequest(CborStruct, frozen=True, tag=20):
+class IdempotentOperatorCommand(CborStruct, frozen=True, tag=20):
     """Log command that wraps an operator's command with an id, so that repeats have no effect."""
 
     request_id: Bytes16
@@ -454,9 +454,9 @@ class OperatorRequest(CborStruct, frozen=True, tag=20):
 
 Command: TypeAlias = (
     BootstrapCluster
-    | OpenSession
+    | OpenProposalSession
     | AcceptMessages
-    | SettleMessages
+    | MarkMessagesDelivered
     | ApplyConfig
     | PromoteLearner
     | PauseOrResumeConsumer
@@ -466,22 +466,22 @@ Command: TypeAlias = (
     | RemoveMember
     | AllowCompaction
     | CreateDeadLetters
-    | SettleDeadLetters
+    | RemoveDeliveredDeadLetters
     | ReplayDeadLetters
     | PurgeDeadLetters
     | StoreRetryStates
     | RemoveConsumer
     | SkipMessages
     | EraseMessages
-    | ForkCluster
-    | RecordRejectedWrites
-    | ForkClusterAtPosition
-    | RelocateMessages
-    | SettleFilteredMessages
-    | OperatorRequest
+    | BootstrapFromExistingLog
+    | RecordConsumerRejections
+    | BootstrapFromUncommittedLog
+    | CopyMessagesForCompaction
+    | MarkMessagesFilteredOut
+    | IdempotentOperatorCommand
 )
-_COMMANDS_BY_TAG: Final[dict[object, type[Command]]] = classes_by_tag(Command)
-DEFINE_WITH_OPTIONS: Final = 21
+_COMMANDS_BY_TAG: Final[dict[object, type[Command]]] = struct_classes_by_type_tag(Command)
+CONFIG_WITH_OPTIONS_TAG: Final = 21
 """The type tag of a `ApplyConfig` that does not fit log format 1. Introduced in format 2."""
 _DEFINE: Final = 5
 _OPERATOR_REQUEST: Final = 20
@@ -493,12 +493,12 @@ _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8
 
 def encode_command(command: Command) -> bytes:
     """Encode a command. The caller must ensure that it is within its limits."""
-    if isinstance(command, ApplyConfig | OperatorRequest):
-        return pack(_cbor_values_with_versioned_tag(command))
+    if isinstance(command, ApplyConfig | IdempotentOperatorCommand):
+        return pack(_command_as_cbor_array(command))
     return pack(msgspec.to_builtins(command, builtin_types=(bytes,)))
 
 
-def _fits_original_log_format(config: ApplyConfig) -> bool:
+def _fits_log_format_version_1(config: ApplyConfig) -> bool:
     """Return whether a configuration has few routes, and no setting added after log format 1."""
     if any(each.options for each in config.routes):
         return False
@@ -507,26 +507,26 @@ def _fits_original_log_format(config: ApplyConfig) -> bool:
     return len(config.routes) <= FORMAT_1_LIMITS[0]
 
 
-def _cbor_values_with_versioned_tag(command: Command) -> list[Any]:
+def _command_as_cbor_array(command: Command) -> list[Any]:
     """Return a command's fields for CBOR; a configuration that needs format 2 gets another tag."""
     fields = list(msgspec.to_builtins(command, builtin_types=(bytes,)))
-    if isinstance(command, OperatorRequest):
-        fields[2] = _cbor_values_with_versioned_tag(command.command)
+    if isinstance(command, IdempotentOperatorCommand):
+        fields[2] = _command_as_cbor_array(command.command)
     elif isinstance(command, ApplyConfig):
         fields[3] = list(map(definition_as_cbor_values, command.routes))
         fields[4] = list(map(definition_as_cbor_values, command.consumers))
-        if not _fits_original_log_format(command):
-            fields[0] = DEFINE_WITH_OPTIONS
+        if not _fits_log_format_version_1(command):
+            fields[0] = CONFIG_WITH_OPTIONS_TAG
     return fields
 
 
-def _normalize_config_command_tag(fields: Any) -> Any:
+def _map_config_tag_to_class_tag(fields: Any) -> Any:
     """Give a decoded `ApplyConfig`, which has two type numbers, the one that its class declares."""
-    if fields[0] == DEFINE_WITH_OPTIONS:
+    if fields[0] == CONFIG_WITH_OPTIONS_TAG:
         return (_DEFINE, *fields[1:])
     is_request = fields[0] == _OPERATOR_REQUEST and len(fields) == 3 and type(fields[2]) is tuple
-    if is_request and fields[2][:1] == (DEFINE_WITH_OPTIONS,):
-        return (*fields[:2], _normalize_config_command_tag(fields[2]))
+    if is_request and fields[2][:1] == (CONFIG_WITH_OPTIONS_TAG,):
+        return (*fields[:2], _map_config_tag_to_class_tag(fields[2]))
     return fields
 
 
@@ -563,7 +563,7 @@ def decode_logged_command(data: bytes) -> Command:
             f"1-{_TAG_MAX}; upgrade this node"
         )
     if kind >= _OPERATOR_REQUEST:
-        fields = _normalize_config_command_tag(fields)
+        fields = _map_config_tag_to_class_tag(fields)
     try:
         # Look the class up by tag: msgspec re-analyses a union on every call, which takes 35 us.
         command = msgspec.convert(fields, _COMMANDS_BY_TAG[fields[0]])
@@ -574,11 +574,11 @@ def decode_logged_command(data: bytes) -> Command:
 
 
 def _validate_command(command: Command) -> None:
-    if isinstance(command, OperatorRequest):
+    if isinstance(command, IdempotentOperatorCommand):
         command = command.command
     if isinstance(command, AcceptMessages):
         _validate_message_batch(command)
-    elif isinstance(command, SettleMessages):
+    elif isinstance(command, MarkMessagesDelivered):
         before = 0
         for first, last in command.ranges:
             if not before < first <= last:
@@ -586,9 +586,9 @@ def _validate_command(command: Command) -> None:
                     f"position range {first}-{last} is empty or does not start after {before}"
                 )
             before = last
-    elif isinstance(command, SettleDeadLetters | ReplayDeadLetters | PurgeDeadLetters):
+    elif isinstance(command, RemoveDeliveredDeadLetters | ReplayDeadLetters | PurgeDeadLetters):
         _require_ascending(command.letters, "number")
-    elif isinstance(command, EraseMessages | RecordRejectedWrites):
+    elif isinstance(command, EraseMessages | RecordConsumerRejections):
         _require_ascending(command.positions, "number")
     elif isinstance(command, CreateDeadLetters):
         _require_ascending([letter.position for letter in command.letters], "position")
@@ -600,8 +600,8 @@ def _validate_command(command: Command) -> None:
         _require_ascending(
             [(state.position, state.letter) for state in command.retry_states], "retry state"
         )
-    elif isinstance(command, RelocateMessages):
-        _validate_relocate_command_fields(command)
+    elif isinstance(command, CopyMessagesForCompaction):
+        _validate_compaction_copies(command)
 
 
 def _validate_message_batch(command: AcceptMessages) -> None:
@@ -613,11 +613,11 @@ def _validate_message_batch(command: AcceptMessages) -> None:
         raise MalformedCommandError(
             f"proposal {command.number} is outside the window that starts at the oldest unconfirmed proposal ({command.low})"
         )
-    if command.keys and not are_valid_key_records(command.keys, len(command.messages)):
+    if command.keys and not are_valid_idempotency_keys(command.keys, len(command.messages)):
         raise MalformedCommandError("the batch's idempotency keys do not match its messages")
 
 
-def _validate_relocate_command_fields(command: RelocateMessages) -> None:
+def _validate_compaction_copies(command: CopyMessagesForCompaction) -> None:
     _require_ascending([command.after, *command.positions, command.through + 1], "position")
     if not len(command.positions) == len(command.accepted_us) == len(command.messages):
         raise MalformedCommandError(
@@ -630,12 +630,12 @@ def _require_ascending(values: Sequence[Any], noun: str) -> None:
         raise MalformedCommandError(f"the command's {noun}s are not in ascending order")
 
 
-def encode_log_time(log_time_us: int) -> bytes:
+def encode_entry_timestamp(log_time_us: int) -> bytes:
     """Return the prefix of a command in a log entry: the leader's log time (µs since 1970)."""
     return _STAMP_HEAD + log_time_us.to_bytes(8, "big")
 
 
-def split_time_and_command(entry: bytes, start: int = 0) -> tuple[int, bytes]:
+def split_timestamp_and_command(entry: bytes, start: int = 0) -> tuple[int, bytes]:
     """Split ``entry[start:]`` into its log time (µs since 1970) and its encoded command.
 
     Raises MalformedCommandError if it is not a timestamp followed by a command.

@@ -51,7 +51,7 @@ class NoQuorumError(RefusedError):
     """No leader was reachable in time, so the message was never sent to one."""
 
 
-class RouteNotReadyError(NoQuorumError):
+class RouteNotReplicatedError(NoQuorumError):
     """The request's route, or a setting of it that the request needs, is not yet replicated."""
 
 

@@ -33,7 +33,7 @@ class LatencyHistogram:
         self.counts[bisect_left(BOUNDS_S, took_s)] += 1
         self.seconds += took_s
 
-    def observe_many_longest_first(self, took_s: Sequence[float]) -> None:
+    def observe_sorted_descending(self, took_s: Sequence[float]) -> None:
         """Record a non-empty sequence of durations, sorted in descending order.
 
         Durations that end together usually share a bucket, so only the first and last are looked

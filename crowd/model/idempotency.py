@@ -24,16 +24,16 @@ if TYPE_CHECKING:
 
     from crowd.model.message import Position
 
-KeyRecord: TypeAlias = tuple[int, int, bytes, bytes]
+IdempotencyKeyRecord: TypeAlias = tuple[int, int, bytes, bytes]
 """An idempotency key in a batch: offset and count of its messages, key digest, request digest."""
 
-PackedKeys: TypeAlias = bytes
-"""The `KeyRecord` values of a batch, in order."""
+PackedIdempotencyKeys: TypeAlias = bytes
+"""The `IdempotencyKeyRecord` values of a batch, in order."""
 
-PackedDuplicates: TypeAlias = bytes
-"""The `DuplicateSpan` values of a batch, ascending and disjoint, in 12 bytes each."""
+PackedDuplicateRanges: TypeAlias = bytes
+"""The `DuplicateMessageRange` values of a batch, ascending and disjoint, in 12 bytes each."""
 
-DuplicateSpan: TypeAlias = tuple[int, int, int]
+DuplicateMessageRange: TypeAlias = tuple[int, int, int]
 """Consecutive duplicates: offset in the batch, count, and first original position or `MISMATCH`."""
 
 DIGEST_BYTES: Final = 16
@@ -63,7 +63,7 @@ _SPAN_PREFIX: Final = Struct(">HH")
 _DUPLICATE_SPAN: Final = Struct(">HHQ")
 
 
-class DuplicateResult(msgspec.Struct, frozen=True, gc=False):
+class DuplicateOfStoredMessage(msgspec.Struct, frozen=True, gc=False):
     """Result for a duplicate that was not stored. ``position`` is that of the original message."""
 
     position: Position
@@ -78,7 +78,7 @@ class BulkRequestResult(msgspec.Struct, frozen=True, gc=False):
 
     first: Position
     count: int
-    replayed: tuple[DuplicateSpan, ...] = ()
+    replayed: tuple[DuplicateMessageRange, ...] = ()
 
     def positions(self) -> list[int]:
         """Return each message's position; for a duplicate, that of the original."""
@@ -92,7 +92,7 @@ class BulkRequestResult(msgspec.Struct, frozen=True, gc=False):
         return found
 
 
-def pack_idempotency_key_record(offset: int, digests: bytes, count: int = 1) -> PackedKeys:
+def pack_idempotency_key(offset: int, digests: bytes, count: int = 1) -> PackedIdempotencyKeys:
     """Encode the idempotency key of the `count` messages that start at `offset` in a batch.
 
     `digests` is the hash of the key followed by the hash of its request.
@@ -100,19 +100,19 @@ def pack_idempotency_key_record(offset: int, digests: bytes, count: int = 1) -> 
     return _SPAN_PREFIX.pack(offset, count) + digests
 
 
-def unpack_key_records(packed: PackedKeys) -> Iterator[KeyRecord]:
+def unpack_idempotency_keys(packed: PackedIdempotencyKeys) -> Iterator[IdempotencyKeyRecord]:
     return _KEY_RECORD.iter_unpack(packed)
 
 
-def are_valid_key_records(packed: PackedKeys, batch_size: int) -> bool:
+def are_valid_idempotency_keys(packed: PackedIdempotencyKeys, batch_size: int) -> bool:
     """Return whether a batch's idempotency keys name its messages in order, each at most once."""
     if len(packed) % KEY_RECORD_BYTES:
         return False
     spans = [(offset, count) for offset, count, _, _ in _KEY_RECORD.iter_unpack(packed)]
-    return _are_spans_ordered_and_in_range(spans, batch_size)
+    return _are_ranges_ascending_in_batch(spans, batch_size)
 
 
-def _are_spans_ordered_and_in_range(spans: list[tuple[int, int]], messages: int) -> bool:
+def _are_ranges_ascending_in_batch(spans: list[tuple[int, int]], messages: int) -> bool:
     """Return whether (offset, count) spans are non-empty, ascending, disjoint and in range."""
     end = 0
     for offset, count in spans:
@@ -122,38 +122,40 @@ def _are_spans_ordered_and_in_range(spans: list[tuple[int, int]], messages: int)
     return end <= messages
 
 
-def shift_key_record_offsets(packed: PackedKeys, by: int) -> PackedKeys:
+def shift_keys_within_batch(packed: PackedIdempotencyKeys, by: int) -> PackedIdempotencyKeys:
     if not by or not packed:
         return packed
     return b"".join(
         [
-            pack_idempotency_key_record(offset + by, key + request, count)
+            pack_idempotency_key(offset + by, key + request, count)
             for offset, count, key, request in _KEY_RECORD.iter_unpack(packed)
         ]
     )
 
 
-def drop_leading_key_records(packed: PackedKeys, count: int) -> PackedKeys:
+def drop_keys_of_first_messages(packed: PackedIdempotencyKeys, count: int) -> PackedIdempotencyKeys:
     """Return the idempotency keys of a batch after removing its first `count` messages.
 
     Only complete requests may be removed, so no key covers messages on both sides of the cut.
     """
     return b"".join(
-        pack_idempotency_key_record(offset - count, key + request, size)
+        pack_idempotency_key(offset - count, key + request, size)
         for offset, size, key, request in _KEY_RECORD.iter_unpack(packed)
         if offset >= count
     )
 
 
-def pack_duplicate_spans(spans: list[DuplicateSpan]) -> PackedDuplicates:
+def pack_duplicate_message_ranges(spans: list[DuplicateMessageRange]) -> PackedDuplicateRanges:
     return b"".join([_DUPLICATE_SPAN.pack(*span) for span in spans])
 
 
-def unpack_duplicate_spans(packed: PackedDuplicates) -> Iterator[DuplicateSpan]:
+def unpack_duplicate_message_ranges(
+    packed: PackedDuplicateRanges,
+) -> Iterator[DuplicateMessageRange]:
     return _DUPLICATE_SPAN.iter_unpack(packed)
 
 
-def duplicate_offsets(packed: PackedDuplicates) -> list[int]:
+def batch_offsets_of_duplicates(packed: PackedDuplicateRanges) -> list[int]:
     return [
         each
         for offset, count, _ in _DUPLICATE_SPAN.iter_unpack(packed)
@@ -161,14 +163,14 @@ def duplicate_offsets(packed: PackedDuplicates) -> list[int]:
     ]
 
 
-def are_valid_duplicate_spans(
-    packed: PackedDuplicates, batch_size: int, last_position: int
+def are_valid_duplicate_ranges(
+    packed: PackedDuplicateRanges, batch_size: int, last_position: int
 ) -> bool:
     """Return whether a batch's list of duplicates is within it, and names existing originals."""
     if not packed or len(packed) % _DUPLICATE_SPAN.size:
         return False
     spans = list(_DUPLICATE_SPAN.iter_unpack(packed))
-    return _are_spans_ordered_and_in_range(
+    return _are_ranges_ascending_in_batch(
         [(offset, count) for offset, count, _ in spans], batch_size
     ) and all(
         position + count - 1 <= last_position

@@ -75,7 +75,7 @@ _SHORT_STRING_HEADS: Final = tuple(map(cbor_byte_string_header, range(2048)))
 _ID = re.compile(r"([0-9a-f]{8})-([0-9a-f]{16})\Z")
 
 
-class SkippedPositions(msgspec.Struct, frozen=True):
+class SkippedOrErasedMessages(msgspec.Struct, frozen=True):
     """The set of messages that were skipped or erased, and need no more delivery attempts.
 
     It contains every position up to ``through``, plus the later ones in ``others``. The ledger
@@ -191,7 +191,7 @@ def decode_message(stored: bytes) -> Message:
     return Message(method, target, headers, body, received_us, client, scheme)
 
 
-def peek_last_headers_and_received_us(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
+def peek_headers_tail_and_time(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
     """Return a stored message's last two headers, which show if a client waits, and its time.
 
     Costs half as much as `decode_message` because it validates nothing else. Raises
@@ -208,7 +208,7 @@ def peek_last_headers_and_received_us(stored: bytes) -> tuple[tuple[tuple[bytes,
     return headers, received_us
 
 
-def wait_for_consumer_header(consumer: ConsumerId) -> tuple[bytes, bytes]:
+def make_waiting_client_header(consumer: ConsumerId) -> tuple[bytes, bytes]:
     """Return the internal header which records that the producer waits for `consumer`.
 
     It is stored as the last header. Producers cannot forge it: ``Crowd-*`` request headers are
@@ -237,7 +237,7 @@ class PredecessorCluster(msgspec.Struct, frozen=True, gc=False, array_like=True)
     index: int
 
 
-class MessageIds(msgspec.Struct, frozen=True, array_like=True):
+class MessageIdCodec(msgspec.Struct, frozen=True, array_like=True):
     """Mapping between sequence numbers and message ids, which start with a cluster's random tag.
 
     New messages use ``tag``. Those restored from the earlier clusters in ``origins`` keep their

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.model.selector import Selector, UnreadableBodyError
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -31,7 +31,7 @@ _WILDCARD: Final = re.compile(r"(?<!\\)\*")
 class FilterCondition(msgspec.Struct, frozen=True):
     """A filter condition: a value in a message must equal an ``exact`` text or match a glob."""
 
-    selector: Selector
+    selector: MessageFieldSelector
     exact: frozenset[str]
     globs: tuple[tuple[str, ...], ...]
     text: str
@@ -53,7 +53,7 @@ class FilterCondition(msgspec.Struct, frozen=True):
             tuple(part.replace("\\*", "*") for part in _WILDCARD.split(each)) for each in patterns
         ]
         return cls(
-            Selector.parse(selector),
+            MessageFieldSelector.parse(selector),
             frozenset(parts[0] for parts in split if len(parts) == 1),
             tuple(parts for parts in split if len(parts) > 1),
             f"{msgspec.json.encode(selector).decode()} = {msgspec.json.encode(value).decode()}",
@@ -69,10 +69,10 @@ class FilterCondition(msgspec.Struct, frozen=True):
         return False
 
 
-Tables = tuple[tuple[FilterCondition, ...], ...]
+AnyOfConditionSets = tuple[tuple[FilterCondition, ...], ...]
 
 
-def parse_filter_tables(value: Any) -> Tables:
+def parse_filter_conditions(value: Any) -> AnyOfConditionSets:
     """Parse a TOML table of conditions, or an array of such tables. Raises ValueError."""
     tables = value if type(value) is list else [value]
     if not tables or not all(type(table) is dict and table for table in tables):
@@ -101,8 +101,8 @@ def conditions_imply(
 
 
 class MessageFilter(msgspec.Struct, frozen=True):
-    only: Tables = ()
-    unless: Tables = ()
+    only: AnyOfConditionSets = ()
+    unless: AnyOfConditionSets = ()
 
     def excluding_conditions(
         self, view: MessageView
@@ -151,7 +151,7 @@ def _first_failed_condition(
     unknown = None
     for condition in conditions:
         try:
-            if not condition.matches(view.select_all_texts(condition.selector)):
+            if not condition.matches(view.select_values_as_text(condition.selector)):
                 return condition
         except UnreadableBodyError as error:
             unknown = f"cannot evaluate {condition.selector}: {error}"

@@ -63,14 +63,14 @@ class UnreadableBodyError(Exception):
     """A body cannot be decoded to evaluate a selector. The text says why, and quotes no content."""
 
 
-class Selector(msgspec.Struct, frozen=True):
+class MessageFieldSelector(msgspec.Struct, frozen=True):
     """A reference to a value in a message, such as ``header:X-Id`` or ``json:/user/id``."""
 
     source: str
     name: str = ""
 
     @classmethod
-    def parse(cls, text: object) -> Selector:
+    def parse(cls, text: object) -> MessageFieldSelector:
         """Parse a selector such as ``header:X-Id`` (lowercasing headers), or raise ValueError."""
         if text == "producer":
             return cls("producer")
@@ -137,7 +137,7 @@ class MessageView:
         self._cache.clear()
         self.decoded_bytes = 0
 
-    def select_text(self, selector: Selector) -> str | None:
+    def select_text(self, selector: MessageFieldSelector) -> str | None:
         """Return the value that `selector` names as text, or None if it is absent or JSON's null.
 
         A JSON string loses its quotes; other JSON values are returned as written. Repeated headers
@@ -145,12 +145,12 @@ class MessageView:
         """
         if selector.source == "json":
             return _json_to_text(self._resolve_pointer(selector.name))
-        values = self.select_all_texts(selector)
+        values = self.select_values_as_text(selector)
         if selector.source == "header" and values:
             return ", ".join(values)
         return values[0] if values else None
 
-    def select_all_texts(self, selector: Selector) -> Sequence[str]:
+    def select_values_as_text(self, selector: MessageFieldSelector) -> Sequence[str]:
         """Return all values that `selector` names: array items, or repeated headers or fields."""
         source, name = selector.source, selector.name
         if source == "json":
@@ -168,7 +168,7 @@ class MessageView:
             return (match[name],) if match and name in match.re.groupindex else ()
         return (self.producer,) if self.producer else ()
 
-    def select_json(self, selector: Selector) -> bytes | None:
+    def select_json(self, selector: MessageFieldSelector) -> bytes | None:
         """Return the selected value as JSON, or None if absent. Non-JSON sources give strings."""
         if selector.source == "json":
             raw = self._resolve_pointer(selector.name)
@@ -230,13 +230,13 @@ class MessageView:
             raise UnreadableBodyError(result)
         return result
 
-    def _count_decoded_bytes(self, size_bytes: int) -> None:
+    def _add_to_cache_size(self, size_bytes: int) -> None:
         self.decoded_bytes += size_bytes
         if self.on_decoded is not None:
             self.on_decoded(self, size_bytes)
 
-    def _count_decoded_field_bytes(self, fields: Fields, source: bytes) -> None:
-        self._count_decoded_bytes(len(source) + _MEMBER_BYTES * sum(map(len, fields.values())))
+    def _add_fields_to_cache_size(self, fields: Fields, source: bytes) -> None:
+        self._add_to_cache_size(len(source) + _MEMBER_BYTES * sum(map(len, fields.values())))
 
     def _content_type(self) -> bytes:
         for name, value in self.headers:
@@ -248,7 +248,7 @@ class MessageView:
         raw = self._resolve_pointer(pointer)
         if raw is None or memoryview(raw)[0] != ord("["):
             return () if (text := _json_to_text(raw)) is None else (text,)
-        items = self._members_at_pointer(pointer, raw)
+        items = self._cached_json_children(pointer, raw)
         if len(items) > FIELDS_MAX:
             raise UnreadableBodyError(f"the array has more than {FIELDS_MAX:,} items")
         return [text for text in map(_json_to_text, items) if text is not None]
@@ -281,7 +281,7 @@ class MessageView:
             reason = f"the body cannot be decompressed: {error}"
         finally:
             # Count the bytes after a failure too, so that callers limit their work.
-            self._count_decoded_bytes(size_bytes)
+            self._add_to_cache_size(size_bytes)
         raise UnreadableBodyError(reason)
 
     def _convert_body_to_utf8(self) -> bytes:
@@ -290,7 +290,7 @@ class MessageView:
             with suppress(UnicodeDecodeError):
                 body.decode()
                 return body  # JSON in UTF-8, whatever charset is declared (RFC 8259, 11)
-        self._count_decoded_bytes(len(body))
+        self._add_to_cache_size(len(body))
         encoding = detect_encoding(body)
         if encoding == "utf-8":
             charset = header_parameters(self._content_type()).get(b"charset", b"")
@@ -306,7 +306,7 @@ class MessageView:
             fields = form_data.parse_urlencoded(query)
         except ValueError as error:
             raise UnreadableBodyError(f"the query cannot be read: {error}") from None
-        self._count_decoded_field_bytes(fields, query)
+        self._add_fields_to_cache_size(fields, query)
         return fields
 
     def _parse_form(self) -> ParsedForm:
@@ -323,7 +323,7 @@ class MessageView:
                 form = ParsedForm(form_data.parse_urlencoded(body.removeprefix(_UTF8_BOM), charset))
         except ValueError as error:
             raise UnreadableBodyError(f"the form cannot be read: {error}") from None
-        self._count_decoded_field_bytes(form.text_fields, body)
+        self._add_fields_to_cache_size(form.text_fields, body)
         return form
 
     def _resolve_pointer(self, pointer: str) -> Any:
@@ -332,20 +332,20 @@ class MessageView:
         for parent, key, index in _json_pointer_steps(pointer):
             if raw is None or (parent and memoryview(raw)[0] not in b"[{"):
                 return None
-            members = self._members_at_pointer(parent, raw)
+            members = self._cached_json_children(parent, raw)
             if type(members) is dict:
                 raw = members.get(key)
             else:
                 raw = members[index] if index < len(members) else None
         return raw
 
-    def _members_at_pointer(self, pointer: str, raw: Any) -> Any:
+    def _cached_json_children(self, pointer: str, raw: Any) -> Any:
         """Return the cached members of the JSON object or array at `pointer`; none for a scalar."""
         members = self._cache.get(pointer)
         if members is None:
-            members = self._cache[pointer] = _split_json_container(raw)
+            members = self._cache[pointer] = _json_children_or_error_text(raw)
             # The values are slices of the body. The keys are copies, at most as large as `raw`.
-            self._count_decoded_bytes(
+            self._add_to_cache_size(
                 len(raw) + (type(members) is not str and _MEMBER_BYTES * len(members))
             )
         if type(members) is str:
@@ -359,7 +359,7 @@ class MessageWithParseCache(Message, frozen=True, gc=False):
     view: MessageView
 
 
-def _split_json_container(raw: Any) -> dict[str, msgspec.Raw] | list[msgspec.Raw] | str:
+def _json_children_or_error_text(raw: Any) -> dict[str, msgspec.Raw] | list[msgspec.Raw] | str:
     """Split JSON text into a dict or list of its undecoded members, or return an error text."""
     # Commas at any depth count: an upper bound is enough, and costs no parsing.
     if len(raw) > 2 * JSON_VALUES_MAX and bytes(raw).count(b",") > JSON_VALUES_MAX:

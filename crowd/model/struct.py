@@ -40,7 +40,7 @@ class CborStruct(
     """
 
 
-def classes_by_tag(union: Any) -> dict[Any, Any]:
+def struct_classes_by_type_tag(union: Any) -> dict[Any, Any]:
     return {kind.__struct_config__.tag: kind for kind in get_args(union)}
 
 

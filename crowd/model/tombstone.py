@@ -17,9 +17,9 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from crowd.model.command import AcceptMessages, CreateDeadLetters, RelocateMessages
+    from crowd.model.command import AcceptMessages, CopyMessagesForCompaction, CreateDeadLetters
 
-_Batch = TypeVar("_Batch", "AcceptMessages", "RelocateMessages")
+_Batch = TypeVar("_Batch", "AcceptMessages", "CopyMessagesForCompaction")
 
 TOMBSTONE_UPPER_BOUND: Final = b"\1"
 """Sorts after every tombstone and before every stored message."""
@@ -41,7 +41,7 @@ def erase_messages(batch: _Batch, offsets: Collection[int]) -> _Batch:
     return msgspec.structs.replace(batch, messages=messages)
 
 
-def erase_dead_letters(
+def erase_payloads_in_command(
     command: CreateDeadLetters, is_erased: Callable[[int], bool]
 ) -> CreateDeadLetters:
     """Return `command` with the message and error text overwritten for each erased position."""

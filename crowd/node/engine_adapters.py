@@ -10,7 +10,7 @@ from crowd.ledger import message_status
 from crowd.producers.status_api import NotFoundReason
 
 if TYPE_CHECKING:
-    from crowd.model.message import MessageIds, Position
+    from crowd.model.message import MessageIdCodec, Position
     from crowd.replica.engine import Engine
 
 
@@ -24,7 +24,7 @@ class LocalMessageLog:
         self.route_id = engine.ledger.route_id
 
     @property
-    def ids(self) -> MessageIds:
+    def ids(self) -> MessageIdCodec:
         return self._ledger.ids
 
     @property

@@ -23,10 +23,10 @@ from crowd.model.struct import (
     Bytes16,
     Bytes32,
     CborStruct,
-    classes_by_tag,
     decode_value,
     describe_decode_error,
     encode_value,
+    struct_classes_by_type_tag,
 )
 
 PROTOCOL_VERSION: Final = 1
@@ -300,7 +300,7 @@ PeerMessage = (
     | StatusReply
 )
 
-_KINDS: Final = classes_by_tag(PeerMessage)
+_KINDS: Final = struct_classes_by_type_tag(PeerMessage)
 
 
 class Hello(CborStruct, frozen=True):

@@ -27,19 +27,19 @@ from crowd.http.server.problems import (
 )
 from crowd.http.server.response import make_reply
 from crowd.http.server.target import is_origin_form
-from crowd.model.client_identity import client_identity
+from crowd.model.client_identity import hash_client_credentials
 from crowd.model.definition import STORED_GET_SINCE
-from crowd.model.errors import RouteNotReadyError
+from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.idempotency import (
     NO_KEY,
     PRODUCER_TAGS_SINCE,
-    DuplicateResult,
-    pack_idempotency_key_record,
+    DuplicateOfStoredMessage,
+    pack_idempotency_key,
 )
 from crowd.model.message import (
     EVENT_MARK,
     Message,
-    MessageIds,
+    MessageIdCodec,
     Position,
     RouteId,
     encode_message_fields,
@@ -132,7 +132,7 @@ class MessageLog(Protocol):
     """Durable store for producers' messages, backed by the Raft log. Reactor thread only."""
 
     @property
-    def ids(self) -> MessageIds:
+    def ids(self) -> MessageIdCodec:
         """The mapping between message ids and positions (sequence numbers)."""
 
     @property
@@ -144,11 +144,11 @@ class MessageLog(Protocol):
 
     def accept(
         self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes
-    ) -> Deferred[Position | DuplicateResult]:
+    ) -> Deferred[Position | DuplicateOfStoredMessage]:
         """Submit an encoded message, with the digests of its idempotency key or `NO_KEY`.
 
         The Deferred fires with the message's position once it is durable on a quorum (I1), or
-        with `DuplicateResult` and the original's position if the key is a duplicate. It fails with:
+        with `DuplicateOfStoredMessage` and the original's position if the key is a duplicate. It fails with:
 
         - KeyReusedError if the key was used for a different request.
         - RefusedError if the message is definitely not stored.
@@ -160,7 +160,7 @@ class MessageLog(Protocol):
     ) -> Deferred[BulkRequestResult]:
         """Atomically store the messages of one bulk request, other than duplicates.
 
-        `idempotency_keys` joins the results of `pack_idempotency_key_record`. The Deferred fires
+        `idempotency_keys` joins the results of `pack_idempotency_key`. The Deferred fires
         with the messages' positions once all are durable, or fails with the errors listed at
         `accept`.
         """
@@ -319,7 +319,7 @@ class _IngestRequestHandler:
             return
         if request.method.upper() == b"GET":  # routing ignores the method's case
             if self.message_log.log_format < STORED_GET_SINCE:
-                raise RouteNotReadyError(_GET_NOT_ENABLED)
+                raise RouteNotReplicatedError(_GET_NOT_ENABLED)
             request.fields = without_cache_headers(request.fields)
         self.store_request(request)
 
@@ -332,7 +332,7 @@ class _IngestRequestHandler:
         """
         route = self.message_log.route_id(self.path)
         if route is None:
-            raise RouteNotReadyError(_ROUTE_NOT_COMMITTED)
+            raise RouteNotReplicatedError(_ROUTE_NOT_COMMITTED)
         fields, admission = request.fields, self.admission
         if not is_origin_form(request.uri) or fields.crowd_hops >= LOOP_HOPS_MAX:
             cors = () if admission is None else admission.cors_headers(fields.forwarded)
@@ -460,7 +460,7 @@ class _IngestRequestHandler:
                 self.path, key_namespace, idempotency_key, unsplit_message.method,
                 unsplit_message.target, unsplit_message.body, len(messages), sender_hash,
             )  # fmt: skip
-            keys = pack_idempotency_key_record(0, digests, len(messages))
+            keys = pack_idempotency_key(0, digests, len(messages))
         # A bulk request is never redirected.
         responder.replies = responder.replies._replace(success_redirect=None, failure_redirect=None)
         stored = self.message_log.accept_bulk_request(route, messages, keys)
@@ -513,10 +513,10 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
     replies: ConfiguredProducerReplies
     message_log: MessageLog
 
-    def acknowledge_message(self, result: Position | DuplicateResult) -> None:
+    def acknowledge_message(self, result: Position | DuplicateOfStoredMessage) -> None:
         encodings, headers = self.request.fields.encodings, self.cors_headers
         accepted = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
-        if isinstance(result, DuplicateResult):
+        if isinstance(result, DuplicateOfStoredMessage):
             result, headers = result.position, (_REPLAYED, *headers)
         message_id = self.message_log.ids.id_for_position(result).encode("ascii")
         reply = self.replies.success_redirect or self.replies.acknowledgement or accepted
@@ -533,18 +533,20 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         self.request.reply(reply, headers)
 
     def await_consumer_response(
-        self, store_result: Position | DuplicateResult, wait: ConsumerResponseWait
+        self, store_result: Position | DuplicateOfStoredMessage, wait: ConsumerResponseWait
     ) -> None:
         """Delay the response until the consumer has responded, or `wait` times out."""
         request = self.request
         position = (
-            store_result.position if isinstance(store_result, DuplicateResult) else store_result
+            store_result.position
+            if isinstance(store_result, DuplicateOfStoredMessage)
+            else store_result
         )
 
         def respond(result: DeliveryReport | None) -> None:
             message_id = self.message_log.ids.id_for_position(position).encode("ascii")
             headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
-            if isinstance(store_result, DuplicateResult):
+            if isinstance(store_result, DuplicateOfStoredMessage):
                 headers = (_REPLAYED, *headers)
             if result and wait.try_relay_response(request, result, headers):
                 return
@@ -580,5 +582,5 @@ def _idempotency_key_namespace(
     producer = admitted.producer_name
     if producer and not may_get_consumer_response:
         return producer
-    identity = client_identity(admitted.headers, with_cookies=may_get_consumer_response)
+    identity = hash_client_credentials(admitted.headers, with_cookies=may_get_consumer_response)
     return f"{producer}\n{identity.hex()}" if identity else producer

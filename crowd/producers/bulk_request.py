@@ -12,8 +12,8 @@ import msgspec
 from crowd.http.server.headers import accepts_gzip
 from crowd.http.server.response import make_reply
 from crowd.model.cloudevent import EVENT_MEDIA_TYPE
-from crowd.model.idempotency import pack_idempotency_key_record
-from crowd.model.message import EVENT_MARK, BulkMessageEncoder, MessageIds, Position
+from crowd.model.idempotency import pack_idempotency_key
+from crowd.model.message import EVENT_MARK, BulkMessageEncoder, MessageIdCodec, Position
 from crowd.producers.admission.bulk_split import ELEMENTS_MAX
 from crowd.producers.idempotency import pack_event_id_digests
 from crowd.replica.proposal import MESSAGE_OVERHEAD_BYTES
@@ -63,7 +63,7 @@ def encode_bulk_elements(message: Message, elements: BulkMessageBodies) -> list[
     template = BulkMessageEncoder(msgspec.structs.replace(message, headers=fields))
     bodies = elements.bodies
     overhead_bytes = (
-        template.bytes_max + MESSAGE_OVERHEAD_BYTES + len(pack_idempotency_key_record(0, bytes(32)))
+        template.bytes_max + MESSAGE_OVERHEAD_BYTES + len(pack_idempotency_key(0, bytes(32)))
     ) * len(bodies)
     size = overhead_bytes + sum(map(len, bodies))
     if size > BATCH_BYTES_MAX and len(bodies) > 1:
@@ -95,7 +95,7 @@ def pack_event_idempotency_keys(
     `key_namespace` and `sender_hash` identify the sender; see ``crowd.producers.idempotency``.
     """
     records = [
-        pack_idempotency_key_record(
+        pack_idempotency_key(
             offset, pack_event_id_digests(route_path, key_namespace, source, event_id, sender_hash)
         )
         for offset, (source, event_id) in enumerate(event_ids)
@@ -105,7 +105,7 @@ def pack_event_idempotency_keys(
 
 
 def build_bulk_reply(
-    ids: MessageIds, result: BulkRequestResult, accept_encoding: bytes, status: int = 200
+    ids: MessageIdCodec, result: BulkRequestResult, accept_encoding: bytes, status: int = 200
 ) -> Reply:
     """Return the response that lists the message ids of a bulk request, and its duplicates."""
     # Format all ids in C: hex-encode the 8-byte positions, then expand the separator.
@@ -130,7 +130,7 @@ def build_bulk_reply(
     return make_reply(status, ACCEPTED_HEADERS, body)
 
 
-def first_message_id(ids: MessageIds, result: BulkRequestResult) -> bytes:
+def first_message_id(ids: MessageIdCodec, result: BulkRequestResult) -> bytes:
     position = result.first
     if result.replayed and result.replayed[0][0] == 0:
         position = Position(result.replayed[0][2])

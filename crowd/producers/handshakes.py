@@ -23,7 +23,7 @@ import msgspec
 from crowd.delivery.secrets import SecretKeyring
 from crowd.http.server.response import make_reply
 from crowd.model.errors import SecretUnreadableError
-from crowd.model.selector import MessageView, Selector, UnreadableBodyError
+from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
 from crowd.producers.admission.signatures import strip_secret_line_breaks
 from crowd.producers.admission.verdict import RejectionReason, RequestRejection
 from crowd.producers.replies import NO_STORE
@@ -65,7 +65,7 @@ def _rejection(detail: str) -> RequestRejection:
 def _read_request_field(request_view: MessageView, field_source: str, field_name: str) -> bytes:
     """Return a named value from the request's "query", "json" or "form"; empty if unavailable."""
     with suppress(UnreadableBodyError):
-        text = request_view.select_text(Selector(field_source, field_name))
+        text = request_view.select_text(MessageFieldSelector(field_source, field_name))
         return (text or "").encode("utf-8", "replace")
     return b""
 

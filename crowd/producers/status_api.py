@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
     from crowd.ledger.message_status import MessageStatus
-    from crowd.model.message import MessageIds, Position
+    from crowd.model.message import MessageIdCodec, Position
     from crowd.producers.route_admission import AdmissionChecksByRoute
 
 STATUS_PATH_PREFIX: Final = "/.crowd/messages/"
@@ -55,7 +55,7 @@ class MessageStatusSource(Protocol):
     """Lookup of message status in this node's replicated state."""
 
     @property
-    def ids(self) -> MessageIds:
+    def ids(self) -> MessageIdCodec:
         """The mapping between message ids and positions (sequence numbers)."""
 
     def find_status(self, position: Position) -> Deferred[MessageStatus | NotFoundReason]:

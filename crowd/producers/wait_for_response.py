@@ -21,7 +21,7 @@ import msgspec
 from crowd.delivery.client_response import LOST, NO_MEMORY, build_502_response_unavailable
 from crowd.http.server.problems import DEAD_LETTER, problem_reply
 from crowd.http.server.response import make_reply
-from crowd.model.message import RESPONSE_MARK, ConsumerId, wait_for_consumer_header
+from crowd.model.message import RESPONSE_MARK, ConsumerId, make_waiting_client_header
 from crowd.producers.proxy.large_response import CHUNK_BYTES, LargeResponseWriter
 from crowd.producers.status_api import STATUS_PATH_PREFIX
 
@@ -124,7 +124,7 @@ class ConsumerResponseRelay:
             preference_applied = ((b"Preference-Applied", b"wait=%d" % within_s),)
         consumer = self.results.consumer_to_wait_for(route) if within_s else None
         if consumer is not None:
-            mark = wait_for_consumer_header(consumer)
+            mark = make_waiting_client_header(consumer)
             rest = [*rest, RESPONSE_MARK, mark] if is_upstream_route else [*rest, mark]
         wait = ConsumerResponseWait(
             self,

@@ -12,17 +12,17 @@ from crowd.model.command import (
     AllowCompaction,
     ApplyConfig,
     BootstrapCluster,
+    BootstrapFromExistingLog,
+    CopyMessagesForCompaction,
     DemoteVoter,
-    ForkCluster,
+    IdempotentOperatorCommand,
     Index,
-    OperatorRequest,
     PromoteLearner,
-    RelocateMessages,
     RemoveMember,
     Term,
     UpgradeLogFormat,
     decode_logged_command,
-    split_time_and_command,
+    split_timestamp_and_command,
 )
 from crowd.model.errors import CorruptDataError, MalformedError, UnsupportedFormatError
 from crowd.model.histogram import LatencyHistogram
@@ -80,7 +80,7 @@ class EntryApplier:
             replica.compaction.on_entry_applied(len(entry))
             return
         try:
-            log_time_us, body = split_time_and_command(entry, len(REGULAR))
+            log_time_us, body = split_timestamp_and_command(entry, len(REGULAR))
             command = self._decode_command(body)
             before_bootstrap = ledger.tag is None
             ledger.apply(Index(index), Term(term), log_time_us, command)
@@ -116,11 +116,11 @@ class EntryApplier:
         `before_bootstrap` means that the cluster was not yet bootstrapped before this command.
         """
         reconfiguration = self._replica.reconfiguration
-        unwrapped = command.command if isinstance(command, OperatorRequest) else command
+        unwrapped = command.command if isinstance(command, IdempotentOperatorCommand) else command
         if isinstance(unwrapped, ApplyConfig):
             for hook in self.define_hooks:
                 hook(unwrapped)
-        elif isinstance(command, ForkCluster):
+        elif isinstance(command, BootstrapFromExistingLog):
             reconfiguration.adopt_applied_membership()
             self._peers.reconnect_all()  # nodes of the old cluster are rejected when they reconnect
         elif isinstance(command, MembershipChange):
@@ -131,5 +131,5 @@ class EntryApplier:
             reconfiguration.adopt_applied_membership()
             self._housekeeper.is_due = True
             self._replica.proposer.on_leader_changed()  # proposals made before bootstrap are void
-        elif isinstance(command, AllowCompaction | RelocateMessages | UpgradeLogFormat):
+        elif isinstance(command, AllowCompaction | CopyMessagesForCompaction | UpgradeLogFormat):
             self._housekeeper.is_due = True

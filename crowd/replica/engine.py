@@ -23,7 +23,7 @@ from crowd.model.command import (
     Term,
     decode_command,
     encode_command,
-    encode_log_time,
+    encode_entry_timestamp,
 )
 from crowd.model.errors import FatalError
 from crowd.peers.wire import ForwardedProposal
@@ -431,7 +431,7 @@ class Engine(Service):
             self._sync_log_clock()
         now_s = self.clock.seconds()
         log_time_us = self.log_clock.next_timestamp_us(self.wall_us(), now_s)
-        self.raft.propose(encode_log_time(log_time_us), encoded)
+        self.raft.propose(encode_entry_timestamp(log_time_us), encoded)
         self.applier.unapplied_commands.append((encoded, command, now_s))
         self.scheduler.schedule_tick()
 

@@ -25,10 +25,10 @@ from crowd.model.command import (
     REJECT_SINCE,
     RELOCATE_SINCE,
     ApplyConfig,
+    CopyMessagesForCompaction,
     EraseMessages,
-    OperatorRequest,
-    RecordRejectedWrites,
-    RelocateMessages,
+    IdempotentOperatorCommand,
+    RecordConsumerRejections,
     UpgradeLogFormat,
 )
 from crowd.model.definition import CONSUMERS_MAX, FORMAT_1_LIMITS, ROUTES_MAX, STORED_GET_SINCE
@@ -48,15 +48,15 @@ FormatRequirement = tuple[int, str]
 
 def required_log_format(command: Command) -> FormatRequirement:
     """Return the oldest log format that can hold `command`, and the feature that needs it."""
-    if isinstance(command, OperatorRequest):
+    if isinstance(command, IdempotentOperatorCommand):
         command = command.command
     if isinstance(command, UpgradeLogFormat):
         return command.version, f"log format {command.version}"
     if isinstance(command, EraseMessages):
         return ERASE_SINCE, "message erasure"
-    if isinstance(command, RecordRejectedWrites):
+    if isinstance(command, RecordConsumerRejections):
         return REJECT_SINCE, "recording a rejected write"
-    if isinstance(command, RelocateMessages):
+    if isinstance(command, CopyMessagesForCompaction):
         return RELOCATE_SINCE, "relocation of pending messages"
     features = _features_needing_newer_format(command) if isinstance(command, ApplyConfig) else ()
     return max(features, default=(0, ""))  # 0 is allowed in any log, even before bootstrap
@@ -203,7 +203,7 @@ class LogFormatNegotiator:
         )
 
     def _count_routes_and_consumers(self, command: Command) -> tuple[int, int]:
-        if isinstance(command, OperatorRequest):
+        if isinstance(command, IdempotentOperatorCommand):
             command = command.command
         if isinstance(command, ApplyConfig):
             return self._ledger.route_and_consumer_counts_with(command)

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from crowd.model.command import (
     AcceptMessages,
-    RelocateMessages,
+    CopyMessagesForCompaction,
     decode_logged_command,
-    split_time_and_command,
+    split_timestamp_and_command,
 )
 from crowd.model.errors import CorruptDataError
 from crowd.raft.interfaces import REGULAR
@@ -34,7 +34,9 @@ class LogMessageReader:
 
     def read_timestamp_us_and_messages(self, index: int) -> tuple[int, tuple[bytes, ...]]:
         """Return the timestamp of the log entry at `index`, and the messages that it holds."""
-        log_time_us, command = self._read_command(index, (AcceptMessages, RelocateMessages))
+        log_time_us, command = self._read_command(
+            index, (AcceptMessages, CopyMessagesForCompaction)
+        )
         return log_time_us, command.messages
 
     def read_accept_command(self, index: int) -> AcceptMessages:
@@ -43,7 +45,7 @@ class LogMessageReader:
 
     def _read_command(self, index: int, expected: tuple[type, ...]) -> tuple[int, Any]:
         entry = self._replica.journal.entry(index)[0]
-        log_time_us, body = split_time_and_command(entry, len(REGULAR))
+        log_time_us, body = split_timestamp_and_command(entry, len(REGULAR))
         command = decode_logged_command(body)
         if not isinstance(command, expected):
             raise CorruptDataError("the log entry contains no messages", place=f"entry {index}")

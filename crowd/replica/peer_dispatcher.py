@@ -13,8 +13,8 @@ from crowd.model.command import (
     AcceptMessages,
     AddMember,
     ApplyConfig,
-    OpenSession,
-    OperatorRequest,
+    IdempotentOperatorCommand,
+    OpenProposalSession,
     RemoveMember,
     UpgradeLogFormat,
     decode_command,
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
 FORWARDABLE_COMMANDS: Final = (
     AcceptMessages,
-    OpenSession,
+    OpenProposalSession,
     ApplyConfig,
     AddMember,
     RemoveMember,
-    OperatorRequest,
+    IdempotentOperatorCommand,
     UpgradeLogFormat,
 )
 """Commands that a follower may forward. Only the leader proposes the others."""

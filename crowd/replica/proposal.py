@@ -16,9 +16,9 @@ from crowd.model.errors import KeyReusedError, OutcomeUnknownError, RefusedError
 from crowd.model.idempotency import (
     MISMATCH,
     BulkRequestResult,
-    DuplicateResult,
-    drop_leading_key_records,
-    unpack_duplicate_spans,
+    DuplicateOfStoredMessage,
+    drop_keys_of_first_messages,
+    unpack_duplicate_message_ranges,
 )
 from crowd.model.message import Position
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from crowd.model.command import AcceptMessages
     from crowd.model.message import RouteId
 
-AcceptResult = Position | DuplicateResult | BulkRequestResult
+AcceptResult = Position | DuplicateOfStoredMessage | BulkRequestResult
 """Result passed to a waiter: the message's position, the original's position for a duplicate, or
 the result for a group.
 """
@@ -51,7 +51,7 @@ class ResultWaiter(Protocol):
         """Receive an error: the messages are definitely not stored, or the outcome is unknown."""
 
 
-DuplicateSpan = tuple[int, int, int]
+DuplicateMessageRange = tuple[int, int, int]
 """Consecutive duplicates in a batch: (offset in the batch, count, first original's position)."""
 
 PendingWaiter = tuple[ResultWaiter, float, int]
@@ -99,7 +99,7 @@ class Proposal:
             command,
             routes=command.routes[dropped:],
             messages=command.messages[dropped:],
-            keys=drop_leading_key_records(command.keys, dropped),
+            keys=drop_keys_of_first_messages(command.keys, dropped),
         )
         self.encoded = encode_command(self.command)
         self.waiters = self.waiters[self.notified :]
@@ -111,7 +111,7 @@ class Proposal:
         Duplicates received none. `crowd.model.idempotency` defines how their list is packed.
         """
         if packed_duplicates:
-            duplicates = list(unpack_duplicate_spans(packed_duplicates))
+            duplicates = list(unpack_duplicate_message_ranges(packed_duplicates))
             self._notify_committed_with_duplicates(first_position, duplicates)
             return
         for number, (waiter, _, count) in enumerate(self.waiters):
@@ -121,7 +121,7 @@ class Proposal:
             first_position += count or 1
 
     def _notify_committed_with_duplicates(
-        self, first_position: int, duplicates: Sequence[DuplicateSpan]
+        self, first_position: int, duplicates: Sequence[DuplicateMessageRange]
     ) -> None:
         offset = at = 0
         for number, (waiter, _, count) in enumerate(self.waiters):
@@ -140,7 +140,7 @@ def notify_waiter(
     first_position: int,
     batch_offset: int,
     group_size: int,
-    duplicates: Sequence[DuplicateSpan],
+    duplicates: Sequence[DuplicateMessageRange],
 ) -> None:
     """Send a request its result, given which of its messages repeat a known idempotency key.
 
@@ -154,6 +154,6 @@ def notify_waiter(
         replayed = tuple((at - batch_offset, size, position) for at, size, position in duplicates)
         waiter.callback(BulkRequestResult(Position(first_position), group_size, replayed))
     elif duplicates:
-        waiter.callback(DuplicateResult(Position(duplicates[0][2])))
+        waiter.callback(DuplicateOfStoredMessage(Position(duplicates[0][2])))
     else:
         waiter.callback(Position(first_position))

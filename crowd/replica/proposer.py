@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 
-from crowd.model.command import AcceptMessages, OpenSession, encode_command
+from crowd.model.command import AcceptMessages, OpenProposalSession, encode_command
 from crowd.model.errors import (
     BacklogFullError,
     DrainingError,
@@ -37,9 +37,9 @@ from crowd.model.errors import (
 from crowd.model.histogram import LatencyHistogram
 from crowd.model.idempotency import (
     NO_KEY,
-    pack_idempotency_key_record,
-    shift_key_record_offsets,
-    unpack_duplicate_spans,
+    pack_idempotency_key,
+    shift_keys_within_batch,
+    unpack_duplicate_message_ranges,
 )
 from crowd.replica.proposal import (
     MESSAGE_OVERHEAD_BYTES,
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.model.clock import Clock, Timer
     from crowd.model.command import Command, SessionId
-    from crowd.model.idempotency import BulkRequestResult, DuplicateResult
+    from crowd.model.idempotency import BulkRequestResult, DuplicateOfStoredMessage
     from crowd.model.message import Position, RouteId
     from crowd.replica.proposal import PendingWaiter, QueuedMessage, ResultWaiter, Submission
 
@@ -168,11 +168,11 @@ class Proposer:
 
     def accept(
         self, route: RouteId, message: bytes, idempotency_digests: bytes = NO_KEY
-    ) -> Deferred[Position | DuplicateResult]:
+    ) -> Deferred[Position | DuplicateOfStoredMessage]:
         """Submit an encoded message; fire with its position once it is committed (invariant I1).
 
         `idempotency_digests` are the hashes of the key and of the request, if there is a key. If
-        the key is already known, the Deferred fires with `DuplicateResult` or fails with
+        the key is already known, the Deferred fires with `DuplicateOfStoredMessage` or fails with
         KeyReusedError; this is immediate while new messages are being rejected.
 
         It fails with RefusedError if the message is definitely not stored, and with
@@ -256,9 +256,9 @@ class Proposer:
         """
         if idempotency_keys and self._ledger is not None:
             if not group_size:
-                idempotency_keys = pack_idempotency_key_record(0, idempotency_keys)
+                idempotency_keys = pack_idempotency_key(0, idempotency_keys)
             if packed := self._ledger.find_duplicates(idempotency_keys, group_size or 1):
-                duplicates = list(unpack_duplicate_spans(packed))
+                duplicates = list(unpack_duplicate_message_ranges(packed))
                 unused_position = duplicates[0][2]  # no message is stored
                 notify_waiter(waiter, unused_position, 0, group_size, duplicates)
                 return
@@ -301,7 +301,7 @@ class Proposer:
     def _record_ack_latencies(self, batch: Proposal) -> None:
         """Record how long each producer in a committed batch waited for its acknowledgement."""
         until_s = self._clock.seconds() + self._within_s
-        self.acknowledged.observe_many_longest_first(
+        self.acknowledged.observe_sorted_descending(
             [until_s - deadline_s for _, deadline_s, _ in batch.waiters[batch.notified :]]
         )
 
@@ -395,9 +395,9 @@ class Proposer:
             if key:
                 offset = len(messages)
                 keys.append(
-                    shift_key_record_offsets(key, offset)
+                    shift_keys_within_batch(key, offset)
                     if count
-                    else pack_idempotency_key_record(offset, key)
+                    else pack_idempotency_key(offset, key)
                 )
             if isinstance(stored, bytes):
                 routes.append(route)
@@ -428,7 +428,7 @@ class Proposer:
         now = self._clock.seconds()
         if self._session is None:
             if self._nonce and now - self._session_sent_s >= RESEND_S:
-                opening = OpenSession(node=self._node, nonce=self._nonce)
+                opening = OpenProposalSession(node=self._node, nonce=self._nonce)
                 if self._send(opening, encode_command(opening)):
                     self._session_sent_s = now
             return

@@ -19,8 +19,8 @@ from crowd.ledger.relocations import RELOCATED_MAX
 from crowd.model.command import (
     RELOCATE_BATCH_MAX,
     RELOCATE_SINCE,
+    CopyMessagesForCompaction,
     Index,
-    RelocateMessages,
     UpgradeLogFormat,
 )
 from crowd.model.errors import CorruptEntryError
@@ -76,7 +76,7 @@ class PendingMessageCopier:
 
     def next_command(
         self, compact_to: Checkpoint | None
-    ) -> RelocateMessages | UpgradeLogFormat | None:
+    ) -> CopyMessagesForCompaction | UpgradeLogFormat | None:
         """Return the next command that copies forward the undelivered messages blocking compaction.
 
         The caller must propose it immediately.
@@ -101,7 +101,7 @@ class PendingMessageCopier:
 
     def _next_copy_command(
         self, compact_to: Checkpoint, message_count: int
-    ) -> RelocateMessages | None:
+    ) -> CopyMessagesForCompaction | None:
         ledger, through = self._ledger, Position(compact_to.last_position)
         after = self._position_to_resume_copying_from(compact_to)
         try:
@@ -174,7 +174,7 @@ class PendingMessageCopier:
         self._in_flight_index = self._replica.last_proposed_log_index() + 1
         return UpgradeLogFormat(RELOCATE_SINCE)
 
-    def _build_copy_command(self, after: Position, last: Position) -> RelocateMessages:
+    def _build_copy_command(self, after: Position, last: Position) -> CopyMessagesForCompaction:
         """Build a command that copies the next pending messages above `after` to the log's end."""
         pending, through = self._next_undelivered_and_scan_end(after, last)
         entries: dict[Index, tuple[int, tuple[bytes, ...]]] = {}
@@ -198,7 +198,9 @@ class PendingMessageCopier:
             times_us.append(time_us if earlier is None else earlier.accepted_us)
             messages.append(message)
         positions = tuple(pending[: len(messages)])
-        return RelocateMessages(after, through, positions, tuple(times_us), tuple(messages))
+        return CopyMessagesForCompaction(
+            after, through, positions, tuple(times_us), tuple(messages)
+        )
 
     def _next_undelivered_and_scan_end(
         self, after: Position, last: Position

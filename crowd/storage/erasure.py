@@ -24,17 +24,17 @@ from crowd.config.replays import erase_replay_text_filter
 from crowd.model.command import (
     AcceptMessages,
     ApplyConfig,
+    CopyMessagesForCompaction,
     CreateDeadLetters,
+    IdempotentOperatorCommand,
     Index,
-    OperatorRequest,
-    RelocateMessages,
     decode_logged_command,
     encode_command,
-    encode_log_time,
-    split_time_and_command,
+    encode_entry_timestamp,
+    split_timestamp_and_command,
 )
 from crowd.model.errors import CorruptEntryError
-from crowd.model.tombstone import erase_dead_letters, erase_messages
+from crowd.model.tombstone import erase_messages, erase_payloads_in_command
 from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ RETRY_DELAY_S: Final = 0.5
 """Delay before retrying an entry that is corrupt, not yet durable, or in the log's last batch."""
 REPAIR_TIMEOUT_S: Final = 60.0
 """Time to wait for a corrupt entry to be repaired from a peer before skipping it."""
-_TAG_OFFSET: Final = len(REGULAR) + len(encode_log_time(0)) + 1
+_TAG_OFFSET: Final = len(REGULAR) + len(encode_entry_timestamp(0)) + 1
 _MESSAGE_COMMAND_TAGS: Final = (3, 13, 24)
 """First CBOR tag byte of the commands that hold messages: accepted, dead-lettered or relocated.
 The last also matches any other tag above 23.
@@ -94,29 +94,31 @@ class _LogErasurePass:
         command, index, term = entry
         if len(command) <= _TAG_OFFSET or command[_TAG_OFFSET] not in self._tags:
             return None
-        log_time_us, body = split_time_and_command(command, len(REGULAR))
+        log_time_us, body = split_timestamp_and_command(command, len(REGULAR))
         value = decode_logged_command(body)
         if isinstance(value, AcceptMessages):
             value = erase_messages(
                 value, self._batch_offsets_of_messages_to_erase(value, index, ledger)
             )
-        elif isinstance(value, RelocateMessages):
+        elif isinstance(value, CopyMessagesForCompaction):
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
             value = erase_messages(value, erased | self._offsets_by_index.get(index, set()))
         elif isinstance(value, CreateDeadLetters):
-            value = erase_dead_letters(
+            value = erase_payloads_in_command(
                 value,
                 lambda position: index < self._erase_all_below_index or position in self._positions,
             )
-        elif isinstance(value, OperatorRequest) and isinstance(value.command, ApplyConfig):
+        elif isinstance(value, IdempotentOperatorCommand) and isinstance(
+            value.command, ApplyConfig
+        ):
             consumers = tuple(
                 erase_replay_text_filter(each) if ledger.consumer_id(each.name) is None else each
                 for each in value.command.consumers
             )
-            value = OperatorRequest(
+            value = IdempotentOperatorCommand(
                 value.request_id, msgspec.structs.replace(value.command, consumers=consumers)
             )
-        redacted = REGULAR + encode_log_time(log_time_us) + encode_command(value)
+        redacted = REGULAR + encode_entry_timestamp(log_time_us) + encode_command(value)
         assert len(redacted) == len(command)
         return None if redacted == command else (redacted, index, term)
 

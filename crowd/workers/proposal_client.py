@@ -28,8 +28,8 @@ from crowd.model.errors import (
     OutcomeUnknownError,
     RefusedError,
 )
-from crowd.model.idempotency import NO_KEY, BulkRequestResult, DuplicateResult
-from crowd.model.message import MessageIds, Position
+from crowd.model.idempotency import NO_KEY, BulkRequestResult, DuplicateOfStoredMessage
+from crowd.model.message import MessageIdCodec, Position
 from crowd.replica.proposal import MESSAGE_OVERHEAD_BYTES, max_encoded_size_of_messages
 from crowd.replica.proposer import (
     BATCH_BYTES_MAX,
@@ -126,7 +126,7 @@ class ProposalClient:
         self._clock = clock
         self._link = link
         self._timeout_s = acknowledge_within_s
-        self.ids = MessageIds()
+        self.ids = MessageIdCodec()
         self._routes: dict[str, RouteId] = {}
         self._refusal: ProposalError | None = None
         self._refusals: dict[RouteId, ProposalError] = {}
@@ -149,7 +149,7 @@ class ProposalClient:
 
     def accept(
         self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes = NO_KEY
-    ) -> Deferred[Position | DuplicateResult]:
+    ) -> Deferred[Position | DuplicateOfStoredMessage]:
         """Store a message; fire with its sequence number once it is durable on a quorum.
 
         The results and errors are those of `MessageLog.accept`. The Deferred completes within
@@ -237,7 +237,9 @@ class ProposalClient:
             position = Position(position + 1)
 
     def on_duplicate(self, frame: DuplicateMessage) -> None:
-        self._complete_request(frame.batch_id, frame.request_index, DuplicateResult(frame.position))
+        self._complete_request(
+            frame.batch_id, frame.request_index, DuplicateOfStoredMessage(frame.position)
+        )
 
     def on_bulk_request_stored(self, frame: BulkRequestStored) -> None:
         result = BulkRequestResult(frame.first, frame.count, frame.replayed)

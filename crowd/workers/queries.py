@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from crowd.delivery.response_waiters import UNKNOWN, DeliveryReport
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
-from crowd.model.message import ConsumerId, MessageIds
+from crowd.model.message import ConsumerId, MessageIdCodec
 from crowd.model.struct import INTEGER_MAX
 from crowd.producers.status_api import NotFoundReason
 from crowd.workers.wire import (
@@ -39,7 +39,7 @@ class DeliveryQueryClient:
     """A worker's client for asking the main process for message status and delivery results."""
 
     def __init__(self, link: WorkerLink) -> None:
-        self.ids = MessageIds()
+        self.ids = MessageIdCodec()
         self._link = link
         self._last_query_id = 0
         self._consumers: dict[RouteId, ConsumerId] = {}

@@ -28,18 +28,18 @@ from crowd.model.errors import (
     NoQuorumError,
     OutcomeUnknownError,
     RefusedError,
-    RouteNotReadyError,
+    RouteNotReplicatedError,
 )
-from crowd.model.idempotency import DIGESTS_BYTES, are_valid_key_records
-from crowd.model.message import ConsumerId, MessageIds, Position, RouteId
+from crowd.model.idempotency import DIGESTS_BYTES, are_valid_idempotency_keys
+from crowd.model.message import ConsumerId, MessageIdCodec, Position, RouteId
 from crowd.model.struct import (
     INTEGER_MAX,
     Amount,
     CborStruct,
     Counted,
-    classes_by_tag,
     decode_value,
     describe_decode_error,
+    struct_classes_by_type_tag,
 )
 from crowd.sockets.frames import FRAME_BYTES_MAX
 
@@ -179,7 +179,7 @@ class RoutesAndBackpressure(CborStruct, frozen=True, tag=17):
     ``refusals`` has those for single routes; the main process still rechecks every request.
     """
 
-    ids: MessageIds
+    ids: MessageIdCodec
     routes: tuple[tuple[str, _RouteId, Amount], ...]
     refusal: WireError | None
     refusals: tuple[tuple[_RouteId, WireError], ...]
@@ -286,15 +286,15 @@ ProposalError: TypeAlias = RefusedError | OutcomeUnknownError | KeyReusedError
 
 ERRORS: Final[tuple[type[RefusedError | OutcomeUnknownError], ...]] = (
     RefusedError, NoQuorumError, BacklogFullError, DrainingError, OutcomeUnknownError,
-    RouteNotReadyError,
+    RouteNotReplicatedError,
 )  # fmt: skip
 """The error classes that can be sent to a worker; the index is the wire code."""
 
 KEY_REUSED: Final = len(ERRORS)
 """The wire code of `KeyReusedError`, which is not retryable."""
 
-_KINDS_FROM: Final = classes_by_tag(FromWorker)
-_KINDS_TO: Final = classes_by_tag(ToWorker)
+_KINDS_FROM: Final = struct_classes_by_type_tag(FromWorker)
+_KINDS_TO: Final = struct_classes_by_type_tag(ToWorker)
 
 
 def decode_from_worker(data: bytes) -> FromWorker:
@@ -319,7 +319,9 @@ def _validate_proposal(proposal: ProposeMessages) -> None:
         if not packed:
             continue
         count = counts[index] if counts else 0
-        is_valid = are_valid_key_records(packed, count) if count else len(packed) == DIGESTS_BYTES
+        is_valid = (
+            are_valid_idempotency_keys(packed, count) if count else len(packed) == DIGESTS_BYTES
+        )
         if not is_valid:
             raise MalformedFrameError("invalid idempotency keys in a proposal")
 

@@ -15,7 +15,7 @@ import msgspec
 
 from crowd.delivery.response_waiters import UNKNOWN
 from crowd.model.errors import MalformedFrameError
-from crowd.model.idempotency import NO_KEY, BulkRequestResult, DuplicateResult
+from crowd.model.idempotency import NO_KEY, BulkRequestResult, DuplicateOfStoredMessage
 from crowd.model.metrics import MetricType, parse_sample_key
 from crowd.producers.status_api import NotFoundReason
 from crowd.replica.proposal import max_encoded_size_of_messages
@@ -113,7 +113,7 @@ class _UnsentResultFrame(msgspec.Struct):
         batch_id, index, result = self.batch.batch_id, self.first_index, self.first_result
         if isinstance(result, Exception):
             return MessagesRejected(batch_id, index, self.count, error_to_wire(result))
-        if isinstance(result, DuplicateResult):
+        if isinstance(result, DuplicateOfStoredMessage):
             return DuplicateMessage(batch_id, index, result.position)
         if isinstance(result, BulkRequestResult):
             replayed: Any = result.replayed  # its positions are typed as plain integers

@@ -50,7 +50,7 @@ from crowd.model.command import (
     BootstrapCluster,
     Index,
     Member,
-    OpenSession,
+    OpenProposalSession,
     SessionId,
     Term,
 )
@@ -164,7 +164,7 @@ class Log:
         self.done = Deferred()
         self.deliveries = deliveries
         self.append(BootstrapCluster("bench", "0123abcd", (Member("a", "", bytes(16)),), 1))
-        self.append(OpenSession("a", bytes(16)))
+        self.append(OpenProposalSession("a", bytes(16)))
         session = SessionId(self.ledger.applied_index)
         route = RouteDefinition("/leads", ("POST",), "refuse", None)
         self.append(ApplyConfig("a", bytes(32), (route,), (definition(url, concurrency, batch),)))

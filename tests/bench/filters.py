@@ -14,8 +14,8 @@ from statistics import median
 from timeit import repeat
 from urllib.parse import urlencode
 
-from crowd.model.message_filter import MessageFilter, parse_filter_tables
-from crowd.model.selector import MessageView, Selector
+from crowd.model.message_filter import MessageFilter, parse_filter_conditions
+from crowd.model.selector import MessageFieldSelector, MessageView
 
 FIELDS = {
     "id": "evt_1NG8Du2eZvKYlo2C", "created": 1686089970, "livemode": False, "name": "Anna Schmidt",
@@ -42,10 +42,10 @@ def cases():
         "json:/type", "json:/data/object/customer", "form:email", "header:X-Topic", "query:source",
         "path:shop", "producer",
     ):  # fmt: skip
-        selector, body = Selector.parse(text), FORM if text.startswith("form") else JSON
+        selector, body = MessageFieldSelector.parse(text), FORM if text.startswith("form") else JSON
         assert view_of(body).select_text(selector)
         yield text, lambda selector=selector, body=body: view_of(body).select_text(selector)
-    only = MessageFilter(parse_filter_tables({"json:/type": ["order.*", "invoice.*"]}))
+    only = MessageFilter(parse_filter_conditions({"json:/type": ["order.*", "invoice.*"]}))
     shared = view_of()
     yield "filter on json:/type", lambda: only.excluding_conditions(view_of())
     yield "the same, second consumer", lambda: only.excluding_conditions(shared)

@@ -28,7 +28,7 @@ from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory, ProducerListener
 from crowd.model.definition import RouteDefinition
-from crowd.model.message import MessageIds, Position, RouteId
+from crowd.model.message import MessageIdCodec, Position, RouteId
 from crowd.node import gc_tuning, reactor_patch
 from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.api import ProducerAPI
@@ -47,7 +47,7 @@ CONNECTIONS = 64
 class QuickMessageLog:
     """A fake log that accepts every message in the next reactor iteration."""
 
-    ids = MessageIds("0123abcd")
+    ids = MessageIdCodec("0123abcd")
     log_format = 1
 
     def __init__(self):

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import msgspec
 
-from crowd.model.command import AcceptMessages, decode_logged_command, split_time_and_command
+from crowd.model.command import AcceptMessages, decode_logged_command, split_timestamp_and_command
 from tests.simulation import (
     delivery_checks,
     erasure_checks,
@@ -98,7 +98,7 @@ class Checks:
         self.reached(process, index)
         if command[:1] != b"\x00":
             return
-        value = decode_logged_command(split_time_and_command(command, 1)[1])
+        value = decode_logged_command(split_timestamp_and_command(command, 1)[1])
         ledger = process.engine.ledger
         if isinstance(value, AcceptMessages):
             value = self._stored(index, value, ledger)

@@ -520,7 +520,7 @@ DELIVERY = (
         "a message that fails permanently becomes a dead letter",
         "crowd/delivery/progress_reporter.py",
         "            if not self._leadership.propose(CreateDeadLetters(owner, ordered, target)):\n",
-        "            ends = tuple((each.position, each.position) for each in ordered)\n            if not self._leadership.propose(SettleMessages(owner, ends)):\n",
+        "            ends = tuple((each.position, each.position) for each in ordered)\n            if not self._leadership.propose(MarkMessagesDelivered(owner, ends)):\n",
         profile="letters",
     ),
     Mutation(

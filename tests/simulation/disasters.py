@@ -32,7 +32,7 @@ from crowd.cli.backup_file import read_restore_history
 from crowd.cli.backup_folder import BackupFolder, BackupRetentionPolicy
 from crowd.cli.commands.backup import take_backup
 from crowd.cli.commands.restore import select_backup_chain
-from crowd.model.command import REJECT_SINCE, RecordRejectedWrites, UpgradeLogFormat
+from crowd.model.command import REJECT_SINCE, RecordConsumerRejections, UpgradeLogFormat
 from crowd.model.errors import ChangeRefusedError, CrowdError
 from crowd.model.message import parse_message_id
 from tests.simulation import sizes, versions
@@ -241,7 +241,7 @@ class Scenario:
         consumer = engine.ledger.consumer_id("consumer-0")
         self._ask(
             leader,
-            lambda: engine.propose(RecordRejectedWrites(consumer, positions, as_letters=False)),
+            lambda: engine.propose(RecordConsumerRejections(consumer, positions, as_letters=False)),
         )
         return None
 

@@ -10,11 +10,11 @@ from crowd.config.replays import erase_replay_text_filter
 from crowd.model.command import (
     AcceptMessages,
     ApplyConfig,
+    CopyMessagesForCompaction,
     CreateDeadLetters,
-    OperatorRequest,
-    RelocateMessages,
+    IdempotentOperatorCommand,
     decode_logged_command,
-    split_time_and_command,
+    split_timestamp_and_command,
 )
 from crowd.model.errors import CorruptEntryError
 from crowd.model.tombstone import is_tombstone
@@ -28,11 +28,11 @@ def same_entry(one, other):
         return True
     if len(one) != len(other) or one[:1] != REGULAR or other[:1] != REGULAR:
         return False
-    (us, first), (us_2, second) = (split_time_and_command(each, 1) for each in (one, other))
+    (us, first), (us_2, second) = (split_timestamp_and_command(each, 1) for each in (one, other))
     first, second = decode_logged_command(first), decode_logged_command(second)
     if us != us_2 or type(first) is not type(second):
         return False
-    if not isinstance(first, AcceptMessages | CreateDeadLetters | RelocateMessages):
+    if not isinstance(first, AcceptMessages | CreateDeadLetters | CopyMessagesForCompaction):
         ours, theirs = _definitions(first), _definitions(second)
         is_same = [*map(erase_replay_text_filter, ours)] == [*map(erase_replay_text_filter, theirs)]
         return ours != theirs and first.request_id == second.request_id and is_same
@@ -44,7 +44,9 @@ def same_entry(one, other):
 
 def _definitions(value):
     """Return the consumer definitions in an operator's command."""
-    is_definition = isinstance(value, OperatorRequest) and isinstance(value.command, ApplyConfig)
+    is_definition = isinstance(value, IdempotentOperatorCommand) and isinstance(
+        value.command, ApplyConfig
+    )
     return value.command.consumers if is_definition else ()
 
 
@@ -91,7 +93,9 @@ class ErasedIsGone(Check):
                     continue  # not repaired by the scrub yet
                 if command[:1] == REGULAR:
                     self._check_entry(
-                        process, index, decode_logged_command(split_time_and_command(command, 1)[1])
+                        process,
+                        index,
+                        decode_logged_command(split_timestamp_and_command(command, 1)[1]),
                     )
 
     def _check_entry(self, process, index, value):
@@ -109,7 +113,7 @@ class ErasedIsGone(Check):
                     self.fail(
                         f"{process.name} has a wrongly erased or kept letter of {letter.position} in entry {index}"
                     )
-        elif isinstance(value, RelocateMessages):
+        elif isinstance(value, CopyMessagesForCompaction):
             for position, message in zip(value.positions, value.messages, strict=True):
                 if position in story.erased and not is_tombstone(message):
                     self.fail(f"{process.name} has a copy of {position} in entry {index}")

@@ -18,7 +18,7 @@ class RejectionsAreFinal(Check):
     def __init__(self, checks):
         super().__init__(checks)
         self._final = {}
-        """The index of the `RecordRejectedWrites` entry, by position."""
+        """The index of the `RecordConsumerRejections` entry, by position."""
         self.counts = Counter()
 
     def rejected(self, position, index, as_letter):

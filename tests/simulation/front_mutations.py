@@ -25,7 +25,7 @@ FRONT = (
         profile="front",
     ),
     Mutation(
-        "a rejection is settled first", "SettleMessages does not overtake RecordRejectedWrites",
+        "a rejection is settled first", "MarkMessagesDelivered does not overtake RecordConsumerRejections",
         "crowd/delivery/progress_reporter.py", "        if not self._try_propose_rejections(self._rejected, are_dead_letters=False):\n",
         "        if not (self._try_propose_all_deliveries() and self._try_propose_rejections(self._rejected, are_dead_letters=False)):\n", profile="front",
     ),
@@ -44,7 +44,7 @@ FRONT = (
         "[self.erasures.snapshot_state(), origins]", profile="front",
     ),
     Mutation(
-        "log a rejection despite old members", "RecordRejectedWrites needs every member's support",
+        "log a rejection despite old members", "RecordConsumerRejections needs every member's support",
         "crowd/delivery/progress_reporter.py",
         "if not self._leadership.formats.describe_upgrade_blockers(REJECT_SINCE):", "if True:",
         test="tests/unit/delivery/test_rejections.py::test_rejection_is_a_dead_letter_while_a_member_is_too_old",

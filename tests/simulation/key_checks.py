@@ -14,8 +14,8 @@ from crowd.ledger.idempotency_index import RECORD_BYTES
 from crowd.model.idempotency import (
     KEY_ID_BYTES,
     MISMATCH,
-    unpack_duplicate_spans,
-    unpack_key_records,
+    unpack_duplicate_message_ranges,
+    unpack_idempotency_keys,
 )
 from crowd.model.message import decode_message
 from tests.simulation.check import Check
@@ -38,14 +38,14 @@ class Batch:
         self.messages = [decode_message(stored) for stored in value.messages]
         self.left_out = {
             place + n: position + n if position != MISMATCH else MISMATCH
-            for place, count, position in unpack_duplicate_spans(
+            for place, count, position in unpack_duplicate_message_ranges(
                 ledger.sessions.duplicate_messages_of_proposal(value.session, value.number)
             )
             for n in range(count)
         }
         """For unstored messages, by offset: the original's position, or `MISMATCH`."""
         self.owners = {
-            place: key[KEY_ID_BYTES:] for place, _, key, _ in unpack_key_records(value.keys)
+            place: key[KEY_ID_BYTES:] for place, _, key, _ in unpack_idempotency_keys(value.keys)
         }
         """The owner recorded for each key, by the offset of the key's first message."""
         places = [place for place in range(len(self.messages)) if place not in self.left_out]

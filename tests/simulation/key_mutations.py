@@ -263,7 +263,7 @@ KEYED = (
     Mutation(
         "bulk key covers one message", "a key covers all messages of a bulk request",
         "crowd/producers/api.py",
-        "pack_idempotency_key_record(0, digests, len(messages))", "pack_idempotency_key_record(0, digests)",
+        "pack_idempotency_key(0, digests, len(messages))", "pack_idempotency_key(0, digests)",
         profile="keys",
     ),
     Mutation(
@@ -274,7 +274,7 @@ KEYED = (
     ),
     Mutation(
         "every key at offset zero", "a key has the offset of its own message", PROPOSER,
-        "else pack_idempotency_key_record(offset, key)", "else pack_idempotency_key_record(0, key)",
+        "else pack_idempotency_key(offset, key)", "else pack_idempotency_key(0, key)",
         profile="keys",
     ),
     Mutation(
@@ -346,13 +346,13 @@ KEYED = (
     Mutation(
         "keep the keys of dropped messages", "a timed-out request's keys are removed with it",
         PROPOSAL,
-        "keys=drop_leading_key_records(command.keys, dropped)", "keys=command.keys",
+        "keys=drop_keys_of_first_messages(command.keys, dropped)", "keys=command.keys",
         profile="keys",
     ),
     Mutation(
         "remaining keys are not shifted", "the remaining keys move with their messages", PACKED,
-        "pack_idempotency_key_record(offset - count, key + request, size)",
-        "pack_idempotency_key_record(offset, key + request, size)",
+        "pack_idempotency_key(offset - count, key + request, size)",
+        "pack_idempotency_key(offset, key + request, size)",
         profile="keys",
     ),
     Mutation(

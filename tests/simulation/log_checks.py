@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from crowd.model.command import split_time_and_command
+from crowd.model.command import split_timestamp_and_command
 from crowd.model.errors import CorruptEntryError
 from crowd.peers.wire import AppendResponse, RequestVote, VoteGranted
 from crowd.raft.consensus import LEADER_FALLBACK_S
@@ -165,7 +165,7 @@ class LogTimePasses(Check):
         self._wrong |= {node.name for node in self.cluster.present() if node.wall_offset_us}
         if not process.leads or command[:1] != REGULAR:
             return
-        stamp_us, _ = split_time_and_command(command, 1)
+        stamp_us, _ = split_timestamp_and_command(command, 1)
         now_s = self._stamps.pop((process, stamp_us), None)
         if now_s is None:
             return  # only the first entry with a given log time is checked

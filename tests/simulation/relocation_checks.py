@@ -6,7 +6,11 @@ them.
 
 from __future__ import annotations
 
-from crowd.model.command import RelocateMessages, decode_logged_command, split_time_and_command
+from crowd.model.command import (
+    CopyMessagesForCompaction,
+    decode_logged_command,
+    split_timestamp_and_command,
+)
 from crowd.model.tombstone import is_tombstone
 from crowd.raft.interfaces import REGULAR
 from tests.simulation.check import Check
@@ -38,8 +42,11 @@ class PendingMessagesStayReadable(Check):
         entry = self.truth.entries[run.index][1]
         if run.index <= floor or entry[:1] != REGULAR:
             return False
-        value = decode_logged_command(split_time_and_command(entry, len(REGULAR))[1])
-        if not isinstance(value, RelocateMessages) or value.positions[run.offset] != position:
+        value = decode_logged_command(split_timestamp_and_command(entry, len(REGULAR))[1])
+        if (
+            not isinstance(value, CopyMessagesForCompaction)
+            or value.positions[run.offset] != position
+        ):
             return False
         copy = value.messages[run.offset]
         return copy == self.truth.positions[position][1] and not is_tombstone(copy)

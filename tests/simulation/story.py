@@ -19,15 +19,15 @@ from crowd.model.command import (
     ApplyConfig,
     CreateDeadLetters,
     EraseMessages,
-    OperatorRequest,
+    IdempotentOperatorCommand,
+    MarkMessagesDelivered,
+    MarkMessagesFilteredOut,
     PauseOrResumeConsumer,
     PurgeDeadLetters,
-    RecordRejectedWrites,
+    RecordConsumerRejections,
     RemoveConsumer,
+    RemoveDeliveredDeadLetters,
     ReplayDeadLetters,
-    SettleDeadLetters,
-    SettleFilteredMessages,
-    SettleMessages,
     SkipMessages,
     StoreRetryStates,
 )
@@ -147,7 +147,7 @@ class Story:
         for name in list(self._files):
             if name not in ledger.members:
                 del self._files[name]
-        if isinstance(value, OperatorRequest):
+        if isinstance(value, IdempotentOperatorCommand):
             if value.request_id in self._orders:
                 return
             self._orders.add(value.request_id)
@@ -386,15 +386,15 @@ _ACTS = {
     ApplyConfig: Story._define,
     RemoveConsumer: Story._remove_consumer,
     AcceptMessages: Story._accept,
-    SettleMessages: Story._settle,
-    SettleFilteredMessages: Story._settle_filtered,
+    MarkMessagesDelivered: Story._settle,
+    MarkMessagesFilteredOut: Story._settle_filtered,
     SkipMessages: Story._skip,
     EraseMessages: Story._erase,
-    RecordRejectedWrites: Story._reject,
+    RecordConsumerRejections: Story._reject,
     PauseOrResumeConsumer: Story._control,
     StoreRetryStates: Story._remember,
     CreateDeadLetters: Story._make_letters,
-    SettleDeadLetters: Story._settle_letters,
+    RemoveDeliveredDeadLetters: Story._settle_letters,
     ReplayDeadLetters: Story._replay,
     PurgeDeadLetters: Story._purge,
 }

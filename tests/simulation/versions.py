@@ -23,7 +23,7 @@ from crowd.model.command import (
     UpgradeLogFormat,
     decode_command,
     decode_logged_command,
-    split_time_and_command,
+    split_timestamp_and_command,
 )
 from crowd.model.errors import ChangeRefusedError, UnsupportedFormatError
 from crowd.peers.wire import WallClockReading
@@ -109,7 +109,7 @@ class Versions:
             if command[:1] == b"\x00":
                 self._expect_known(
                     required_log_format(
-                        decode_logged_command(split_time_and_command(command, 1)[1])
+                        decode_logged_command(split_timestamp_and_command(command, 1)[1])
                     )[0]
                 )
             apply(index, term, command)
@@ -163,7 +163,7 @@ class Versions:
         if command[:1] != b"\x00" or not process.leads:
             return
         self.leaders.add(process.is_old)
-        log_time_us, body = split_time_and_command(command, 1)
+        log_time_us, body = split_timestamp_and_command(command, 1)
         value = decode_logged_command(body)
         version, _ = required_log_format(value)
         if version <= BOOTSTRAP_FORMAT:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from crowd.ledger.request_dedup import REQUEST_ID_BYTES
-from crowd.model.command import OperatorRequest, decode_command, encode_command
+from crowd.model.command import IdempotentOperatorCommand, decode_command, encode_command
 from crowd.model.errors import ChangeRefusedError, MalformedError
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class OperatorCommandProposer:
         the same `proposal_name`. Raises ChangeRefusedError if the command is invalid, or a member
         would not understand it.
         """
-        request = OperatorRequest(self._rng.randbytes(REQUEST_ID_BYTES), command)
+        request = IdempotentOperatorCommand(self._rng.randbytes(REQUEST_ID_BYTES), command)
         try:
             decode_command(encode_command(request))
         except MalformedError as error:

@@ -25,7 +25,7 @@ from crowd.model.command import (
     ApplyConfig,
     PauseOrResumeConsumer,
     RemoveConsumer,
-    split_time_and_command,
+    split_timestamp_and_command,
 )
 from crowd.model.errors import ChangeRefusedError, CorruptEntryError, UnknownConsumerError
 from crowd.model.message import Position
@@ -373,7 +373,7 @@ class ReplayAdmin:
             raise ChangeRefusedError(
                 "a log entry is corrupt and is being repaired from a peer; retry in a few seconds"
             ) from None
-        return split_time_and_command(command, len(REGULAR))[0]
+        return split_timestamp_and_command(command, len(REGULAR))[0]
 
     def _message_id(self, position: int) -> str:
         return self.engine.ledger.ids.id_for_position(Position(position))

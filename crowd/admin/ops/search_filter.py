@@ -14,7 +14,7 @@ import msgspec
 from crowd.model.body_search import (
     CONTENT_ENCODING_HEADER,
     DECODED_BYTES_MAX,
-    search_text_encodings,
+    escaped_variants_of_text,
     searchable_content,
 )
 from crowd.model.content_encoding import WBITS_BY_CODING, TooLargeError, decode
@@ -94,9 +94,9 @@ class MessageMatcher:
     def __init__(self, criteria: SearchCriteria) -> None:
         name, _, value = criteria.header.partition(":")
         self._header_name = name.strip().lower().encode("latin-1", "replace")
-        self._header_text = search_text_encodings(value.strip()) if value.strip() else ()
-        self._text = search_text_encodings(criteria.text) if criteria.text else ()
-        self._path = search_text_encodings(criteria.path) if criteria.path else ()
+        self._header_text = escaped_variants_of_text(value.strip()) if value.strip() else ()
+        self._text = escaped_variants_of_text(criteria.text) if criteria.text else ()
+        self._path = escaped_variants_of_text(criteria.path) if criteria.path else ()
         self._key = criteria.key.encode("utf-8")
         self._required_spellings: list[tuple[bytes, ...]] = [
             each

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.admin.ops.dead_letters import DeadLetterAdmin
     from crowd.admin.ops.search_filter import SearchCriteria
     from crowd.model.clock import Clock
-    from crowd.model.message import MessageIds, Position
+    from crowd.model.message import MessageIdCodec, Position
     from crowd.replica.engine import Engine
     from crowd.sockets.child_process import HelperProcessConnection
 
@@ -50,7 +50,7 @@ class SearchManager:
         self._running: set[MessageSearch] = set()
 
     @property
-    def message_ids(self) -> MessageIds:
+    def message_ids(self) -> MessageIdCodec:
         """The converter between the cluster's message ids and positions."""
         return self.engine.ledger.ids
 

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from crowd.admin.ops.search_filter import MessageMatcher, MessageSummary, SearchCriteria
-from crowd.model.command import AcceptMessages, decode_logged_command, split_time_and_command
+from crowd.model.command import AcceptMessages, decode_logged_command, split_timestamp_and_command
 from crowd.model.errors import MalformedError
 from crowd.raft.interfaces import REGULAR
 from crowd.sockets.child_main import describe_internal_error, run_helper_process
@@ -146,7 +146,7 @@ def _read_accepted_time_us(data: bytes, entry_offset: int) -> int:
     if data[entry_offset : entry_offset + 1] != REGULAR:
         return 0
     try:
-        time_us, ahead = split_time_and_command(
+        time_us, ahead = split_timestamp_and_command(
             data[entry_offset : entry_offset + 16], len(REGULAR)
         )
     except MalformedError:
@@ -158,7 +158,7 @@ def _add_matches_in_log_entry(
     entry: bytes, index: int, start_offset: int, matcher: MessageMatcher, result: SearchResult
 ) -> None:
     """Add an entry's matching messages from `start_offset` on to `result`, up to `HITS_MAX`."""
-    accepted_us, body = split_time_and_command(entry, len(REGULAR))
+    accepted_us, body = split_timestamp_and_command(entry, len(REGULAR))
     command = decode_logged_command(body)
     assert isinstance(command, AcceptMessages)
     for offset in range(start_offset, len(command.messages)):

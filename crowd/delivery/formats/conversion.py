@@ -14,7 +14,7 @@ import msgspec
 from crowd.delivery.formats.json_body import compact_json, is_json_type, media_type
 from crowd.model.body_search import DECODED_BYTES_MAX
 from crowd.model.errors import MalformedMessageError
-from crowd.model.selector import MessageView, Selector, UnreadableBodyError
+from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -90,10 +90,10 @@ def _fill_template(template: BodyTemplate, view: MessageView) -> bytes:
     members, size_bytes = [], 0
     for key, source in template.items():
         value: bytes | None
-        if not isinstance(source, Selector):
+        if not isinstance(source, MessageFieldSelector):
             value = _fill_template(source, view)
         elif source.source in {"form", "query"}:
-            values = view.select_all_texts(source)
+            values = view.select_values_as_text(source)
             value = _encode(_array_or_single_value(source.name, values)) if values else None
         else:
             value = view.select_json(source)

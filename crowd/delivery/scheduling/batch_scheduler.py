@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.retry_state import RetryState
     from crowd.delivery.scheduling.settings import SchedulerSettings
     from crowd.model.definition import BatchLimits
-    from crowd.model.message import Position, SkippedPositions
+    from crowd.model.message import Position, SkippedOrErasedMessages
 
 
 class Batcher:
@@ -115,7 +115,7 @@ class BatchScheduler(DeliveryScheduler):
         super().reconfigure(settings)
         self._reset_batch()
 
-    def drop_skipped_messages(self, skipped: SkippedPositions) -> None:
+    def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> None:
         self._requeue_batch()
         super().drop_skipped_messages(skipped)
 

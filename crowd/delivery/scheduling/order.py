@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.delivery.scheduling.retry_state import dead_letter_number
-from crowd.model.selector import MessageView, Selector, UnreadableBodyError
+from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterator
 
     from crowd.delivery.scheduling.retry_state import RetryState
-    from crowd.model.message import Message, Position, SkippedPositions
+    from crowd.model.message import Message, Position, SkippedOrErasedMessages
 
 KEY_BYTES: Final = 16
 """Size of a key's digest, so that memory use does not depend on the value's length. A collision is
@@ -52,7 +52,7 @@ class OrderingRule(msgspec.Struct, frozen=True):
         if text in {"none", "all", "path", "json:"}:  # the last is the whole document
             return cls(text.removesuffix(":"))
         try:
-            selector = Selector.parse(text)
+            selector = MessageFieldSelector.parse(text)
         except ValueError:
             raise ValueError(f"invalid order {text!r}") from None
         return cls(selector.source, selector.name)
@@ -83,7 +83,10 @@ class OrderingRule(msgspec.Struct, frozen=True):
         """
         if not self.key_depends_on_content:
             return None
-        view, selector = MessageView.from_message(message), Selector(self.by, self.argument)
+        view, selector = (
+            MessageView.from_message(message),
+            MessageFieldSelector(self.by, self.argument),
+        )
         if self.by == "path" and not self.argument:
             return view.path
         if self.by == "header":
@@ -154,7 +157,9 @@ class OrderingKeyQueues:
     def is_head(self, position: Position) -> bool:
         return position in self._key_of
 
-    def drop_skipped_messages(self, skipped: SkippedPositions, keep: Container[Position]) -> None:
+    def drop_skipped_messages(
+        self, skipped: SkippedOrErasedMessages, keep: Container[Position]
+    ) -> None:
         """Remove the waiting messages that an operator skipped, except those in `keep`."""
         for key, queue in self._queues.items():
             if queue:

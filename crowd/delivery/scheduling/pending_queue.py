@@ -28,7 +28,7 @@ from crowd.delivery.scheduling.retry_state import (
     dead_letter_position,
 )
 from crowd.model.command import RETRY_STATES_MAX
-from crowd.model.message import Position, SkippedPositions
+from crowd.model.message import Position, SkippedOrErasedMessages
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
@@ -150,7 +150,7 @@ class PendingMessageQueue:
         self._interleaves = False  # whether `probe_skipped` alternates with new messages
         self._since_letter = 0
         self._since_poison = 0
-        self.skipped = SkippedPositions()
+        self.skipped = SkippedOrErasedMessages()
         """Positions that an operator skipped. They are dropped if they return to the queue."""
 
     # --- Loading ---
@@ -290,7 +290,7 @@ class PendingMessageQueue:
             else:
                 self.schedule_retry(retry)
 
-    def drop_skipped_messages(self, skipped: SkippedPositions) -> None:
+    def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> None:
         """Drop the messages, but not the dead letters, that an operator skipped. Takes a few ms."""
         self.skipped = skipped
         if self.key_queues is not None:

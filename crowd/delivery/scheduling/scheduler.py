@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
     from crowd.delivery.scheduling.retry_state import DeadLetterReason
     from crowd.delivery.scheduling.settings import SchedulerSettings
-    from crowd.model.message import SkippedPositions
+    from crowd.model.message import SkippedOrErasedMessages
 
 
 class DeliveryScheduler:
@@ -218,7 +218,7 @@ class DeliveryScheduler:
         else:
             queue.release_ordering_keys(positions)
 
-    def drop_skipped_messages(self, skipped: SkippedPositions) -> None:
+    def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> None:
         """Drop the messages that an operator skipped. Attempts in flight finish first."""
         self.revision += 1
         self.queue.drop_skipped_messages(skipped)

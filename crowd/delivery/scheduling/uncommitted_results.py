@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from crowd.delivery.scheduling.retry_state import PendingDeadLetter
-    from crowd.model.message import Position, SkippedPositions
+    from crowd.model.message import Position, SkippedOrErasedMessages
 
 SETTLE_MAX: Final = 4_096
-"""Positions in one `SettleMessages`; a quarter of what a command may hold."""
+"""Positions in one `MarkMessagesDelivered`; a quarter of what a command may hold."""
 
 DEAD_MAX: Final = 1_024
 """Unproposed dead letters at which attempts stop. Each holds up to 4 KiB of error text."""
@@ -116,7 +116,7 @@ class UncommittedDeliveryResults:
         self.dead.extend(dead[position] for position in positions if not is_settled(position))
         return [position for position in positions if is_settled(position)]
 
-    def drop_skipped_messages(self, skipped: SkippedPositions) -> list[Position]:
+    def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> list[Position]:
         """Drop the results of skipped messages; return those that would have been dead-lettered."""
         self.delivered = [position for position in self.delivered if position not in skipped]
         removed = [dead.position for dead in self.dead if dead.position in skipped]

@@ -21,7 +21,7 @@ from crowd.model.errors import (
     NoQuorumError,
     OutcomeUnknownError,
     RefusedError,
-    RouteNotReadyError,
+    RouteNotReplicatedError,
 )
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ PROBLEMS: Final = tuple(each for each in list(globals().values()) if isinstance(
 # The first matching class wins, so subclasses come before their bases.
 _ERROR_PROBLEMS: Final[tuple[tuple[type[CrowdError], Problem], ...]] = (
     # Clients know this case by the type no-quorum, although the quorum may be intact.
-    (RouteNotReadyError, Problem(503, NO_QUORUM.name, "Not stored: the route is not ready")),
+    (RouteNotReplicatedError, Problem(503, NO_QUORUM.name, "Not stored: the route is not ready")),
     (NoQuorumError, NO_QUORUM),
     (BacklogFullError, BACKLOG_FULL),
     (DrainingError, DRAINING),

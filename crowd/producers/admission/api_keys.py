@@ -17,7 +17,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.form_data import parse_urlencoded
-from crowd.model.selector import MessageView, Selector, UnreadableBodyError
+from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
 from crowd.producers.admission.verdict import (
     AuthenticatedProducer,
     RejectionReason,
@@ -53,7 +53,7 @@ class ApiKeyAuthenticator:
             [*names, *([_AUTHORIZATION] if self._bearer or self._basic else [])]
         )
         self.selectors = [
-            Selector.parse(each)
+            MessageFieldSelector.parse(each)
             for each in sources
             if each.startswith(("query:", "json:", "form:"))
         ]

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.json import encode as encode_json
 from msgspec.msgpack import encode as pack  # unambiguous like CBOR, and faster
 
-from crowd.model.selector import MessageView, Selector, UnreadableBodyError
+from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,7 +40,7 @@ class WebhookEventIdReader:
     """Extracts webhook event ids for deduplication. `bytes_max` limits a decompressed body."""
 
     def __init__(self, selectors: Sequence[str], route: str, bytes_max: int) -> None:
-        parsed = [Selector.parse(each) for each in sorted(selectors)]
+        parsed = [MessageFieldSelector.parse(each) for each in sorted(selectors)]
         self.header_names = {each.name.encode() for each in parsed if each.source == "header"}
         self.body_selectors = [each for each in parsed if each.reads_body]
         self._head_selectors = [each for each in parsed if not each.reads_body]
@@ -78,7 +78,7 @@ class WebhookEventIdReader:
 
 
 def _read_selector_values(
-    view: MessageView, selectors: Sequence[Selector]
+    view: MessageView, selectors: Sequence[MessageFieldSelector]
 ) -> list[str | None] | None:
     """Return the request values that `selectors` (such as ``json:/id``) point to.
 
@@ -91,11 +91,11 @@ def _read_selector_values(
     return values if _PLACEHOLDERS.isdisjoint(values) else None
 
 
-def _read_selector_value(view: MessageView, selector: Selector) -> str | None:
+def _read_selector_value(view: MessageView, selector: MessageFieldSelector) -> str | None:
     """Return the request's value for `selector`; a repeated field's values as a JSON array."""
     if selector.source == "json":
         return view.select_text(selector)
-    values = view.select_all_texts(selector)
+    values = view.select_values_as_text(selector)
     if len(values) == 1:
         return values[0]
     return None if _PLACEHOLDERS.issuperset(values) else encode_json(values).decode()

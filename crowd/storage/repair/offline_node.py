@@ -2,7 +2,7 @@
 
 The node becomes the only voter, so its whole log is committed, including a tail that no quorum is
 known to have stored. The old cluster may have replaced that tail and given the same ids to other
-messages, so the messages in it get ids of the new cluster (`ForkClusterAtPosition`).
+messages, so the messages in it get ids of the new cluster (`BootstrapFromUncommittedLog`).
 
 Order of writes: the data, the entry that starts the new cluster, the node's Raft configuration.
 """
@@ -17,16 +17,16 @@ import msgspec
 
 from crowd.ledger import Ledger
 from crowd.model.command import (
-    ForkCluster,
-    ForkClusterAtPosition,
+    BootstrapFromExistingLog,
+    BootstrapFromUncommittedLog,
     Index,
     Member,
     Term,
     UpgradeLogFormat,
     decode_logged_command,
     encode_command,
-    encode_log_time,
-    split_time_and_command,
+    encode_entry_timestamp,
+    split_timestamp_and_command,
 )
 from crowd.model.errors import CrowdError
 from crowd.raft.interfaces import REGULAR
@@ -52,7 +52,7 @@ LogTimeUs = int
 
 FORK_FORMAT: Final = 2
 FORK_AT_FORMAT: Final = 3
-"""The log formats that introduced `ForkCluster` and `ForkClusterAtPosition`. The lower one is used
+"""The log formats that introduced `BootstrapFromExistingLog` and `BootstrapFromUncommittedLog`. The lower one is used
 where it suffices, so that older nodes can still join.
 """
 READ_BYTES: Final = 1 << 20
@@ -171,7 +171,7 @@ class OfflineNode:
         last_committed_position = ledger.last_position
         while ledger.applied_index < journal.last_index:
             for command, index, term in journal.entries(ledger.applied_index + 1, READ_BYTES):
-                if isinstance(apply_entry(ledger, command, index, term), ForkCluster):
+                if isinstance(apply_entry(ledger, command, index, term), BootstrapFromExistingLog):
                     commit_index = max(commit_index, index)  # its author was the only voter
                 if index <= commit_index:
                     last_committed_position = ledger.last_position
@@ -199,13 +199,13 @@ class OfflineNode:
         founder = Member(self._node, member_addresses[self._node], journal.journal_id)
         learners = tuple(sorted(pair for pair in member_addresses.items() if pair[0] != self._node))
         new_cluster = self._cluster, new_message_id_prefix, founder, learners
-        log_format, fork = FORK_FORMAT, ForkCluster(*new_cluster)
+        log_format, fork = FORK_FORMAT, BootstrapFromExistingLog(*new_cluster)
         if state.uncommitted_message_count:
             log_format, fork = (
                 FORK_AT_FORMAT,
-                ForkClusterAtPosition(*new_cluster, state.last_committed_position),
+                BootstrapFromUncommittedLog(*new_cluster, state.last_committed_position),
             )
-        prefix = REGULAR + encode_log_time(max(state.ledger.log_time_us, now_us))
+        prefix = REGULAR + encode_entry_timestamp(max(state.ledger.log_time_us, now_us))
         index = journal.last_index + 2
         raised = prefix + encode_command(UpgradeLogFormat(log_format))
         self.append_entries(
@@ -226,7 +226,7 @@ def decode_log_entry(entry: bytes) -> tuple[LogTimeUs, Command | None]:
     """Return an entry's log time and command. The command is None for a no-op."""
     if entry[:1] != REGULAR:
         return 0, None
-    log_time_us, body = split_time_and_command(entry, len(REGULAR))
+    log_time_us, body = split_timestamp_and_command(entry, len(REGULAR))
     return log_time_us, decode_logged_command(body)
 
 

@@ -6,7 +6,7 @@ records how many messages it held:
 - If so, the same number of tombstones replaces them, so all other messages keep their positions and
   ids. `EraseMessages` at the end of the log stops consumers from waiting for them.
 - If not, the entry is after the newest checkpoint, and the positions assigned from there on are
-  unknown. The log continues as that of a new cluster (`ForkCluster`) with different ids, and all
+  unknown. The log continues as that of a new cluster (`BootstrapFromExistingLog`) with different ids, and all
   later intact messages are accepted again. Consumers receive them again.
 
 Example: the newest checkpoint is at entry 100, and entries 40 and 120 are lost. According to the
@@ -31,20 +31,20 @@ from crowd.model.command import (
     AcceptMessages,
     AllowCompaction,
     ApplyConfig,
+    BootstrapFromExistingLog,
+    CopyMessagesForCompaction,
     EraseMessages,
-    ForkCluster,
+    IdempotentOperatorCommand,
     Index,
+    MarkMessagesDelivered,
     Member,
-    OpenSession,
-    OperatorRequest,
+    OpenProposalSession,
     PauseOrResumeConsumer,
-    RelocateMessages,
     RemoveConsumer,
     SessionId,
-    SettleMessages,
     UpgradeLogFormat,
     encode_command,
-    encode_log_time,
+    encode_entry_timestamp,
 )
 from crowd.model.errors import CrowdError
 from crowd.model.message import Position
@@ -237,7 +237,7 @@ class _SalvagePlanner:
             if self.losses.other_entries and each.watermark:
                 # Record it so that a joining node reaches the same state from the log.
                 ranges = (Position(1), each.watermark), *each.settled
-                self._append_command(SettleMessages(each.id, ranges[:RANGES_MAX]))
+                self._append_command(MarkMessagesDelivered(each.id, ranges[:RANGES_MAX]))
         lost_copies = self._find_lost_relocated_messages(last_compacted)
         tombstones = (
             position
@@ -280,7 +280,7 @@ class _SalvagePlanner:
                 ranges.append((Position(before + 1), Position(after - 1)))
         for start in range(0, len(ranges), RANGES_MAX):
             self._append_command(
-                SettleMessages(consumer, tuple(ranges[start : start + RANGES_MAX]))
+                MarkMessagesDelivered(consumer, tuple(ranges[start : start + RANGES_MAX]))
             )
 
     def _find_lost_relocated_messages(self, last_compacted: Position) -> list[Position]:
@@ -303,7 +303,7 @@ class _SalvagePlanner:
             if (copy := ledger.relocations.get(position)) is not None and copy.entry in self._lost
         ]
         if lost and lost[-1] > ledger.released_position:  # the originals remain: copy them again
-            self._append_command(RelocateMessages(Position(0), Position(0), (), (), ()))
+            self._append_command(CopyMessagesForCompaction(Position(0), Position(0), (), (), ()))
         return [
             position
             for position in lost
@@ -332,7 +332,7 @@ class _SalvagePlanner:
 
     def _append_command(self, command: Command) -> None:
         self._append_and_apply_to_ledger(
-            REGULAR + encode_log_time(self._ledger.log_time_us) + encode_command(command)
+            REGULAR + encode_entry_timestamp(self._ledger.log_time_us) + encode_command(command)
         )
 
     def _message_positions(self, log_index: int) -> range:
@@ -361,7 +361,7 @@ class _SalvagePlanner:
             self.losses.other_entries += 1
 
     def _append_open_session_command(self) -> None:
-        self._append_command(OpenSession(self._metadata.node, secrets.token_bytes(16)))
+        self._append_command(OpenProposalSession(self._metadata.node, secrets.token_bytes(16)))
 
     def _switch_to_new_message_ids(self, corrupt_log_index: int) -> None:
         """Continue the log as that of a new cluster, so that later messages get unused ids.
@@ -378,7 +378,9 @@ class _SalvagePlanner:
         self.losses.unknown_after_id = ledger.ids.id_for_position(ledger.last_position)
         self._kept_position = ledger.last_position
         self._append_command(UpgradeLogFormat(ERASE_SINCE))
-        self._append_command(ForkCluster(ledger.cluster, secrets.token_hex(4), founder))
+        self._append_command(
+            BootstrapFromExistingLog(ledger.cluster, secrets.token_hex(4), founder)
+        )
         self._append_open_session_command()
         self._session = SessionId(ledger.applied_index)
 
@@ -395,16 +397,17 @@ class _SalvagePlanner:
         if isinstance(value, AcceptMessages):
             self._number = number = self._number + 1
             value = replace(value, session=self._session, number=number, low=number)
-        elif isinstance(value, SettleMessages):
+        elif isinstance(value, MarkMessagesDelivered):
             ranges = tuple((a, min(b, kept)) for a, b in value.ranges if a <= kept)
             value = replace(value, ranges=ranges) if ranges else None
         elif not isinstance(
-            value.command if isinstance(value, OperatorRequest) else value, POSITION_FREE_COMMANDS
+            value.command if isinstance(value, IdempotentOperatorCommand) else value,
+            POSITION_FREE_COMMANDS,
         ):
             value = None
         if value is not None:
             self._append_and_apply_to_ledger(
-                REGULAR + encode_log_time(log_time_us) + encode_command(value)
+                REGULAR + encode_entry_timestamp(log_time_us) + encode_command(value)
             )
         if ledger.refused > refused:
             raise _unsalvageable_error(

@@ -17,11 +17,11 @@ from crowd.model.command import (
     CreateDeadLetters,
     DeadLetterPayload,
     Index,
+    MarkMessagesDelivered,
     Member,
-    OpenSession,
-    SettleMessages,
+    OpenProposalSession,
     Term,
-    encode_log_time,
+    encode_entry_timestamp,
 )
 from crowd.model.definition import RouteDefinition
 from crowd.model.errors import CorruptEntryError
@@ -43,7 +43,7 @@ class Engine:
         self.apply(
             BootstrapCluster(cluster="c", tag="0123abcd", members=member, format=BOOTSTRAP_FORMAT)
         )
-        self.session = self.apply(OpenSession("a", b"n" * 16))
+        self.session = self.apply(OpenProposalSession("a", b"n" * 16))
         consumers = [read_consumer({"name": name, "url": "http://h"}, "t", None) for name in names]
         route = RouteDefinition("/x", ("POST",), "refuse", None)
         self.apply(ApplyConfig("a", b"h" * 32, (route,), tuple(consumers)))
@@ -60,7 +60,7 @@ class Engine:
     def entry(self, index):
         self.read.append(index)
         if index in self.times:
-            return REGULAR + encode_log_time(self.times[index]) + b"x", index, 1
+            return REGULAR + encode_entry_timestamp(self.times[index]) + b"x", index, 1
         raise CorruptEntryError("bad", place="there", index=index)
 
     def log_time_us(self):
@@ -78,9 +78,9 @@ def test_backlog_age_follows_the_oldest_unsettled_message():
     assert oldest.backlog_age_s_by_consumer() == {"api": 15}
     assert oldest.backlog_age_s_by_consumer() == {"api": 15}
     assert len(engine.read) == 1, "the oldest entry is read only once"
-    engine.apply(SettleMessages(1, ((1, 1),)))
+    engine.apply(MarkMessagesDelivered(1, ((1, 1),)))
     assert oldest.backlog_age_s_by_consumer() == {"api": 5}
-    engine.apply(SettleMessages(1, ((2, 2),)))
+    engine.apply(MarkMessagesDelivered(1, ((2, 2),)))
     assert oldest.backlog_age_s_by_consumer() == {"api": 0}
 
 
@@ -108,7 +108,7 @@ def test_each_poll_reads_a_limited_number_of_entries(count):
     for number in range(1, count + 1):
         engine.accept(number)
     for consumer in range(2, count + 1):  # each consumer is at a different entry
-        engine.apply(SettleMessages(consumer, ((1, consumer - 1),)))
+        engine.apply(MarkMessagesDelivered(consumer, ((1, consumer - 1),)))
     oldest = BacklogAgeCalculator(engine)
     for poll in range(1, 4):
         found = len(oldest.backlog_age_s_by_consumer())

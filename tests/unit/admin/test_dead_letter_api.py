@@ -18,7 +18,7 @@ from crowd.admin.api.dead_letters import (
 )
 from crowd.admin.ops.dead_letters import DeadLetterFilter
 from crowd.model.errors import ChangeRefusedError, UnknownDeadLetterError, UnknownJobError
-from crowd.model.message import ConsumerId, Message, encode_message, wait_for_consumer_header
+from crowd.model.message import ConsumerId, Message, encode_message, make_waiting_client_header
 from tests.unit.admin.port import AUTH, BEARER, JSON, admin_site, http_client, problem
 
 MESSAGE = Message(
@@ -171,7 +171,7 @@ def test_unicode_formatting_characters_count_as_text(text):
 
 
 def test_internal_wait_marker_is_not_shown_as_a_header():
-    headers = ((b"X-A", b"b"), wait_for_consumer_header(ConsumerId(1)))
+    headers = ((b"X-A", b"b"), make_waiting_client_header(ConsumerId(1)))
     described = stored_message_to_json(
         encode_message(Message(b"P", b"/", headers, b"", 0, b"", b"http"))
     )

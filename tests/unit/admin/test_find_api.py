@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from crowd.admin.api.find import MessageSearchApi
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.model.errors import UnknownConsumerError
-from crowd.model.message import Message, MessageIds, encode_message
+from crowd.model.message import Message, MessageIdCodec, encode_message
 from tests.unit.admin.port import AUTH, BEARER, admin_site, http_client, problem
 
 ID = "0123abcd-0000000000000007"
@@ -24,7 +24,7 @@ ID = "0123abcd-0000000000000007"
 class Finder:
     """Fake search whose output is supplied by the test."""
 
-    message_ids = MessageIds("0123abcd")
+    message_ids = MessageIdCodec("0123abcd")
 
     def __init__(self):
         self.calls, self.did = [], []

@@ -23,7 +23,7 @@ from crowd.model.command import (
     DeadLetterPayload,
     Index,
     Member,
-    OpenSession,
+    OpenProposalSession,
     PurgeDeadLetters,
     SkipMessages,
     Term,
@@ -32,7 +32,7 @@ from crowd.model.command import (
 from crowd.model.definition import IdempotencyKeyLimits, RouteDefinition
 from crowd.model.errors import ChangeRefusedError, UnknownMemberError
 from crowd.model.histogram import LatencyHistogram
-from crowd.model.idempotency import pack_idempotency_key_record
+from crowd.model.idempotency import pack_idempotency_key
 from crowd.model.metrics import METRICS, parse_sample_key
 from crowd.node.response_waits import ResponseWaitCounters
 from crowd.raft.membership import MembershipState
@@ -378,7 +378,7 @@ def test_a_disk_with_too_little_free_space_makes_a_node_unready():
 def test_consumers_letters_are_counted_by_state():
     engine = Engine("a")
     definition = read_consumer({"name": "audit", "url": "http://h"}, "t", None)
-    engine.apply(OpenSession("a", b"n" * 16))
+    engine.apply(OpenProposalSession("a", b"n" * 16))
     session = engine.ledger.applied_index
     route = RouteDefinition("/x", ("POST",), "refuse", None)
     engine.apply(ApplyConfig("a", b"h" * 32, (route,), (definition,)))
@@ -410,11 +410,11 @@ def test_consumers_letters_are_counted_by_state():
 def test_early_key_eviction_is_reported_for_one_window_and_node_is_ready():
     engine = Engine("a")
     assert lines(engine)["idempotency"] == (True, "0 of 500,000 keys stored")
-    engine.apply(OpenSession("a", b"n" * 16))
+    engine.apply(OpenProposalSession("a", b"n" * 16))
     session = engine.ledger.applied_index
     route = RouteDefinition("/x", ("POST",), "refuse", None)
     engine.apply(ApplyConfig("a", b"h" * 32, (route,), (), IdempotencyKeyLimits(3_600_000_000, 32)))
-    keys = b"".join(pack_idempotency_key_record(n, b"%02d" % n * 16) for n in range(40))
+    keys = b"".join(pack_idempotency_key(n, b"%02d" % n * 16) for n in range(40))
     engine.apply(AcceptMessages(session, 1, 1, (1,) * 40, (b"m",) * 40, keys))
     detail = "30 of 32 keys stored; keys were evicted early within the last 1 h (10 in total)"
     assert lines(engine)["idempotency"] == (True, detail)
@@ -422,7 +422,7 @@ def test_early_key_eviction_is_reported_for_one_window_and_node_is_ready():
     assert counters["crowd_idempotency_keys"] == 30
     assert counters["crowd_idempotency_keys_max"] == 32
     assert counters["crowd_idempotency_evicted_total"] == 10
-    late = AcceptMessages(session, 2, 2, (1,), (b"m",), pack_idempotency_key_record(0, b"39" * 16))
+    late = AcceptMessages(session, 2, 2, (1,), (b"m",), pack_idempotency_key(0, b"39" * 16))
     engine.apply(late, log_time_us=3_600_000_000)
     assert view(engine).collect_metrics()["crowd_idempotency_replays_total"] == 0
     assert lines(engine)["idempotency"] == (True, "1 of 32 keys stored")

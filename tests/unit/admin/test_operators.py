@@ -27,7 +27,7 @@ from crowd.model.command import (
     DeadLetterPayload,
     Index,
     Member,
-    OpenSession,
+    OpenProposalSession,
     PauseOrResumeConsumer,
     PurgeDeadLetters,
     RemoveConsumer,
@@ -78,7 +78,7 @@ class Node:
                 )
             )
             self.apply(ApplyConfig("a", b"h" * 32, (LEADS,), tuple(map(definition, consumers))))
-            self.apply(OpenSession("a", b"n" * 16))
+            self.apply(OpenProposalSession("a", b"n" * 16))
 
     def apply(self, command, log_time_us=0):
         index = Index(self.ledger.applied_index + 1)

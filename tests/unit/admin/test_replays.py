@@ -13,7 +13,7 @@ from twisted.logger import capturedLogs, formatEvent
 from crowd.admin.api.replays import ReplayApi
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.admin.ops.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
-from crowd.model.command import NO_FILE_HASH, AllowCompaction, ApplyConfig, SettleMessages
+from crowd.model.command import NO_FILE_HASH, AllowCompaction, ApplyConfig, MarkMessagesDelivered
 from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
 from crowd.model.units import format_utc_time
 from tests.unit.admin.port import AUTH, BEARER, JSON, admin_site, http_client, no_refresh, problem
@@ -161,7 +161,7 @@ def test_messages_from_before_the_consumer_existed_are_counted_as_new(replays, c
         cluster, msgspec.structs.replace(REST_API, name="late", from_="position:9", order="path")
     )
     ledger = replays.engine.ledger
-    replays.engine.propose(SettleMessages(ledger.consumer_id("late"), ((9, 13),)))
+    replays.engine.propose(MarkMessagesDelivered(ledger.consumer_id("late"), ((9, 13),)))
     cluster.run(0.5)
     figures, (warning,) = risks(replays, "late")
     assert figures == (13, 8, 0, 0)

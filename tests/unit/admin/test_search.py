@@ -17,14 +17,14 @@ from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_manager import SEARCHES_MAX, SearchManager
 from crowd.model.command import (
     AllowCompaction,
+    CopyMessagesForCompaction,
     CreateDeadLetters,
     DeadLetterPayload,
     Index,
-    RelocateMessages,
+    MarkMessagesDelivered,
     RemoveConsumer,
-    SettleMessages,
     encode_command,
-    encode_log_time,
+    encode_entry_timestamp,
 )
 from crowd.model.errors import UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
@@ -68,7 +68,9 @@ class World:
             starts.append(len(data))
             # An entry's timestamp in seconds equals its index.
             entry = (
-                REGULAR + encode_log_time(each * 1_000_000) + encode_command(self.cluster.log[each])
+                REGULAR
+                + encode_entry_timestamp(each * 1_000_000)
+                + encode_command(self.cluster.log[each])
             )
             data += encode_record(SALT, (entry, each, 1))
             if len(starts) == 3:
@@ -157,7 +159,7 @@ def test_waiting_filter_reads_only_entries_with_pending_messages(world):
         world.cluster.accept(b"x")
     one = world.ledger.consumer_id("one")
     world.cluster.append(
-        SettleMessages(one, ((Position(3), Position(99)), (Position(101), Position(200))))
+        MarkMessagesDelivered(one, ((Position(3), Position(99)), (Position(101), Position(200))))
     )
     assert world.find(state="waiting", consumer="one")[0] == [1, 2, 100]
     assert sum(len(request.entries.starts) // 4 for request in world.calls) <= 5
@@ -181,7 +183,7 @@ def test_letters_are_found_once_whether_or_not_the_log_has_them(world):
     assert world.find(after=1, before=5)[0] == [2, 3, 4]
     both = [ConsumerId(1), ConsumerId(2)]
     for each in both:
-        world.cluster.append(SettleMessages(each, ((Position(1), Position(6)),)))
+        world.cluster.append(MarkMessagesDelivered(each, ((Position(1), Position(6)),)))
     assert world.find(state="waiting")[0] == [4, 7, 8]
     floor = world.ledger.locate_message(Position(6)).index
     world.cluster.append(AllowCompaction(floor))
@@ -346,11 +348,13 @@ def test_a_relocated_message_is_found_after_its_entry_is_released(world):
         world.cluster.accept(b"x%d" % k)
     world.make_letters("one", 3)
     world.cluster.append(
-        SettleMessages(ConsumerId(1), ((Position(1), Position(1)), (Position(5), Position(6))))
+        MarkMessagesDelivered(
+            ConsumerId(1), ((Position(1), Position(1)), (Position(5), Position(6)))
+        )
     )
-    world.cluster.append(SettleMessages(ConsumerId(2), ((Position(1), Position(6)),)))
+    world.cluster.append(MarkMessagesDelivered(ConsumerId(2), ((Position(1), Position(6)),)))
     copies = stored(b"x1"), stored(b"x3")
-    world.cluster.append(RelocateMessages(0, 6, (2, 4), (5, 6), copies))
+    world.cluster.append(CopyMessagesForCompaction(0, 6, (2, 4), (5, 6), copies))
     floor = world.ledger.locate_message(Position(6)).index
     world.cluster.append(AllowCompaction(floor))
     world.first_index = floor + 1
@@ -412,7 +416,7 @@ def test_route_filter_matches_a_compacted_dead_letter_by_its_path(world):
     world.cluster.accept(b"y")
     world.make_letters("one", 1)
     for consumer_id in world.ledger.consumers:
-        world.cluster.append(SettleMessages(consumer_id, ((Position(1), Position(2)),)))
+        world.cluster.append(MarkMessagesDelivered(consumer_id, ((Position(1), Position(2)),)))
     released = world.ledger.locate_message(Position(2)).index
     world.cluster.append(AllowCompaction(released))
     world.cluster.accept(b"z")

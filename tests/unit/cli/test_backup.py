@@ -18,10 +18,10 @@ from crowd.cli.commands.backup import take_backup
 from crowd.cli.commands.restore import select_backup_chain
 from crowd.model.command import (
     BootstrapCluster,
-    ForkCluster,
+    BootstrapFromExistingLog,
     Member,
     encode_command,
-    encode_log_time,
+    encode_entry_timestamp,
 )
 from crowd.model.errors import CorruptDataError, CrowdError
 from crowd.raft.interfaces import REGULAR
@@ -33,7 +33,7 @@ FOUNDER = Member("a", "", bytes(16))
 
 
 def entry(index, command):
-    return ["entry", index, 1, REGULAR + encode_log_time(1) + encode_command(command)]
+    return ["entry", index, 1, REGULAR + encode_entry_timestamp(1) + encode_command(command)]
 
 
 def stream(first, last, *, after_term=0, tag=A, at=0, entries=(), **more):
@@ -168,7 +168,7 @@ def test_folder_from_0_2_with_a_restored_cluster_is_not_ambiguous(tmp_path):
         3,
         at=1,
         tag=B,
-        entries=[bootstrap, entry(3, ForkCluster("crowd", B, FOUNDER))],
+        entries=[bootstrap, entry(3, BootstrapFromExistingLog("crowd", B, FOUNDER))],
     )
     assert restored(tmp_path) == ["full 2-3"]
 

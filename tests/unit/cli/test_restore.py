@@ -20,10 +20,10 @@ from crowd.model.command import (
     BootstrapCluster,
     CreateDeadLetters,
     DeadLetterPayload,
+    MarkMessagesDelivered,
     Member,
-    OpenSession,
+    OpenProposalSession,
     PurgeDeadLetters,
-    SettleMessages,
 )
 from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from crowd.storage.journal import DiskFileSystem
@@ -35,9 +35,9 @@ MEMBERS = tuple(Member(name, f"{name}.example:1", name.encode() * 16) for name i
 LOG = [
     entry(2, BootstrapCluster("crowd", A, MEMBERS, 1)),
     entry(3, ApplyConfig("a", b"f" * 32, (LEADS,), (REST_API,))),
-    entry(4, OpenSession("a", bytes(16))),
+    entry(4, OpenProposalSession("a", bytes(16))),
     entry(5, AcceptMessages(4, 1, 1, (1,) * 7, (b"message",) * 7)),
-    entry(6, SettleMessages(1, ((1, 2),))),
+    entry(6, MarkMessagesDelivered(1, ((1, 2),))),
     entry(
         7,
         CreateDeadLetters(

@@ -13,12 +13,12 @@ from crowd.config.loader import from_text, load_with_settings_report
 from crowd.ledger import Ledger
 from crowd.model.codec import pack, unpack
 from crowd.model.command import (
-    DEFINE_WITH_OPTIONS,
+    CONFIG_WITH_OPTIONS_TAG,
     FORMAT,
     ApplyConfig,
     BootstrapCluster,
+    IdempotentOperatorCommand,
     Member,
-    OperatorRequest,
     decode_command,
     encode_command,
 )
@@ -98,7 +98,7 @@ def test_encoding_without_options_matches_the_first_version(declare):
         assert [
             define.file_hash.hex(),
             sha256(encode_command(define)).hexdigest(),
-            sha256(encode_command(OperatorRequest(b"o" * 16, define))).hexdigest(),
+            sha256(encode_command(IdempotentOperatorCommand(b"o" * 16, define))).hexdigest(),
             ledger.state_digest().hex(),
             sha256(ledger.take_snapshot()[0]).hexdigest(),
         ] == [
@@ -127,10 +127,10 @@ def test_option_round_trips_through_file_log_and_checkpoint(declare):
     )
     define = file_of(text.replace('path = "/leads"', 'path = "/leads"\nwaits = true'))
     assert define.file_hash != before.file_hash
-    for command in (define, OperatorRequest(b"o" * 16, define)):
+    for command in (define, IdempotentOperatorCommand(b"o" * 16, define)):
         encoded = encode_command(command)
         assert decode_command(encoded) == command
-    assert unpack(encode_command(define))[0] == DEFINE_WITH_OPTIONS
+    assert unpack(encode_command(define))[0] == CONFIG_WITH_OPTIONS_TAG
     ledger = Ledger()
     ledger.restore(ledger_with(define).take_snapshot())
     (audit,), (leads, read) = define.consumers, define.routes

@@ -10,7 +10,7 @@ from crowd.model.message import (
     Message,
     Position,
     encode_message,
-    wait_for_consumer_header,
+    make_waiting_client_header,
 )
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer
 
@@ -54,7 +54,7 @@ class Front:
     def post(self, body, *, own=True, within_s=10.0, **request):
         """Store a write and wait for it. Returns a list that receives the state and the status."""
         self.store(
-            body, *((RESPONSE_MARK,) if own else ()), wait_for_consumer_header(API), **request
+            body, *((RESPONSE_MARK,) if own else ()), make_waiting_client_header(API), **request
         )
         got, now_s, position = [], self.cluster.clock.seconds(), Position(self.ledger.last_position)
         self.node.dispatcher.awaited.add_waiter(

@@ -17,10 +17,10 @@ from crowd.model.command import (
     ApplyConfig,
     BootstrapCluster,
     Index,
+    MarkMessagesDelivered,
     Member,
-    OpenSession,
+    OpenProposalSession,
     SessionId,
-    SettleMessages,
     Term,
     decode_command,
     encode_command,
@@ -77,7 +77,7 @@ class Cluster:
         self.formats = self.lease = self.reader = self.letters = self
         self.old_members = ""
         self.append(BootstrapCluster("leads", "0123abcd", (Member("a", "", bytes(16)),), 1))
-        self.append(OpenSession("a", bytes(16)))
+        self.append(OpenProposalSession("a", bytes(16)))
         self.session = SessionId(self.ledger.applied_index)
         self.number = 0
         self.define(*consumers)
@@ -128,7 +128,7 @@ class Cluster:
         return [
             (first, last)
             for command in self.log.values()
-            if isinstance(command, SettleMessages)
+            if isinstance(command, MarkMessagesDelivered)
             and command.consumer == self.ledger.consumer_id(name)
             for first, last in command.ranges
         ]

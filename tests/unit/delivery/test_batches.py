@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import AcceptMessages, SettleMessages
+from crowd.model.command import AcceptMessages, MarkMessagesDelivered
 from crowd.model.definition import BatchLimits, BreakerSettings, ResponseStatusRules, RetryPolicy
 from tests.unit.delivery.rig import DOWN, OK, RETRY, Cluster, Node, consumer, stored
 
@@ -214,7 +214,7 @@ def test_settled_message_is_removed_from_the_open_batch():
     cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10)), answer=lambda *_: OK)
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.01)
-    cluster.append(SettleMessages(cluster.ledger.consumer_id("c"), ((2, 2),)))
+    cluster.append(MarkMessagesDelivered(cluster.ledger.consumer_id("c"), ((2, 2),)))
     node.pass_s(0.2)
     assert positions(node) == [[1, 3]]
     node.pass_s(0.1)
@@ -228,7 +228,7 @@ def test_message_settled_before_batching_is_not_read():
         cluster.accept(body)
     node.pass_s(0.1)
     assert positions(node) == [[1, 2]]
-    cluster.append(SettleMessages(cluster.ledger.consumer_id("c"), ((1, 6),)))
+    cluster.append(MarkMessagesDelivered(cluster.ledger.consumer_id("c"), ((1, 6),)))
     for index in [
         index for index, command in cluster.log.items() if isinstance(command, AcceptMessages)
     ][:6]:

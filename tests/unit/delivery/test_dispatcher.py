@@ -26,12 +26,12 @@ from crowd.model.command import (
     AcceptMessages,
     CreateDeadLetters,
     EraseMessages,
+    MarkMessagesDelivered,
     PauseOrResumeConsumer,
     PurgeDeadLetters,
     RemoveConsumer,
+    RemoveDeliveredDeadLetters,
     ReplayDeadLetters,
-    SettleDeadLetters,
-    SettleMessages,
     SkipMessages,
     StoreRetryStates,
     UpgradeLogFormat,
@@ -265,7 +265,9 @@ def test_outcomes_are_settled_in_batches():
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x"] * 2_000)
     node.pass_s(2)
-    settles = [command for command in cluster.log.values() if isinstance(command, SettleMessages)]
+    settles = [
+        command for command in cluster.log.values() if isinstance(command, MarkMessagesDelivered)
+    ]
     assert cluster.ledger.lowest_delivery_watermark == 2_000
     assert len(settles) <= 2_000 // SETTLE_AT + 1
 
@@ -550,7 +552,7 @@ def test_settled_message_is_dropped_from_retry_state():
     node.dispatcher.stop_delivering()
     saved = proposed(cluster, StoreRetryStates)[-1]
     assert [retry.position for retry in saved.retry_states] == [1, 2]
-    cluster.append(SettleMessages(saved.consumer, ((1, 1),)))
+    cluster.append(MarkMessagesDelivered(saved.consumer, ((1, 1),)))
     successor = Node(cluster, answer=lambda *_: DOWN)
     successor.dispatcher.start_delivering()
     cluster.accept(b"three")
@@ -603,7 +605,7 @@ def test_letter_waits_for_its_missing_payload():
     _, message, metadata = node.attempts[-1]
     assert (message.body, metadata.position, metadata.replay) == (b"bad", 1, True)
     node.pass_s(1)
-    assert proposed(cluster, SettleDeadLetters) == [SettleDeadLetters(1, (1,))]
+    assert proposed(cluster, RemoveDeliveredDeadLetters) == [RemoveDeliveredDeadLetters(1, (1,))]
     assert dict(cluster.ledger.dead_letters) == {}
 
 

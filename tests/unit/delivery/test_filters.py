@@ -16,15 +16,15 @@ from crowd.ledger.message_status import message_status_of
 from crowd.model.command import (
     ApplyConfig,
     EraseMessages,
+    MarkMessagesFilteredOut,
     PauseOrResumeConsumer,
     ReplayDeadLetters,
-    SettleFilteredMessages,
     SkipMessages,
     UpgradeLogFormat,
 )
 from crowd.model.definition import BatchLimits, RouteDefinition
-from crowd.model.message import wait_for_consumer_header
-from crowd.model.selector import MessageView, Selector
+from crowd.model.message import make_waiting_client_header
+from crowd.model.selector import MessageFieldSelector, MessageView
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 INVOICES = {"json:/type": "invoice.*"}
@@ -174,7 +174,7 @@ def test_changed_filter_applies_to_pending_messages_and_drops_their_retry_state(
 
 def test_waiting_client_learns_at_the_next_commit_that_its_message_was_filtered():
     stage, results = Stage(crm()), []
-    stage.cluster.accept(stored(CHARGE, headers=(wait_for_consumer_header(1),)))
+    stage.cluster.accept(stored(CHARGE, headers=(make_waiting_client_header(1),)))
     stage.node.dispatcher.awaited.add_waiter(1, 1, "b", results.append, 0, 10, None)
     assert not results
     stage.node.pass_s(0.02)
@@ -192,7 +192,7 @@ def test_filtered_positions_are_limited_and_survive_a_checkpoint():
     stage, count = Stage(crm()), FILTERED_RANGES_MAX + 1
     stage.node.dispatcher.stop_delivering()
     stage.cluster.accept(*[CHARGE] * (2 * count))
-    command = SettleFilteredMessages(1, tuple((p, p) for p in range(1, 2 * count, 2)))
+    command = MarkMessagesFilteredOut(1, tuple((p, p) for p in range(1, 2 * count, 2)))
     stage.cluster.append(command)
     stage.cluster.append(command)
     restored = Ledger()
@@ -220,7 +220,7 @@ def test_path_variables_work_in_filters_and_ordering_keys():
     stage.accept(*(stored(b"", target) for target in targets), route=3)
     assert stage.positions() == [1, 4]
     outlived = MessageViewCache(stage.ledger).decode(99, stored(b"", targets[0]))
-    assert outlived.view.select_text(Selector.parse("path:shop")) == "eu-1"
+    assert outlived.view.select_text(MessageFieldSelector.parse("path:shop")) == "eu-1"
 
 
 def test_consumers_share_one_decoding_of_a_body():

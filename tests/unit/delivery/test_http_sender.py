@@ -19,7 +19,7 @@ from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.definition import BatchLimits, ConsumerDefinition, ResponseStatusRules, RetryPolicy
-from crowd.model.message import ConsumerId, Message, Position, wait_for_consumer_header
+from crowd.model.message import ConsumerId, Message, Position, make_waiting_client_header
 from crowd.sockets.tls import make_certificate_options
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -240,7 +240,13 @@ def awaited(reactor, consumer, answer, **fields):
     )
     metadata = DeliveryMetadata("0123abcd-0000000000000009", Position(9), 1, awaited=True)
     message = Message(
-        b"POST", b"/", ((b"A", b"b"), wait_for_consumer_header(ConsumerId(1))), b"", 1, b"", b"http"
+        b"POST",
+        b"/",
+        ((b"A", b"b"), make_waiting_client_header(ConsumerId(1))),
+        b"",
+        1,
+        b"",
+        b"http",
     )
     answers = []
     sender.attempt(message, metadata).addBoth(answers.append)

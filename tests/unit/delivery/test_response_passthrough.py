@@ -10,7 +10,7 @@ from crowd.delivery.response_waiters import UNKNOWN
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.command import PauseOrResumeConsumer, SkipMessages
 from crowd.model.definition import ResponseStatusRules
-from crowd.model.message import RESPONSE_MARK, ConsumerId, Position, wait_for_consumer_header
+from crowd.model.message import RESPONSE_MARK, ConsumerId, Position, make_waiting_client_header
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 FIRST = ConsumerId(1)
@@ -24,7 +24,7 @@ RESULTS = {
 
 def posted(body=b"x"):
     """Return a message whose producer waits for the first consumer's response."""
-    return stored(body, headers=((b"X-A", b"b"), RESPONSE_MARK, wait_for_consumer_header(FIRST)))
+    return stored(body, headers=((b"X-A", b"b"), RESPONSE_MARK, make_waiting_client_header(FIRST)))
 
 
 def started(answer, **definition):
@@ -159,7 +159,7 @@ def test_producer_does_not_wait_while_the_breaker_is_open(early):
     assert node.dispatcher.progress_of_consumers()[0].breaker == "open"
     if early:
         notified, waits = ask(node, 11), ask(node, 12)
-    node.cluster.accept(posted(), stored(b"x", headers=(wait_for_consumer_header(FIRST),)))
+    node.cluster.accept(posted(), stored(b"x", headers=(make_waiting_client_header(FIRST),)))
     if not early:
         notified, waits = ask(node, 11), ask(node, 12)
     assert (notified, waits) == ([UNKNOWN], [])
@@ -204,7 +204,7 @@ def test_waiter_behind_a_failed_message_of_its_key_is_released():
     )
     node.dispatcher.start_delivering()
     node.pass_s(2)  # with an order, a new leader waits out the previous lease
-    marks = (RESPONSE_MARK, wait_for_consumer_header(FIRST))
+    marks = (RESPONSE_MARK, make_waiting_client_header(FIRST))
     node.cluster.accept(*(stored(b"x", target, marks) for target in (b"/a", b"/a", b"/b")))
     notified = [ask(node, position) for position in (1, 2, 3)]
     node.pass_s(0.2)

@@ -19,9 +19,9 @@ from crowd.delivery.response_waiters import (
 )
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.ledger.dead_letter_records import DeadLetterRecords
-from crowd.model.command import RemoveConsumer, SettleMessages, SkipMessages
+from crowd.model.command import MarkMessagesDelivered, RemoveConsumer, SkipMessages
 from crowd.model.definition import BatchLimits, ResponseStatusRules
-from crowd.model.message import ConsumerId, Position, wait_for_consumer_header
+from crowd.model.message import ConsumerId, Position, make_waiting_client_header
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 DONE = DeliveryReport("delivered", 201, ((b"X-A", b"b"),), b"made")
@@ -186,7 +186,7 @@ def delivered(answer, *, mark=1, more=b"", **definition):
     cluster = Cluster(consumer("c", **definition), consumer("other"))
     node = Node(cluster, answer=answer)
     node.dispatcher.start_delivering()
-    headers = ((b"X-A", b"b"), wait_for_consumer_header(ConsumerId(mark)))
+    headers = ((b"X-A", b"b"), make_waiting_client_header(ConsumerId(mark)))
     cluster.accept(stored(b"x", headers=headers), *([more] if more else []))
     notified = ask(node.dispatcher.awaited, now_s=cluster.clock.seconds())
     node.pass_s(0.5)
@@ -255,7 +255,7 @@ def test_stepping_down_reports_unknown():
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.start_delivering()
-    cluster.accept(stored(b"x", headers=(wait_for_consumer_header(ConsumerId(1)),)))
+    cluster.accept(stored(b"x", headers=(make_waiting_client_header(ConsumerId(1)),)))
     notified = ask(node.dispatcher.awaited)
     node.pass_s(0.1)
     node.dispatcher.stop_delivering()
@@ -269,7 +269,7 @@ def test_i3_dead_letter_is_reported_only_after_commit():
     node = Node(cluster, answer=lambda *_: refused)
     node.dispatcher.start_delivering()
     cluster.held = True
-    cluster.accept(stored(b"x", headers=(wait_for_consumer_header(FIRST),)))
+    cluster.accept(stored(b"x", headers=(make_waiting_client_header(FIRST),)))
     notified = ask(node.dispatcher.awaited)
     node.pass_s(3)
     assert len(node.attempts) == 1
@@ -284,7 +284,7 @@ def test_awaited_dead_letter_is_proposed_promptly():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: ConsumerResponse(422))
     node.dispatcher.start_delivering()
-    cluster.accept(stored(b"x", headers=(wait_for_consumer_header(FIRST),)))
+    cluster.accept(stored(b"x", headers=(make_waiting_client_header(FIRST),)))
     notified = ask(node.dispatcher.awaited)
     node.pass_s(0.03)
     assert notified == [DeliveryReport("dead")]
@@ -296,7 +296,7 @@ def test_dead_letter_without_capacity_is_not_reported():
     cluster.ledger.dead_letters._records = DeadLetterRecords(count_max=0)
     node = Node(cluster, answer=lambda *_: ConsumerResponse(422))
     node.dispatcher.start_delivering()
-    cluster.accept(stored(b"x", headers=(wait_for_consumer_header(FIRST),)))
+    cluster.accept(stored(b"x", headers=(make_waiting_client_header(FIRST),)))
     notified = ask(node.dispatcher.awaited)
     node.pass_s(1)
     assert notified == []
@@ -327,10 +327,10 @@ def test_skipped_message_is_reported_as_settled():
 
 @pytest.mark.parametrize("registers", ["before the skip", "after the skip"])
 def test_rejection_that_a_skip_overtakes_is_not_reported_as_final(registers):
-    """The log ignores the late `RecordRejectedWrites`, so other consumers and replays may get the write."""
+    """The log ignores the late `RecordConsumerRejections`, so other consumers and replays may get the write."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
-    cluster.accept(stored(b"x", headers=(wait_for_consumer_header(FIRST),)))
+    cluster.accept(stored(b"x", headers=(make_waiting_client_header(FIRST),)))
     waiters, now_s = node.dispatcher.awaited, cluster.clock.seconds()
     if registers == "before the skip":
         notified = ask(waiters, now_s=now_s, until_s=now_s + 10)
@@ -353,7 +353,7 @@ def test_message_settled_by_previous_leader_is_reported():
     notified = ask(node.dispatcher.awaited)
     with cluster.one_turn():
         cluster.accept(b"x")
-        cluster.append(SettleMessages(FIRST, ((Position(1), Position(1)),)))
+        cluster.append(MarkMessagesDelivered(FIRST, ((Position(1), Position(1)),)))
     node.pass_s(0.2)
     assert notified == [DeliveryReport("delivered")]
     assert node.attempts == []
@@ -366,7 +366,7 @@ def test_ledger_checks_for_waiters_are_throttled():
     cluster.accept(b"x", b"y")
     notified = [ask(node.dispatcher.awaited, position) for position in (1, 2)]
     for position in (1, 2):
-        cluster.append(SettleMessages(FIRST, ((Position(position), Position(position)),)))
+        cluster.append(MarkMessagesDelivered(FIRST, ((Position(position), Position(position)),)))
     assert notified == [[DeliveryReport("delivered")], []]
     node.pass_s(POLL_EVERY_S + 0.02)
     assert notified[1] == [DeliveryReport("delivered")]

@@ -12,7 +12,7 @@ from crowd.delivery.wait_reasons import PendingMessageHistory, explain_why_pendi
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import ReplayDeadLetters
 from crowd.model.definition import BreakerSettings
-from crowd.model.message import MessageIds, message_id
+from crowd.model.message import MessageIdCodec, message_id
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 TAG = "0123abcd"
@@ -26,7 +26,11 @@ def reason(node, position, *, letter=0, of=1):
     )
     known = node.cluster.ledger.consumers[of]
     return explain_why_pending(
-        node.dispatcher.pipeline(of), known, queried, MessageIds(TAG), node.cluster.clock.seconds()
+        node.dispatcher.pipeline(of),
+        known,
+        queried,
+        MessageIdCodec(TAG),
+        node.cluster.clock.seconds(),
     )
 
 

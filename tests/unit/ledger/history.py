@@ -13,9 +13,9 @@ from crowd.model.command import (
     BootstrapCluster,
     CreateDeadLetters,
     DeadLetterPayload,
+    MarkMessagesDelivered,
     Member,
-    OpenSession,
-    SettleMessages,
+    OpenProposalSession,
     decode_command,
     encode_command,
 )
@@ -26,7 +26,7 @@ from crowd.model.definition import (
     RetryPolicy,
     RouteDefinition,
 )
-from crowd.model.idempotency import pack_idempotency_key_record
+from crowd.model.idempotency import pack_idempotency_key
 
 if TYPE_CHECKING:
     from crowd.model.command import Command, SessionId
@@ -95,7 +95,7 @@ class History:
         return index
 
     def open(self, node: str = "a", nonce: bytes = b"n" * 16) -> SessionId:
-        return self.apply(OpenSession(node, nonce))
+        return self.apply(OpenProposalSession(node, nonce))
 
     def define(self, *definitions: RouteDefinition | ConsumerDefinition, node: str = "a") -> None:
         """Apply a configuration file from `node`, with a new hash each time."""
@@ -129,7 +129,7 @@ class History:
                 both = digests(key, (request, count))
                 if owner is not None:
                     both = both[:14] + owner.to_bytes(2, "big") + both[16:]
-                keys += pack_idempotency_key_record(len(routes), both, count)
+                keys += pack_idempotency_key(len(routes), both, count)
             routes += (route,) * count
         self.apply(
             AcceptMessages(session, number, number, routes, (b"m" * size,) * len(routes), keys)
@@ -142,7 +142,7 @@ class History:
         self.apply(ApplyConfig(node, file_hash, (), (), IdempotencyKeyLimits(window_us, count_max)))
 
     def settle(self, consumer: int, *ranges: tuple[int, int]) -> None:
-        self.apply(SettleMessages(consumer, ranges))
+        self.apply(MarkMessagesDelivered(consumer, ranges))
 
     def create_dead_letters(
         self, consumer: int, *payloads: DeadLetterPayload | int, target: int = 0

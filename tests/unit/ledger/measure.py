@@ -26,14 +26,14 @@ from crowd.model.command import (
     AllowCompaction,
     ApplyConfig,
     CreateDeadLetters,
+    MarkMessagesDelivered,
+    RemoveDeliveredDeadLetters,
     ReplayDeadLetters,
-    SettleDeadLetters,
-    SettleMessages,
     StoredRetryState,
     StoreRetryStates,
 )
 from crowd.model.definition import IdempotencyKeyLimits
-from crowd.model.idempotency import pack_idempotency_key_record
+from crowd.model.idempotency import pack_idempotency_key
 from tests.unit.ledger.history import History, consumer, dead_letter_payload, route
 
 ROUTES = 10
@@ -79,7 +79,10 @@ def main() -> None:
     settled = tuple((n, n) for n in range(last - WINDOW + 2, last, 2))
     for start in range(0, len(settled), 16_384):
         ledger.apply(
-            ledger.applied_index + 1, 1, 1, SettleMessages(1, settled[start : start + 16_384])
+            ledger.applied_index + 1,
+            1,
+            1,
+            MarkMessagesDelivered(1, settled[start : start + 16_384]),
         )
     print(f"  capture, {len(settled)} ranges settled: {held(ledger)}")
     sections = ledger.take_snapshot()
@@ -88,7 +91,7 @@ def main() -> None:
     began_s = perf_counter()
     restored.restore(sections)
     print(f"  restore {perf_counter() - began_s:.2f} s")
-    settle = (SettleMessages(number, ((1, last // 2),)) for number in (1, 2, 3))
+    settle = (MarkMessagesDelivered(number, ((1, last // 2),)) for number in (1, 2, 3))
     print(f"  settle half, three times: {took(restored, *settle)}")
     floor = restored.locate_message(last // 2).index
     print(f"  release that half: {took(restored, AllowCompaction(floor))}")
@@ -123,7 +126,7 @@ def with_letters() -> None:
     print(f"  {len(sections)} sections, {sum(map(len, sections)) / 2**20:.1f} MiB")
     numbers = tuple(range(1, 1_001))
     print(f"  replay 1,000: {took(ledger, ReplayDeadLetters(1, numbers))}")
-    print(f"  settle 1,000: {took(ledger, SettleDeadLetters(1, numbers))}")
+    print(f"  settle 1,000: {took(ledger, RemoveDeliveredDeadLetters(1, numbers))}")
     states = tuple(
         StoredRetryState(n, 0, 1, 1 << 50, 1 << 50) for n in range(1, RETRY_STATES_MAX + 1)
     )
@@ -147,9 +150,7 @@ def with_keys() -> None:
     tracemalloc.start()
     before, _ = tracemalloc.get_traced_memory()
     for number in range(1, count // 250):
-        keys = b"".join(
-            pack_idempotency_key_record(offset, rng.randbytes(32)) for offset in range(250)
-        )
+        keys = b"".join(pack_idempotency_key(offset, rng.randbytes(32)) for offset in range(250))
         messages = (bytes(300),) * 250
         command = AcceptMessages(session, number, number, (1,) * 250, messages, keys)
         ledger.apply(ledger.applied_index + 1, 1, 1, command)
@@ -161,9 +162,7 @@ def with_keys() -> None:
     for number in range(count // 250, count // 250 + 40):
         for with_key in (False, True):
             some = range(250) if with_key else ()
-            keys = b"".join(
-                pack_idempotency_key_record(offset, rng.randbytes(32)) for offset in some
-            )
+            keys = b"".join(pack_idempotency_key(offset, rng.randbytes(32)) for offset in some)
             number_now = 2 * number + with_key
             command = AcceptMessages(session, number_now, number_now, (1,) * 250, messages, keys)
             began_s = perf_counter()
@@ -186,7 +185,7 @@ def with_keys() -> None:
     print(f"  a bound of next to none: {took(restored, bound)}")
     number = 10 * count
     later = AcceptMessages(
-        session, number, number, (1,), (b"",), pack_idempotency_key_record(0, bytes(32))
+        session, number, number, (1,), (b"",), pack_idempotency_key(0, bytes(32))
     )
     began_s = perf_counter()
     restored.apply(restored.applied_index + 1, 1, 2, later)

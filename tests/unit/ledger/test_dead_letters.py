@@ -23,11 +23,11 @@ from crowd.model.command import (
     DEAD_LETTER_BATCH_MAX,
     RETRY_STATES_MAX,
     CreateDeadLetters,
+    MarkMessagesDelivered,
     PurgeDeadLetters,
     RemoveConsumer,
+    RemoveDeliveredDeadLetters,
     ReplayDeadLetters,
-    SettleDeadLetters,
-    SettleMessages,
     StoredRetryState,
     StoreRetryStates,
 )
@@ -194,12 +194,12 @@ def test_dead_letters_are_replayed_to_any_consumer_and_settled():
     history.apply(ReplayDeadLetters(1, (2,)))
     assert ledger.dead_letters.dead_letters_to_redeliver(1, 0, 9) == [2, 3]
     assert ledger.dead_letters.counts_by_state(1) == {"dead": 0, "parked": 1, "replay": 2}
-    history.apply(SettleDeadLetters(2, (1, 3, 99)))
-    history.apply(SettleDeadLetters(1, (1, 3, 99)))
+    history.apply(RemoveDeliveredDeadLetters(2, (1, 3, 99)))
+    history.apply(RemoveDeliveredDeadLetters(1, (1, 3, 99)))
     assert list(ledger.dead_letters) == [2]
     assert ledger.dead_letters.pop_added_and_removed_payloads()[1] == [1, 3]
     assert ledger.dead_letters.consumer_counters(1).delivered == 2
-    changes_nothing(history, ReplayDeadLetters(9, (2,)), SettleDeadLetters(1, (1,)))
+    changes_nothing(history, ReplayDeadLetters(9, (2,)), RemoveDeliveredDeadLetters(1, (1,)))
 
 
 def test_previous_target_cannot_settle_a_retargeted_letter():
@@ -209,12 +209,12 @@ def test_previous_target_cannot_settle_a_retargeted_letter():
     history.apply(ReplayDeadLetters(2, (1, 2)))
     changes_nothing(
         history,
-        SettleDeadLetters(1, (1,)),
+        RemoveDeliveredDeadLetters(1, (1,)),
         CreateDeadLetters(1, (dead_letter_payload(2),)),
         CreateDeadLetters(1, (dead_letter_payload(2),), 9),
     )
     assert history.ledger.dead_letters.dead_letters_to_redeliver(2, 0, 9) == [1, 2]
-    history.apply(SettleDeadLetters(2, (1,)))
+    history.apply(RemoveDeliveredDeadLetters(2, (1,)))
     history.apply(CreateDeadLetters(1, (dead_letter_payload(2),), 2))
     assert {number: known.state for number, known in history.ledger.dead_letters.items()} == {
         3: "dead"
@@ -227,14 +227,14 @@ def test_letter_retargeted_and_back_is_settled_by_the_first_delivery():
     history.create_dead_letters(1, 1)
     for target in (1, 2, 1):
         history.apply(ReplayDeadLetters(target, (1,)))
-    history.apply(SettleDeadLetters(1, (1,)))
+    history.apply(RemoveDeliveredDeadLetters(1, (1,)))
     assert not history.ledger.dead_letters
 
 
 def test_dead_letter_cannot_be_settled_without_a_replay():
     history, _ = with_messages()
     history.create_dead_letters(1, 1)
-    changes_nothing(history, SettleDeadLetters(1, (1,)))
+    changes_nothing(history, RemoveDeliveredDeadLetters(1, (1,)))
 
 
 def test_only_old_dead_letters_expire():
@@ -250,7 +250,7 @@ def test_only_old_dead_letters_expire():
             ledger.applied_index + 1,
             1,
             ledger.log_time_us + 1_000_000,
-            SettleMessages(9, ((1, 1),)),
+            MarkMessagesDelivered(9, ((1, 1),)),
         )
     assert ledger.log_time_us == ledger.dead_letters[1].created_us + 5_000_000
     assert ledger.expired_dead_letters(ledger.log_time_us, 9) == [1]

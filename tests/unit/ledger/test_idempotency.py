@@ -19,15 +19,15 @@ from crowd.model.definition import IdempotencyKeyLimits
 from crowd.model.idempotency import (
     KEY_ID_BYTES,
     BulkRequestResult,
-    are_valid_duplicate_spans,
-    are_valid_key_records,
-    drop_leading_key_records,
-    duplicate_offsets,
-    pack_duplicate_spans,
-    pack_idempotency_key_record,
-    shift_key_record_offsets,
-    unpack_duplicate_spans,
-    unpack_key_records,
+    are_valid_duplicate_ranges,
+    are_valid_idempotency_keys,
+    batch_offsets_of_duplicates,
+    drop_keys_of_first_messages,
+    pack_duplicate_message_ranges,
+    pack_idempotency_key,
+    shift_keys_within_batch,
+    unpack_duplicate_message_ranges,
+    unpack_idempotency_keys,
 )
 from crowd.model.message import Position
 from tests.unit.ledger.history import History, digests, route
@@ -40,9 +40,9 @@ def take(keys: IdempotencyTable, *named: object, first: int, now_us: int) -> dic
     if now_us >= keys.due_us:
         keys.expire_keys(now_us)
     packed = b"".join(
-        pack_idempotency_key_record(offset, digests(key)) for offset, key in enumerate(named)
+        pack_idempotency_key(offset, digests(key)) for offset, key in enumerate(named)
     )
-    spans = unpack_duplicate_spans(keys.deduplicate_batch(packed, first, now_us))
+    spans = unpack_duplicate_message_ranges(keys.deduplicate_batch(packed, first, now_us))
     return {offset: position for offset, _, position in spans}
 
 
@@ -104,7 +104,7 @@ def filled(count: int) -> IdempotencyTable:
     keys, rng = IdempotencyTable(), random.Random(7)
     keys.set_limits(IdempotencyKeyLimits(10**12, count), 0)
     for start in range(0, count, 1_000):
-        packed = b"".join(pack_idempotency_key_record(n, rng.randbytes(32)) for n in range(1_000))
+        packed = b"".join(pack_idempotency_key(n, rng.randbytes(32)) for n in range(1_000))
         if keys.due_us <= 5:
             keys.expire_keys(5)
         keys.deduplicate_batch(packed, start + 1, 5)
@@ -225,7 +225,7 @@ def test_deduplication_results_are_dropped_with_their_proposals():
     session = history.open()
     for _ in range(5):
         number = history.accept_keyed(session, (1, "k", "r"), (1, "k", "s"))
-        assert (1, 1, 0) in unpack_duplicate_spans(
+        assert (1, 1, 0) in unpack_duplicate_message_ranges(
             history.ledger.sessions.duplicate_messages_of_proposal(session, number)
         )
         assert history.ledger.sessions.duplicate_messages_of_proposal(session, number - 1) == b""
@@ -302,17 +302,17 @@ def placed(spans):
 def test_packed_keys_round_trip_and_shift_with_their_messages(spans, messages, by):
     spans = placed(spans)
     packed = b"".join(
-        pack_idempotency_key_record(offset, digests(offset), count) for offset, count in spans
+        pack_idempotency_key(offset, digests(offset), count) for offset, count in spans
     )
     fits = all(count for _, count in spans) and sum(spans[-1] if spans else ()) <= messages
-    assert are_valid_key_records(packed, messages) == fits
-    assert [(offset, count) for offset, count, *_ in unpack_key_records(packed)] == spans
-    further = list(unpack_key_records(shift_key_record_offsets(packed, by)))
+    assert are_valid_idempotency_keys(packed, messages) == fits
+    assert [(offset, count) for offset, count, *_ in unpack_idempotency_keys(packed)] == spans
+    further = list(unpack_idempotency_keys(shift_keys_within_batch(packed, by)))
     assert [(offset, count) for offset, count, *_ in further] == [(n + by, m) for n, m in spans]
     assert all(key + request == digests(offset - by) for offset, _, key, request in further)
-    assert drop_leading_key_records(shift_key_record_offsets(packed, by), by) == packed
+    assert drop_keys_of_first_messages(shift_keys_within_batch(packed, by), by) == packed
     first = spans[0][0] + 1 if spans else 0
-    assert len(list(unpack_key_records(drop_leading_key_records(packed, first)))) == sum(
+    assert len(list(unpack_idempotency_keys(drop_keys_of_first_messages(packed, first)))) == sum(
         n >= first for n, _ in spans
     )
 
@@ -321,32 +321,34 @@ def test_packed_keys_round_trip_and_shift_with_their_messages(spans, messages, b
     "packed",
     [
         b"x",
-        pack_idempotency_key_record(0, bytes(32))[:-1],
-        pack_idempotency_key_record(1, bytes(32)) * 2,
-        pack_idempotency_key_record(2, bytes(32)) + pack_idempotency_key_record(1, bytes(32)),
-        pack_idempotency_key_record(0, bytes(32), 0),
-        pack_idempotency_key_record(0, bytes(32), 3) + pack_idempotency_key_record(2, bytes(32)),
-        pack_idempotency_key_record(8, bytes(32), 3),
+        pack_idempotency_key(0, bytes(32))[:-1],
+        pack_idempotency_key(1, bytes(32)) * 2,
+        pack_idempotency_key(2, bytes(32)) + pack_idempotency_key(1, bytes(32)),
+        pack_idempotency_key(0, bytes(32), 0),
+        pack_idempotency_key(0, bytes(32), 3) + pack_idempotency_key(2, bytes(32)),
+        pack_idempotency_key(8, bytes(32), 3),
     ],
 )
 def test_malformed_or_overlapping_packed_keys_are_invalid(packed):
-    assert not are_valid_key_records(packed, 10)
+    assert not are_valid_idempotency_keys(packed, 10)
 
 
 @given(SPANS, st.lists(st.integers(0, 50), min_size=6, max_size=6))
 def test_duplicate_spans_must_be_ascending_and_in_range(spans, positions):
     spans = [(*span, at) for span, at in zip(placed(spans), positions, strict=False)]
-    packed = pack_duplicate_spans(spans)
-    assert list(unpack_duplicate_spans(packed)) == spans
+    packed = pack_duplicate_message_ranges(spans)
+    assert list(unpack_duplicate_message_ranges(packed)) == spans
     offsets = [n for offset, count, _ in spans for n in range(offset, offset + count)]
-    assert duplicate_offsets(packed) == offsets
+    assert batch_offsets_of_duplicates(packed) == offsets
     fits = bool(spans) and all(
         count and offset + count <= 20 and (at == 0 or at + count - 1 <= 40)
         for offset, count, at in spans
     )
-    assert are_valid_duplicate_spans(packed, 20, 40) == fits
-    assert not are_valid_duplicate_spans(packed + b"x", 20, 40)
-    assert not are_valid_duplicate_spans(pack_duplicate_spans([(3, 2, 1), (4, 1, 9)]), 20, 40)
+    assert are_valid_duplicate_ranges(packed, 20, 40) == fits
+    assert not are_valid_duplicate_ranges(packed + b"x", 20, 40)
+    assert not are_valid_duplicate_ranges(
+        pack_duplicate_message_ranges([(3, 2, 1), (4, 1, 9)]), 20, 40
+    )
 
 
 @given(SPANS, st.integers(0, 20), st.integers(1, 90))
@@ -383,7 +385,7 @@ def test_group_with_a_known_key_takes_no_position():
     assert history.ledger.last_position == 5
     number = history.accept_keyed(session, (1, "new", "r", 2), (1, "k", "r", 3), (1, "late", "r"))
     assert list(
-        unpack_duplicate_spans(
+        unpack_duplicate_message_ranges(
             history.ledger.sessions.duplicate_messages_of_proposal(session, number)
         )
     ) == [(2, 3, 2)]
@@ -391,7 +393,7 @@ def test_group_with_a_known_key_takes_no_position():
     assert history.ledger.idempotency.counters.replays == 3
     number = history.accept_keyed(session, (1, "late", "r"), (1, "k", "s", 3))
     assert list(
-        unpack_duplicate_spans(
+        unpack_duplicate_message_ranges(
             history.ledger.sessions.duplicate_messages_of_proposal(session, number)
         )
     ) == [
@@ -413,7 +415,7 @@ def test_lookup_matches_what_the_next_batch_would_deduplicate(steps):
     keys.set_limits(IdempotencyKeyLimits(WINDOW_US, 1_000), 0)
     for key, request, step_us in steps:
         now_us += step_us * step_us
-        packed = pack_idempotency_key_record(0, digests(key, request))
+        packed = pack_idempotency_key(0, digests(key, request))
         before = keys.snapshot_state(), list(keys.snapshot_sections())
         known = keys.find_duplicates(packed, now_us)
         assert (keys.snapshot_state(), list(keys.snapshot_sections())) == before
@@ -431,7 +433,7 @@ def test_lookup_ignores_expired_keys_that_are_still_stored():
         take(keys, n, first=n + 1, now_us=n)
 
     def known(key: int, now_us: int) -> bool:
-        return bool(keys.find_duplicates(pack_idempotency_key_record(0, digests(key)), now_us))
+        return bool(keys.find_duplicates(pack_idempotency_key(0, digests(key)), now_us))
 
     assert [known(n, WINDOW_US) for n in range(3)] == [True] * 3
     assert [known(n, WINDOW_US + 1) for n in range(3)] == [False, False, True]
@@ -445,20 +447,20 @@ def test_lookup_succeeds_only_if_all_messages_are_known():
     history.define(route("/x"))
     session = history.open()
     history.accept_keyed(session, (1, "k", "r", 2), (1, "l", "r"))
-    complete, reused = (
-        pack_idempotency_key_record(0, digests("k", (request, 2)), 2) for request in "rs"
-    )
-    single, new = (pack_idempotency_key_record(0, digests(key, ("r", 1))) for key in "lm")
+    complete, reused = (pack_idempotency_key(0, digests("k", (request, 2)), 2) for request in "rs")
+    single, new = (pack_idempotency_key(0, digests(key, ("r", 1))) for key in "lm")
 
     def known(messages: int, *packed: bytes) -> list[tuple[int, int, int]]:
         return list(
-            unpack_duplicate_spans(history.ledger.find_duplicates(b"".join(packed), messages))
+            unpack_duplicate_message_ranges(
+                history.ledger.find_duplicates(b"".join(packed), messages)
+            )
         )
 
     assert known(2, complete) == [(0, 2, 1)]
     assert known(2, reused) == [(0, 2, 0)]
-    assert known(3, single, shift_key_record_offsets(complete, 1)) == [(0, 1, 3), (1, 2, 1)]
-    assert known(2, single, shift_key_record_offsets(new, 1)) == []
+    assert known(3, single, shift_keys_within_batch(complete, 1)) == [(0, 1, 3), (1, 2, 1)]
+    assert known(2, single, shift_keys_within_batch(new, 1)) == []
     assert known(3, complete) == []
     assert known(1) == []
     history.bound(7_000_000, 0)

@@ -21,8 +21,8 @@ from crowd.model.definition import IdempotencyKeyLimits
 from crowd.model.errors import MalformedError
 from crowd.model.idempotency import (
     KEY_ID_BYTES,
-    pack_idempotency_key_record,
-    unpack_duplicate_spans,
+    pack_idempotency_key,
+    unpack_duplicate_message_ranges,
 )
 from tests.unit.ledger.history import History, digests, route
 
@@ -34,7 +34,7 @@ def keys_of(owner, *numbers):
     whose = owner.to_bytes(2, "big")
     packed = (digests((owner, number)) for number in numbers)
     return b"".join(
-        pack_idempotency_key_record(offset, one[:KEY_ID_BYTES] + whose + one[16:])
+        pack_idempotency_key(offset, one[:KEY_ID_BYTES] + whose + one[16:])
         for offset, one in enumerate(packed)
     )
 
@@ -53,7 +53,7 @@ class KeyScenario:
             self.keys.expire_keys(self.now_us)
         packed = keys_of(owner, *numbers)
         omitted = self.keys.deduplicate_batch(packed, self.tip + 1, self.now_us)
-        known = {numbers[offset] for offset, _, _ in unpack_duplicate_spans(omitted)}
+        known = {numbers[offset] for offset, _, _ in unpack_duplicate_message_ranges(omitted)}
         self.tip += len(numbers) - len(known)
         return known
 

@@ -18,11 +18,11 @@ from crowd.model.command import (
     AddMember,
     AllowCompaction,
     ApplyConfig,
-    OpenSession,
-    OperatorRequest,
+    IdempotentOperatorCommand,
+    MarkMessagesDelivered,
+    OpenProposalSession,
     PauseOrResumeConsumer,
     RemoveConsumer,
-    SettleMessages,
     SkipMessages,
     UpgradeLogFormat,
 )
@@ -74,10 +74,10 @@ def test_commands_before_bootstrap_have_no_effect():
     history = History(is_bootstrapped=False)
     changes_nothing(
         history,
-        OpenSession("a", bytes(16)),
+        OpenProposalSession("a", bytes(16)),
         ApplyConfig("a", bytes(32), (route("/x"),), (consumer("c"),)),
         AcceptMessages(2, 1, 1, (1,), (b"",)),
-        SettleMessages(1, ((1, 1),)),
+        MarkMessagesDelivered(1, ((1, 1),)),
         PauseOrResumeConsumer(1, "pause"),
         AddMember("a", "a:1", 1),
         AllowCompaction(1),
@@ -187,9 +187,9 @@ def test_a_newer_session_closes_the_older_and_late_proposals_are_refused():
 
 def test_repeated_or_late_open_session_has_no_effect():
     history, session = ready()
-    changes_nothing(history, OpenSession("a", b"n" * 16))
+    changes_nothing(history, OpenProposalSession("a", b"n" * 16))
     history.open(nonce=b"2" * 16)
-    changes_nothing(history, OpenSession("a", b"n" * 16))
+    changes_nothing(history, OpenProposalSession("a", b"n" * 16))
     assert not history.ledger.sessions.is_session_open(session)
 
 
@@ -198,7 +198,7 @@ def test_other_nodes_sessions_stay_open_and_non_member_gets_none():
     other = history.open(node="b")
     assert history.ledger.sessions.is_session_open(session)
     assert history.ledger.sessions.is_session_open(other)
-    changes_nothing(history, OpenSession("z", bytes(16)))
+    changes_nothing(history, OpenProposalSession("z", bytes(16)))
     assert history.ledger.sessions.find_open_session("z", bytes(16)) is None
 
 
@@ -324,14 +324,16 @@ def test_start_time_is_resolved_by_log_time():
 def test_operator_request_is_applied_at_most_once():
     """A duplicate does not restore a removed consumer. Request IDs are part of the digest."""
     history = History()
-    add = OperatorRequest(b"1" * 16, ApplyConfig("a", NO_FILE_HASH, (), (consumer("c"),)))
+    add = IdempotentOperatorCommand(b"1" * 16, ApplyConfig("a", NO_FILE_HASH, (), (consumer("c"),)))
     history.apply(add)
-    history.apply(OperatorRequest(b"2" * 16, RemoveConsumer(1, "drop")))
-    changes_nothing(history, add, OperatorRequest(b"2" * 16, PauseOrResumeConsumer(1, "pause")))
+    history.apply(IdempotentOperatorCommand(b"2" * 16, RemoveConsumer(1, "drop")))
+    changes_nothing(
+        history, add, IdempotentOperatorCommand(b"2" * 16, PauseOrResumeConsumer(1, "pause"))
+    )
     assert not history.ledger.consumers
     assert history.ledger.has_applied_request(b"1" * 16)
     before = history.ledger.state_digest()
-    history.apply(OperatorRequest(b"3" * 16, PauseOrResumeConsumer(1, "pause")))
+    history.apply(IdempotentOperatorCommand(b"3" * 16, PauseOrResumeConsumer(1, "pause")))
     assert history.ledger.state_digest() != before
 
 
@@ -339,7 +341,7 @@ def test_i7_remembered_request_ids_are_limited():
     requests = OperatorRequestDeduplicator()
     for number in range(APPLIED_REQUESTS_MAX + 1):
         assert requests.record_request_if_new(
-            OperatorRequest(number.to_bytes(16, "big"), PauseOrResumeConsumer(1, "pause"))
+            IdempotentOperatorCommand(number.to_bytes(16, "big"), PauseOrResumeConsumer(1, "pause"))
         )
     assert bytes(16) not in requests
     assert len(requests.snapshot_state()) == 16 * APPLIED_REQUESTS_MAX
@@ -425,7 +427,9 @@ def test_i3_the_watermark_stops_at_the_first_unsettled_message():
     assert [p for p in range(1, 11) if ledger.is_done_with_message(1, p)] == [2, 3, 4, 6, 7]
     history.settle(1, (1, 1))
     assert ledger.delivery_watermark(1) == 4
-    changes_nothing(history, SettleMessages(1, ((1, 4),)), SettleMessages(9, ((1, 9),)))
+    changes_nothing(
+        history, MarkMessagesDelivered(1, ((1, 4),)), MarkMessagesDelivered(9, ((1, 9),))
+    )
 
 
 def test_future_positions_cannot_be_settled():

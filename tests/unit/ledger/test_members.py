@@ -12,7 +12,7 @@ from crowd.model.command import (
     AddMember,
     ApplyConfig,
     DemoteVoter,
-    OpenSession,
+    OpenProposalSession,
     PromoteLearner,
     RemoveMember,
 )
@@ -122,7 +122,7 @@ def test_removing_a_member_drops_its_sessions_and_file_hash():
     assert ledger.sessions.find_open_session("b", b"n" * 16) is None
     history.accept(session, 1)
     assert (ledger.last_position, ledger.refused) == (1, 1)
-    history.apply(OpenSession("b", b"m" * 16))
+    history.apply(OpenProposalSession("b", b"m" * 16))
     history.apply(ApplyConfig("b", bytes(32), (route("/y"),), ()))
     assert ledger.sessions.find_open_session("b", b"m" * 16) is None
     assert ledger.route_id("/y") is None

@@ -8,10 +8,10 @@ from crowd.ledger.message_status import MessageStatus, PerConsumerStatus, messag
 from crowd.model.command import (
     AllowCompaction,
     CreateDeadLetters,
+    MarkMessagesDelivered,
     PurgeDeadLetters,
+    RemoveDeliveredDeadLetters,
     ReplayDeadLetters,
-    SettleDeadLetters,
-    SettleMessages,
     StoredRetryState,
     StoreRetryStates,
 )
@@ -51,9 +51,9 @@ def test_only_consumers_of_the_route_are_listed(history):
 
 
 def test_delivered_once_all_consumers_have_it(history):
-    history.apply(SettleMessages(1, ((1, 2),)))
+    history.apply(MarkMessagesDelivered(1, ((1, 2),)))
     assert states(history, 2) == ("accepted", ["delivered", "accepted"])
-    history.apply(SettleMessages(2, ((2, 2),)))
+    history.apply(MarkMessagesDelivered(2, ((2, 2),)))
     assert states(history, 2) == ("delivered", ["delivered", "delivered"])
 
 
@@ -71,24 +71,24 @@ def test_status_follows_the_dead_letter_state(history):
     assert states(history, 4) == ("retrying", ["retrying", "accepted"])
     history.apply(ReplayDeadLetters(1, (1,)))
     assert states(history, 2) == ("retrying", ["retrying", "accepted"])
-    history.apply(SettleDeadLetters(1, (1,)))
+    history.apply(RemoveDeliveredDeadLetters(1, (1,)))
     assert states(history, 2) == ("accepted", ["delivered", "accepted"])
 
 
 def test_status_is_only_settled_after_a_purge(history):
     """The ledger records that a message is settled, not why."""
-    history.apply(SettleMessages(1, ((1, 1),)))
+    history.apply(MarkMessagesDelivered(1, ((1, 1),)))
     history.apply(CreateDeadLetters(1, (dead_letter_payload(2),)))
     history.apply(PurgeDeadLetters("operator", (1,)))
     assert [states(history, position)[1][0] for position in (1, 2)] == ["settled"] * 2
-    history.apply(SettleMessages(2, ((1, 1),)))
+    history.apply(MarkMessagesDelivered(2, ((1, 1),)))
     assert states(history, 1) == ("settled", ["settled", "delivered"])
 
 
 def test_final_outcome_reports_the_result_for_one_consumer(history):
     """The result is None for a message that is not yet accepted or is still being retried."""
     final_outcome = history.ledger.final_outcome
-    history.apply(SettleMessages(1, ((1, 1),)))
+    history.apply(MarkMessagesDelivered(1, ((1, 1),)))
     history.apply(CreateDeadLetters(1, (dead_letter_payload(2), dead_letter_payload(4, "parked"))))
     assert [final_outcome(1, position) for position in (1, 2, 3, 4, 11, 12)] == [
         "delivered", "dead", None, None, "settled", None,
@@ -99,10 +99,10 @@ def test_final_outcome_reports_the_result_for_one_consumer(history):
 
 def test_result_is_only_settled_for_messages_from_before_a_route_change(history):
     """The ledger knows a consumer's former routes only above its watermark."""
-    history.apply(SettleMessages(1, ((1, 10),)))
+    history.apply(MarkMessagesDelivered(1, ((1, 10),)))
     history.define(route("/x"), route("/y"), consumer("c", "/x", "/y"), consumer("d"))
     history.accept(history.open("b"), 1)
-    history.apply(SettleMessages(1, ((12, 12),)))
+    history.apply(MarkMessagesDelivered(1, ((12, 12),)))
     assert [history.ledger.final_outcome(1, position) for position in (11, 10, 12)] == [
         "settled", "settled", "delivered",
     ]  # fmt: skip
@@ -116,7 +116,7 @@ def test_result_is_only_settled_for_released_messages():
     for _ in range(10):
         history.accept(session, 1)
     history.apply(CreateDeadLetters(1, (dead_letter_payload(1),)))
-    history.apply(SettleMessages(1, ((1, 10),)))
+    history.apply(MarkMessagesDelivered(1, ((1, 10),)))
     history.apply(AllowCompaction(history.ledger.applied_index - 2))
     history.ledger.compact_position_index(history.ledger.released_index)
     assert [history.ledger.final_outcome(1, position) for position in (1, 2, 10)] == [

@@ -16,17 +16,17 @@ from crowd.ledger.snapshot_header import DIGEST_EVERY, DIGESTS_KEPT
 from crowd.model.command import (
     AddMember,
     AllowCompaction,
-    OperatorRequest,
+    IdempotentOperatorCommand,
     PauseOrResumeConsumer,
     PurgeDeadLetters,
     RemoveConsumer,
+    RemoveDeliveredDeadLetters,
     ReplayDeadLetters,
-    SettleDeadLetters,
     SkipMessages,
     StoredRetryState,
     StoreRetryStates,
 )
-from crowd.model.idempotency import unpack_duplicate_spans
+from crowd.model.idempotency import unpack_duplicate_message_ranges
 from tests.unit.ledger.history import History, consumer, dead_letter_payload, route
 
 PATHS = ("/r1", "/r2", "/r3")
@@ -375,7 +375,7 @@ def play_one(history, model, session, what, *given_):
             model.release(floor)
     elif what == "conclude":
         consumer_id, numbers = given_
-        history.apply(SettleDeadLetters(consumer_id, tuple(numbers)))
+        history.apply(RemoveDeliveredDeadLetters(consumer_id, tuple(numbers)))
         model.remove(numbers, "delivered", lambda letter: letter[3] == consumer_id)
     elif what == "purge":
         reason, numbers = given_
@@ -400,7 +400,7 @@ def play_keyed(history, model, session, index, messages, repeats):
     again = history.commands[-1]
     for _ in range(repeats + 1):
         packed = history.ledger.sessions.duplicate_messages_of_proposal(session, number)
-        assert spread(unpack_duplicate_spans(packed)) == left_out
+        assert spread(unpack_duplicate_message_ranges(packed)) == left_out
         assert (
             history.ledger.sessions.first_position_of_proposal(session, number)
             == len(model.route_of) + 1
@@ -687,15 +687,15 @@ def make_some_letters(history: History) -> None:
     history.create_dead_letters(5, first + 3, first + 7)
     history.apply(ReplayDeadLetters(2, (1, 2, 5)))
     history.apply(ReplayDeadLetters(5, (7, 76)))
-    history.apply(SettleDeadLetters(2, (2,)))
-    history.apply(SettleDeadLetters(4, (51,)))
+    history.apply(RemoveDeliveredDeadLetters(2, (2,)))
+    history.apply(RemoveDeliveredDeadLetters(4, (51,)))
     history.apply(PurgeDeadLetters("operator", (10,)))
     history.create_dead_letters(4, dead_letter_payload(first + 53))
     history.apply(SkipMessages(4, first + 90))
     for consumer_id, retry_states in ((1, ()), (4, (StoredRetryState(first + 95, 0, 3, 5, 9),))):
         history.apply(StoreRetryStates(consumer_id, 0, 5, 7, retry_states))
     for name in (b"1" * 16, b"2" * 16, b"1" * 16):
-        history.apply(OperatorRequest(name, RemoveConsumer(5, "drop")))
+        history.apply(IdempotentOperatorCommand(name, RemoveConsumer(5, "drop")))
 
 
 def test_i5_digest_is_the_same_in_every_process():

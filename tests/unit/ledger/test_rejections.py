@@ -10,14 +10,14 @@ from crowd.model.command import (
     AcceptMessages,
     AllowCompaction,
     ApplyConfig,
-    RecordRejectedWrites,
-    SettleMessages,
+    MarkMessagesDelivered,
+    RecordConsumerRejections,
     UpgradeLogFormat,
     decode_command,
     encode_command,
 )
 from crowd.model.definition import IdempotencyKeyLimits
-from crowd.model.idempotency import pack_idempotency_key_record
+from crowd.model.idempotency import pack_idempotency_key
 from tests.unit.delivery.rig import Cluster, consumer, stored
 
 
@@ -41,7 +41,7 @@ def accept(cluster, key, request=0):
             number,
             (1,),
             (stored(b"x"),),
-            pack_idempotency_key_record(0, digests),
+            pack_idempotency_key(0, digests),
         )
     )
     return cluster.ledger.last_position > last
@@ -60,7 +60,7 @@ def restart(cluster):
 def test_rejection_releases_its_key_and_no_other(cluster, rejected, request_number, restarts):
     """The key may be in a sealed or the open segment of either partition."""
     assert all(accept(cluster, key) for key in range(1, 56))
-    cluster.append(RecordRejectedWrites(1, (rejected,), False))
+    cluster.append(RecordConsumerRejections(1, (rejected,), False))
     if restarts:
         restart(cluster)
     assert [key for key in range(1, 56) if accept(cluster, key, request_number)] == [rejected]
@@ -71,21 +71,21 @@ def test_rejection_releases_its_key_and_no_other(cluster, rejected, request_numb
 
 @pytest.mark.parametrize("position", range(1, 30))
 def test_position_is_not_mistaken_for_a_command_kind(position):
-    reject = RecordRejectedWrites(1, (position,), False)
+    reject = RecordConsumerRejections(1, (position,), False)
     assert decode_command(encode_command(reject)) == reject
 
 
 def test_rejection_of_a_delivered_write_has_no_effect(cluster):
     accept(cluster, 1)
-    cluster.append(SettleMessages(1, ((1, 1),)))
-    cluster.append(RecordRejectedWrites(1, (1, 2), False))
+    cluster.append(MarkMessagesDelivered(1, ((1, 1),)))
+    cluster.append(RecordConsumerRejections(1, (1, 2), False))
     assert [cluster.ledger.final_outcome(each, 1) for each in (1, 2)] == ["delivered", None]
     assert not accept(cluster, 1)
 
 
 def test_released_rejection_is_not_reported_as_delivered(cluster):
     accept(cluster, 1)
-    cluster.append(RecordRejectedWrites(1, (1,), False))
+    cluster.append(RecordConsumerRejections(1, (1,), False))
     restart(cluster)
     assert [cluster.ledger.final_outcome(each, 1) for each in (1, 2)] == ["rejected"] * 2
     cluster.append(AllowCompaction(cluster.ledger.applied_index))
@@ -97,7 +97,7 @@ def test_released_rejection_is_not_reported_as_delivered(cluster):
 def test_replays_cannot_start_before_rejections_that_were_dropped(cluster):
     cluster.ledger._rejections = ConsumerRejectedMessages(ranges_max=100)
     cluster.accept(*[b"x"] * 202)
-    cluster.append(RecordRejectedWrites(1, tuple(range(1, 202, 2)), False))
+    cluster.append(RecordConsumerRejections(1, tuple(range(1, 202, 2)), False))
     assert cluster.ledger.last_position_too_old_to_replay == 127
     cluster.define(consumer("new"))
     assert cluster.ledger.pending_positions(3, 0, 1000) == list(range(128, 203, 2))

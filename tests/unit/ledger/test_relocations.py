@@ -13,8 +13,8 @@ from crowd.model.codec import pack, unpack
 from crowd.model.command import (
     AcceptMessages,
     AllowCompaction,
+    CopyMessagesForCompaction,
     EraseMessages,
-    RelocateMessages,
     RemoveConsumer,
     SkipMessages,
     UpgradeLogFormat,
@@ -36,7 +36,7 @@ EMPTY_DISK = SimpleNamespace(
 
 def copies(after, through, *positions):
     count = len(positions)
-    return RelocateMessages(after, through, positions, (7,) * count, (b"mmm",) * count)
+    return CopyMessagesForCompaction(after, through, positions, (7,) * count, (b"mmm",) * count)
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def test_a_checkpoint_with_altered_records_is_rejected(history):
         copies(2, 5, 6),
         copies(0, 5, 3, 2),
         copies(5, 4),
-        RelocateMessages(0, 5, (1,), (), (b"m",)),
+        CopyMessagesForCompaction(0, 5, (1,), (), (b"m",)),
     ],
 )
 def test_an_inconsistent_command_is_rejected(command):

@@ -10,7 +10,7 @@ from crowd.ledger.route_warnings import (
     no_consumer_warning_text,
     routes_without_consumer,
 )
-from crowd.model.command import AllowCompaction, OpenSession, RemoveConsumer
+from crowd.model.command import AllowCompaction, OpenProposalSession, RemoveConsumer
 from crowd.model.definition import RouteDefinition
 from tests.unit.ledger.history import History, consumer, route
 
@@ -107,7 +107,7 @@ def test_messages_on_the_old_route_cause_a_temporary_warning(renamed):
         assert warnings_for(renamed, "/new")
         ledger = renamed.ledger
         log_time_us = ledger.log_time_us + minutes * 60_000_000
-        ledger.apply(ledger.applied_index + 1, 1, log_time_us, OpenSession("b", b"n" * 16))
+        ledger.apply(ledger.applied_index + 1, 1, log_time_us, OpenProposalSession("b", b"n" * 16))
         renamed.accept(renamed.session, 2)
     assert not warnings_for(renamed, "/new")
 

@@ -24,25 +24,25 @@ from crowd.model.command import (
     CreateDeadLetters,
     DeadLetterPayload,
     DemoteVoter,
+    IdempotentOperatorCommand,
+    MarkMessagesDelivered,
     Member,
-    OpenSession,
-    OperatorRequest,
+    OpenProposalSession,
     PauseOrResumeConsumer,
     PromoteLearner,
     PurgeDeadLetters,
     RemoveConsumer,
+    RemoveDeliveredDeadLetters,
     RemoveMember,
     ReplayDeadLetters,
-    SettleDeadLetters,
-    SettleMessages,
     SkipMessages,
     StoredRetryState,
     StoreRetryStates,
     UpgradeLogFormat,
     decode_command,
     encode_command,
-    encode_log_time,
-    split_time_and_command,
+    encode_entry_timestamp,
+    split_timestamp_and_command,
 )
 from crowd.model.definition import (
     ConsumerDefinition,
@@ -143,7 +143,7 @@ def retry_state_commands(draw):
 def settles(draw):
     bounds = draw(st.sets(COUNTED, min_size=2, max_size=8).map(sorted))
     ranges = tuple(zip(bounds[::2], bounds[1::2], strict=False))
-    return SettleMessages(draw(COUNTED), ranges)
+    return MarkMessagesDelivered(draw(COUNTED), ranges)
 
 
 COMMAND = st.one_of(
@@ -154,7 +154,7 @@ COMMAND = st.one_of(
         st.lists(st.builds(Member, NAME, ADDRESS, BYTES_16), min_size=1, max_size=3).map(tuple),
         COUNTED,
     ),
-    st.builds(OpenSession, NAME, BYTES_16),
+    st.builds(OpenProposalSession, NAME, BYTES_16),
     accepts(),
     settles(),
     st.builds(
@@ -172,14 +172,14 @@ COMMAND = st.one_of(
     st.builds(RemoveMember, NAME, COUNTED),
     st.builds(AllowCompaction, COUNTED),
     dead_letter_commands(),
-    st.builds(SettleDeadLetters, COUNTED, increasing(COUNTED)),
+    st.builds(RemoveDeliveredDeadLetters, COUNTED, increasing(COUNTED)),
     st.builds(ReplayDeadLetters, COUNTED, increasing(COUNTED)),
     st.builds(PurgeDeadLetters, st.sampled_from(["operator", "age"]), increasing(COUNTED)),
     retry_state_commands(),
     st.builds(RemoveConsumer, COUNTED, st.sampled_from(["drop", "refuse"])),
     st.builds(SkipMessages, COUNTED, COUNTED),
     st.builds(
-        OperatorRequest,
+        IdempotentOperatorCommand,
         BYTES_16,
         st.builds(RemoveConsumer, COUNTED, st.sampled_from(["drop", "refuse"]))
         | st.builds(ReplayDeadLetters, COUNTED, increasing(COUNTED))
@@ -381,13 +381,13 @@ def defined():
 
 @given(st.integers(0, INTEGER_MAX), st.binary(min_size=1, max_size=20))
 def test_timestamp_is_read_without_decoding_the_command(log_time_us, command):
-    payload = encode_log_time(log_time_us) + command
-    assert split_time_and_command(payload) == (log_time_us, command)
+    payload = encode_entry_timestamp(log_time_us) + command
+    assert split_timestamp_and_command(payload) == (log_time_us, command)
     assert len(payload) == len(command) + 10
 
 
 def test_a_stamped_command_is_one_cbor_array():
-    payload = encode_log_time(1_700_000_000_000_000) + encode_command(ACCEPT)
+    payload = encode_entry_timestamp(1_700_000_000_000_000) + encode_command(ACCEPT)
     assert unpack(payload) == (1_700_000_000_000_000, (3, 5, 7, 6, (1, 2), (b"one", b"two"), b""))
 
 
@@ -395,15 +395,15 @@ def test_a_stamped_command_is_one_cbor_array():
     "payload",
     [
         b"",
-        encode_log_time(1),
-        b"\x83" + encode_log_time(1)[1:] + b"\x01",
-        b"\x82\x1a" + encode_log_time(1)[2:] + b"\x01",
-        encode_log_time(INTEGER_MAX + 1) + b"\x01",
+        encode_entry_timestamp(1),
+        b"\x83" + encode_entry_timestamp(1)[1:] + b"\x01",
+        b"\x82\x1a" + encode_entry_timestamp(1)[2:] + b"\x01",
+        encode_entry_timestamp(INTEGER_MAX + 1) + b"\x01",
     ],
 )
 def test_entry_without_a_valid_timestamp_is_rejected(payload):
     with pytest.raises(MalformedCommandError):
-        split_time_and_command(payload)
+        split_timestamp_and_command(payload)
 
 
 def test_commands_are_immutable():

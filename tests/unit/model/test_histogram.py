@@ -17,7 +17,7 @@ def test_buckets_are_inclusive_for_single_and_batch_observations(times):
     one_by_one, together = LatencyHistogram(), LatencyHistogram()
     for took_s in times:
         one_by_one.observe(took_s)
-    together.observe_many_longest_first(times)
+    together.observe_sorted_descending(times)
     assert together.counts == one_by_one.counts
     assert together.seconds == pytest.approx(one_by_one.seconds)
     for offset, bound_s in enumerate(BOUNDS_S):

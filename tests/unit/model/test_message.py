@@ -20,7 +20,7 @@ from crowd.model.message import (
     message_id,
     pack_headers,
     parse_message_id,
-    peek_last_headers_and_received_us,
+    peek_headers_tail_and_time,
 )
 
 BYTES = st.binary(max_size=30)
@@ -54,7 +54,7 @@ def test_i9_a_message_survives_the_log_byte_for_byte(message):
 @given(MESSAGE)
 def test_partial_decode_agrees_with_full_decode(message):
     expected = message.headers[-2:], message.received_us
-    assert peek_last_headers_and_received_us(encode_message(message)) == expected
+    assert peek_headers_tail_and_time(encode_message(message)) == expected
 
 
 @given(MESSAGE | st.builds(msgspec.structs.replace, MESSAGE, body=st.binary(max_size=400)))
@@ -106,7 +106,7 @@ def test_corrupt_message_decodes_or_raises_malformed_message_error(message, data
     stored = bytearray(encode_message(message))
     offset = data.draw(st.integers(0, len(stored) - 1))
     stored[offset] ^= 1 << data.draw(st.integers(0, 7))
-    for read in (decode_message, peek_last_headers_and_received_us):
+    for read in (decode_message, peek_headers_tail_and_time):
         with suppress(MalformedMessageError):
             read(bytes(stored))
 

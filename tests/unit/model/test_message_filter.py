@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from crowd.model.message_filter import FilterCondition, MessageFilter, parse_filter_tables
+from crowd.model.message_filter import FilterCondition, MessageFilter, parse_filter_conditions
 from crowd.model.selector import MessageView, UnreadableBodyError
 
 BODY = b'{"type": "invoice.paid", "live": true, "id": 9007199254740993, "tags": ["a", "b*"]}'
@@ -16,7 +16,7 @@ SHOP, OTHER_SHOP = {"header:X-Shop": "7"}, {"header:X-Shop": "8"}
 
 
 def exclusion(only=None, unless=None, body=BODY):
-    tables = (parse_filter_tables(each) if each else () for each in (only, unless))
+    tables = (parse_filter_conditions(each) if each else () for each in (only, unless))
     view = MessageView(b"/", [(b"x-shop", b"7")], body)
     return MessageFilter(*tables).describe_exclusion(view)
 

@@ -10,7 +10,7 @@ from urllib.parse import parse_qs, urlencode
 import pytest
 from werkzeug.test import encode_multipart
 
-from crowd.model.selector import MessageView, Selector, UnreadableBodyError
+from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
 
 FORM = b"application/x-www-form-urlencoded"
 MULTIPART = b'multipart/form-data; boundary="x"'
@@ -34,7 +34,7 @@ def view_of(body=b"", content_type=b"application/json", coding=None, **options):
 )  # fmt: skip
 def test_invalid_selector_is_rejected(text):
     with pytest.raises(ValueError, match="invalid selector"):
-        Selector.parse(text)
+        MessageFieldSelector.parse(text)
 
 
 @pytest.mark.parametrize(
@@ -60,9 +60,9 @@ def test_invalid_selector_is_rejected(text):
     ],
 )
 def test_selector_finds_its_value(selector, text, texts):
-    view, parsed = view_of(DOCUMENT.encode(), producer="shop"), Selector.parse(selector)
-    assert (view.select_text(parsed), list(view.select_all_texts(parsed))) == (text, texts)
-    assert Selector.parse(str(parsed)) == parsed
+    view, parsed = view_of(DOCUMENT.encode(), producer="shop"), MessageFieldSelector.parse(selector)
+    assert (view.select_text(parsed), list(view.select_values_as_text(parsed))) == (text, texts)
+    assert MessageFieldSelector.parse(str(parsed)) == parsed
 
 
 @pytest.mark.parametrize(
@@ -76,11 +76,11 @@ def test_selector_finds_its_value(selector, text, texts):
     ],
 )
 def test_json_is_read_in_any_encoding(view):
-    assert view.select_json(Selector.parse("json:/type")) == '"café"'.encode()
+    assert view.select_json(MessageFieldSelector.parse("json:/type")) == '"café"'.encode()
 
 
 def test_legacy_form_is_read_in_its_charset():
-    name = Selector.parse("form:name")
+    name = MessageFieldSelector.parse("form:name")
     assert view_of(b"name=M%FCller", FORM).select_text(name) == "Müller"
     assert view_of(b"name=%E4%E0", FORM + b"; charset=windows-1251").select_text(name) == "да"
 
@@ -95,7 +95,7 @@ def test_fuzz_lookup_of_one_field_agrees_with_parsing_the_whole_form():
         for name in filter(None, {*view.form_fields(), "a", "+", "=", "%61"}):
             if name.isascii():
                 assert list(
-                    view.select_all_texts(Selector("form", name))
+                    view.select_values_as_text(MessageFieldSelector("form", name))
                 ) == view.form_fields().get(name, [])
 
 
@@ -125,13 +125,13 @@ def test_multipart_form_has_text_fields_but_no_files():
 def test_unreadable_body_is_an_error_every_time(selector, view, reason):
     for _ in range(2):
         with pytest.raises(UnreadableBodyError, match=reason):
-            view.select_text(Selector.parse(selector))
-    assert view.select_text(Selector.parse("header:x-tag")) == "a, b"
+            view.select_text(MessageFieldSelector.parse(selector))
+    assert view.select_text(MessageFieldSelector.parse("header:x-tag")) == "a, b"
 
 
 @pytest.mark.parametrize("selector", ["json:/a", "form:a"])
 def test_empty_body_has_no_values(selector):
-    assert view_of().select_text(Selector.parse(selector)) is None
+    assert view_of().select_text(MessageFieldSelector.parse(selector)) is None
 
 
 def test_fuzz_agrees_with_other_encoders_and_survives_corruption():
@@ -151,12 +151,12 @@ def test_fuzz_agrees_with_other_encoders_and_survives_corruption():
             (f"form:{name}", query.encode(), FORM),
             (f"form:{name}", encode_multipart(fields, "x")[1], MULTIPART),
         ):
-            parsed = Selector.parse(selector)
+            parsed = MessageFieldSelector.parse(selector)
             assert view_of(body, content_type).select_text(parsed) == fields[name]
             corrupt = bytearray(body)
             corrupt[rng.randrange(len(body))] = rng.choice(b'\0\xff"\\{[,\r-%')
             try:
-                texts = view_of(bytes(corrupt), content_type).select_all_texts(parsed)
+                texts = view_of(bytes(corrupt), content_type).select_values_as_text(parsed)
             except UnreadableBodyError:
                 continue
             assert all(text.encode() is not None for text in texts)

@@ -8,7 +8,12 @@ import msgspec
 import pytest
 
 from crowd.delivery.response_waiters import DeliveryReport, ResponseWaiters
-from crowd.model.command import ApplyConfig, RecordRejectedWrites, SettleMessages, UpgradeLogFormat
+from crowd.model.command import (
+    ApplyConfig,
+    MarkMessagesDelivered,
+    RecordConsumerRejections,
+    UpgradeLogFormat,
+)
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import ConsumerResponseReassembler
 from crowd.node.response_waits import WAITS_MAX, WaitingClientRegistry
@@ -129,7 +134,7 @@ def test_wait_times_out_and_ignores_a_late_result(cluster):
 
 def test_wait_for_a_settled_message_returns_immediately(cluster):
     cluster.fill(1)
-    cluster.engines[cluster.leader].propose(SettleMessages(consumer=FIRST, ranges=((1, 1),)))
+    cluster.engines[cluster.leader].propose(MarkMessagesDelivered(consumer=FIRST, ranges=((1, 1),)))
     cluster.run(0.5)
     results = wait(cluster, cluster.followers[0], 1)
     cluster.run(0.1)
@@ -207,8 +212,8 @@ def test_wait_continues_with_the_next_leader(cluster):
 @pytest.mark.parametrize(
     ("outcome", "expected"),
     [
-        (SettleMessages(FIRST, ((1, 1),)), ("delivered", 502)),
-        (RecordRejectedWrites(FIRST, (1,), False), ("rejected", 0)),
+        (MarkMessagesDelivered(FIRST, ((1, 1),)), ("delivered", 502)),
+        (RecordConsumerRejections(FIRST, (1,), False), ("rejected", 0)),
     ],
 )
 def test_client_whose_response_is_lost_learns_the_outcome(cluster, outcome, expected, fails_over):

@@ -17,7 +17,14 @@ from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.definition import RouteDefinition
-from crowd.model.message import ConsumerId, Message, MessageIds, Position, RouteId, decode_message
+from crowd.model.message import (
+    ConsumerId,
+    Message,
+    MessageIdCodec,
+    Position,
+    RouteId,
+    decode_message,
+)
 from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.api import ProducerAPI
 from crowd.producers.handshakes import challenge_responders_by_route
@@ -49,7 +56,7 @@ ROUTES = (
 class FakeMessageLog:
     """Fake log that replies on demand; `offered` holds each message and its Deferred."""
 
-    ids = MessageIds("0123abcd")
+    ids = MessageIdCodec("0123abcd")
     log_format = 1
 
     def __init__(self) -> None:

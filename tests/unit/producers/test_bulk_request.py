@@ -9,7 +9,11 @@ import pytest
 
 from crowd.config.policy import AdmissionPolicy
 from crowd.model.errors import KeyReusedError, OutcomeUnknownError
-from crowd.model.idempotency import BulkRequestResult, are_valid_key_records, unpack_key_records
+from crowd.model.idempotency import (
+    BulkRequestResult,
+    are_valid_idempotency_keys,
+    unpack_idempotency_keys,
+)
 from crowd.model.message import Position
 from crowd.producers.admission.bulk_split import ELEMENTS_MAX
 from crowd.producers.idempotency import pack_event_id_digests, pack_key_and_request_digests
@@ -148,8 +152,8 @@ def test_idempotency_key_covers_whole_bulk_request(make_server):
     server = make_server([MANY])
     producer = post(server, b"1\n2\n", LINES, b"Idempotency-Key: k")
     (packed,) = server.message_log.keys
-    assert are_valid_key_records(packed, 2)
-    ((place, count, key, request),) = unpack_key_records(packed)
+    assert are_valid_idempotency_keys(packed, 2)
+    ((place, count, key, request),) = unpack_idempotency_keys(packed)
     assert (place, count) == (0, 2)
     assert key + request == pack_key_and_request_digests(
         "/leads", "", b"k", b"POST", b"/leads?a=b", b"1\n2\n", 2
@@ -185,7 +189,8 @@ def test_each_event_in_batch_has_own_idempotency_key(make_server):
     producer = post(server, b"[%b, %b,%b]" % (event("1"), event("2"), event("1")), BATCH)
     (packed,) = server.message_log.keys
     found = [
-        (place, count, key + request) for place, count, key, request in unpack_key_records(packed)
+        (place, count, key + request)
+        for place, count, key, request in unpack_idempotency_keys(packed)
     ]
     assert found == [
         (n, 1, pack_event_id_digests("/leads", "", b"/s", name)) for n, name in enumerate((b"1", b"2", b"1"))

@@ -10,7 +10,7 @@ from crowd.config import value_types
 from crowd.config.policy import AdmissionPolicy, RateLimitPolicy
 from crowd.delivery.response_waiters import DeliveryReport
 from crowd.model.errors import BacklogFullError
-from crowd.model.idempotency import DuplicateResult
+from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import Position
 from crowd.producers.admission.verdict import RejectionReason
 
@@ -61,7 +61,7 @@ def test_non_browser_client_gets_usual_response(server, ask, headers):
 
 def test_replayed_form_is_redirected_to_thanks_page(server, ask):
     producer = ask(BROWSER, b"Idempotency-Key: one")
-    server.message_log.offered[-1][-1].callback(DuplicateResult(Position(4)))
+    server.message_log.offered[-1][-1].callback(DuplicateOfStoredMessage(Position(4)))
     status, headers = only(producer)
     assert (status, headers[b"Idempotent-Replayed"]) == (303, b"true")
 

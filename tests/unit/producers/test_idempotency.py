@@ -9,7 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.model.errors import KeyReusedError
-from crowd.model.idempotency import DIGEST_BYTES, DIGESTS_BYTES, KEY_ID_BYTES, DuplicateResult
+from crowd.model.idempotency import (
+    DIGEST_BYTES,
+    DIGESTS_BYTES,
+    KEY_ID_BYTES,
+    DuplicateOfStoredMessage,
+)
 from crowd.producers.idempotency import (
     idempotency_sender_hash,
     pack_key_and_request_digests,
@@ -162,7 +167,7 @@ def test_replay_repeats_first_response_with_replayed_header(server, post):
     producer.send(post(b"/leads", b"x", b"Idempotency-Key: k") * 2)
     (_, _, first), (_, _, second) = server.message_log.offered
     first.callback(18)
-    second.callback(DuplicateResult(18))
+    second.callback(DuplicateOfStoredMessage(18))
     server.turn()
     one, other = producer.answers
     assert one.fields[b"crowd-message-id"] == b"0123abcd-0000000000000012"

@@ -9,7 +9,7 @@ import pytest
 from crowd.config.loader import from_text, load_with_settings_report
 from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
-from crowd.model.idempotency import NO_KEY, unpack_key_records
+from crowd.model.idempotency import NO_KEY, unpack_idempotency_keys
 from crowd.producers.admission.body_check import (
     SMALL_BYTES,
     RouteBodyValidator,
@@ -45,7 +45,7 @@ def send(make_server, post):
 
 def bulk_keys(server):
     return [
-        {offset: key + request for offset, _, key, request in unpack_key_records(keys)}
+        {offset: key + request for offset, _, key, request in unpack_idempotency_keys(keys)}
         for keys in server.message_log.keys
     ]
 

@@ -9,7 +9,7 @@ from crowd.config.loader import from_text, load_with_settings_report
 from crowd.model.body_search import BodySearch
 from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError, NoQuorumError
-from crowd.model.idempotency import BulkRequestResult, DuplicateResult
+from crowd.model.idempotency import BulkRequestResult, DuplicateOfStoredMessage
 from crowd.model.message import Position
 from crowd.replica.format_version import required_log_format
 
@@ -71,7 +71,7 @@ def test_failure_is_not_replaced_by_the_reply(serve, post):
 def test_duplicate_gets_the_reply(serve, post):
     server, producer = serve('reply = { body = "<Response/>" }')
     producer.send(post(b"/leads", b"a", b"Idempotency-Key: 1", b"Accept-Encoding: gzip"))
-    server.message_log.offered[0][2].callback(DuplicateResult(Position(4)))
+    server.message_log.offered[0][2].callback(DuplicateOfStoredMessage(Position(4)))
     (answer,) = producer.answers
     assert (answer.body, answer.fields[b"idempotent-replayed"]) == (b"<Response/>", b"true")
     assert answer.fields[b"content-type"] == b"text/xml; charset=utf-8"

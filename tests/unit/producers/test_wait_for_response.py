@@ -16,7 +16,7 @@ from crowd.config.policy import (
 )
 from crowd.delivery.response_waiters import DeliveryReport
 from crowd.model.errors import NoQuorumError
-from crowd.model.idempotency import DuplicateResult
+from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import Position
 from crowd.producers.wait_for_response import CONDITIONAL_S, HALF_CLOSED_S
 
@@ -233,7 +233,7 @@ def test_rejected_message_does_not_start_wait(waiting, post):
 def test_repeated_key_waits_for_original_message(waiting, post):
     producer = waiting.connect()
     producer.send(post(b"/leads", b"x", b"Prefer: wait=10", b"Idempotency-Key: k"))
-    waiting.message_log.offered[0][2].callback(DuplicateResult(Position(4)))
+    waiting.message_log.offered[0][2].callback(DuplicateOfStoredMessage(Position(4)))
     assert waiting.waits.asked[0][0] == 4
     waiting.waits.asked[0][3].callback(CREATED)
     (answer,) = producer.answers
@@ -381,7 +381,7 @@ def test_unconfirmed_conditional_write_gets_202_on_upstream_response_route(front
 def test_repeated_key_gets_retained_upstream_response(fronted, post):
     producer = fronted.connect()
     producer.send(post(b"/leads", b"x", b"Idempotency-Key: k"))
-    fronted.message_log.offered[0][2].callback(DuplicateResult(Position(4)))
+    fronted.message_log.offered[0][2].callback(DuplicateOfStoredMessage(Position(4)))
     fronted.waits.asked[0][3].callback(CREATED)
     (answer,) = producer.answers
     assert (answer.status, answer.fields[b"idempotent-replayed"]) == (201, b"true")

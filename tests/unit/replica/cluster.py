@@ -19,11 +19,11 @@ from crowd.model.command import (
     CreateDeadLetters,
     DeadLetterPayload,
     DemoteVoter,
+    MarkMessagesDelivered,
     PromoteLearner,
     RemoveMember,
-    SettleMessages,
     decode_logged_command,
-    split_time_and_command,
+    split_timestamp_and_command,
 )
 from crowd.model.definition import ConsumerDefinition, RetryPolicy, RouteDefinition
 from crowd.peers.wire import handshake_mismatch_reason
@@ -338,7 +338,9 @@ class Cluster:
         ledger = self.engines[self.leader].ledger
         first, last = ledger.delivery_watermark(1) + 1, ledger.last_position
         if first <= last:
-            self.engines[self.leader].propose(SettleMessages(consumer=1, ranges=((first, last),)))
+            self.engines[self.leader].propose(
+                MarkMessagesDelivered(consumer=1, ranges=((first, last),))
+            )
         if wait:
             self.run_until(
                 lambda: all(e.ledger.delivery_watermark(1) >= last for e in self.engines.values())
@@ -394,7 +396,7 @@ class Cluster:
         journal = self.journals[name]
         for command, index, _ in journal[:]:
             if command[:1] == REGULAR:
-                value = decode_logged_command(split_time_and_command(command, 1)[1])
+                value = decode_logged_command(split_timestamp_and_command(command, 1)[1])
                 if isinstance(value, CHANGES):
                     found.append((index, value))
         return found

@@ -7,8 +7,8 @@ from twisted.python.failure import Failure
 from crowd.model.command import (
     ApplyConfig,
     DemoteVoter,
+    MarkMessagesDelivered,
     PauseOrResumeConsumer,
-    SettleMessages,
     SkipMessages,
 )
 from crowd.model.errors import (
@@ -347,7 +347,7 @@ def test_leadership_transfer_waits_for_last_proposals(cluster):
     """The successor needs the stopping leader's final entries in its log to be elected."""
     leader, stopped = cluster.leader, []
     term = cluster.engines[leader].raft.term
-    assert cluster.engines[leader].propose(SettleMessages(ConsumerId(1), ((1, 1),)))
+    assert cluster.engines[leader].propose(MarkMessagesDelivered(ConsumerId(1), ((1, 1),)))
     cluster.engines[leader].stopService().addBoth(stopped.append)
     cluster.run(0.4)
     assert stopped == [None]
@@ -378,7 +378,7 @@ def test_single_node_persists_final_proposals_before_stopping():
     cluster = Cluster(size=1).start().run(2).fill(3)
     (name,) = cluster.names
     engine = cluster.engines[name]
-    command = SettleMessages(consumer=1, ranges=((1, 3),))
+    command = MarkMessagesDelivered(consumer=1, ranges=((1, 3),))
     engine.leaving_hooks.append(lambda: engine.propose(command))
     ended = []
     engine.stopService().addBoth(ended.append)

@@ -16,8 +16,8 @@ from crowd.model.command import (
     UpgradeLogFormat,
     decode_logged_command,
     encode_command,
-    encode_log_time,
-    split_time_and_command,
+    encode_entry_timestamp,
+    split_timestamp_and_command,
 )
 from crowd.model.errors import CorruptEntryError
 from crowd.model.tombstone import is_tombstone
@@ -207,7 +207,7 @@ def test_duplicate_proposals_are_erased_too():
 def command_at(engine, index):
     command = engine.journal.entry(index)[0]
     return (
-        decode_logged_command(split_time_and_command(command, 1)[1])
+        decode_logged_command(split_timestamp_and_command(command, 1)[1])
         if command[:1] == b"\0"
         else None
     )
@@ -277,7 +277,7 @@ def test_corrupt_entry_is_skipped_by_erasure_after_timeout():
 def test_duplicates_are_erased_when_original_entry_was_compacted():
     """Their original is unknown and they are never read. Messages with a position are kept."""
     batch = AcceptMessages(1, 1, 1, (1, 1, 1), (SECRET,) * 3, b"")
-    entry = REGULAR + encode_log_time(1) + encode_command(batch), 9, 1
+    entry = REGULAR + encode_entry_timestamp(1) + encode_command(batch), 9, 1
     positions = SimpleNamespace(
         first_position_at_or_after=lambda index, _: index - 1,
         has_non_duplicate_message_at=lambda _, place: place == 2,
@@ -286,7 +286,7 @@ def test_duplicates_are_erased_when_original_entry_was_compacted():
     blank = _LogErasurePass([ErasureTask(2, 9, frozenset({7}), {}, 5)], 5).redact_entry(
         entry, ledger
     )
-    kept = decode_logged_command(split_time_and_command(blank[0], len(REGULAR))[1]).messages
+    kept = decode_logged_command(split_timestamp_and_command(blank[0], len(REGULAR))[1]).messages
     assert [is_tombstone(message) for message in kept] == [True, True, False]
 
 
@@ -302,7 +302,7 @@ class Disk:
         ledger, commands = history.ledger, history.commands[self.commands :]
         self.commands = len(history.commands)
         for command in commands:
-            entry = REGULAR + encode_log_time(1_000_000 * index) + encode_command(command)
+            entry = REGULAR + encode_entry_timestamp(1_000_000 * index) + encode_command(command)
             self.entries[index] = (entry, index, 1)
             index += 1
         for erasure in ledger.erasures.pop_erasure_tasks():
@@ -317,7 +317,9 @@ class Disk:
         ledger = Ledger(chunk_rows=3)
         for index in range(1, until + 1):
             if index in self.entries:
-                log_time_us, body = split_time_and_command(self.entries[index][0], len(REGULAR))
+                log_time_us, body = split_timestamp_and_command(
+                    self.entries[index][0], len(REGULAR)
+                )
                 ledger.apply(index, 1, log_time_us, decode_logged_command(body))
             else:
                 ledger.apply_noop(index, 0 if index == 1 else 1)
@@ -351,6 +353,6 @@ def test_i5_replaying_erased_log_yields_same_ledger(steps, data):
     for position in range(ledger.position_index.first, ledger.last_position + 1):
         place = ledger.locate_message(position)
         (message,) = decode_logged_command(
-            split_time_and_command(disk.entries[place.index][0], 1)[1]
+            split_timestamp_and_command(disk.entries[place.index][0], 1)[1]
         ).messages[place.offset : place.offset + 1]
         assert is_tombstone(message) == (position in gone)

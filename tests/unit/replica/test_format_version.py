@@ -11,14 +11,14 @@ from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
     BootstrapCluster,
+    IdempotentOperatorCommand,
+    MarkMessagesDelivered,
     Member,
-    OperatorRequest,
-    SettleMessages,
     UpgradeLogFormat,
     decode_command,
     decode_logged_command,
     encode_command,
-    split_time_and_command,
+    split_timestamp_and_command,
 )
 from crowd.model.definition import ROUTES_MAX, RouteDefinition
 from crowd.peers.wire import ForwardedProposal
@@ -33,7 +33,7 @@ def using(*names):
     """Return an operator's command that defines a consumer with these options."""
     given = tuple((name, "true") for name in names)
     consumer = msgspec.structs.replace(REST_API, name="audit", options=given)
-    return OperatorRequest(b"o" * 16, ApplyConfig("a", NO_FILE_HASH, (), (consumer,)))
+    return IdempotentOperatorCommand(b"o" * 16, ApplyConfig("a", NO_FILE_HASH, (), (consumer,)))
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def formats(ledger):
 
 def test_command_unsupported_by_member_waits_and_names_member(formats):
     """Other commands are not blocked."""
-    settle = SettleMessages(1, ((1, 1),))
+    settle = MarkMessagesDelivered(1, ((1, 1),))
     assert formats.select_proposable_commands([using("keep_host"), settle]) == [
         settle,
         UpgradeLogFormat(2),
@@ -163,7 +163,7 @@ def test_connected_member_not_yet_in_ledger_blocks_upgrade(formats):
 def known(cluster, name):
     """Return the distinct commands in a member's log that need a format above 1."""
     commands = [
-        decode_logged_command(split_time_and_command(command, 1)[1])
+        decode_logged_command(split_timestamp_and_command(command, 1)[1])
         for command, _, _ in cluster.journals[name][:]
         if command[:1] == REGULAR
     ]

@@ -6,7 +6,7 @@ import pytest
 
 from crowd.model.command import ApplyConfig
 from crowd.model.definition import IdempotencyKeyLimits
-from crowd.model.idempotency import DIGESTS_BYTES, DuplicateResult
+from crowd.model.idempotency import DIGESTS_BYTES, DuplicateOfStoredMessage
 from crowd.peers.wire import VoteGranted
 from crowd.raft.consensus import LEADER_FALLBACK_S
 from crowd.raft.interfaces import Role
@@ -42,7 +42,9 @@ def is_remembered_for_its_window(cluster):
     cluster.run(WINDOW_S * 2, 0.1)
     cluster.fill(1)
     cluster.fill(1)
-    return again == DuplicateResult(first) and not isinstance(post(cluster), DuplicateResult)
+    return again == DuplicateOfStoredMessage(first) and not isinstance(
+        post(cluster), DuplicateOfStoredMessage
+    )
 
 
 def test_key_window_is_correct_after_days_of_downtime(cluster):
@@ -50,7 +52,7 @@ def test_key_window_is_correct_after_days_of_downtime(cluster):
     cluster.crash("a", "b", "c")
     cluster.clock.advance(3 * 86_400)
     cluster.start().run(3)
-    assert not isinstance(post(cluster), DuplicateResult), "that was three days ago"
+    assert not isinstance(post(cluster), DuplicateOfStoredMessage), "that was three days ago"
     cluster.run(WINDOW_S * 2, 0.1)
     assert is_remembered_for_its_window(cluster)
 

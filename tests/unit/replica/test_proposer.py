@@ -3,7 +3,7 @@
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.model.command import AcceptMessages, OpenSession, decode_command
+from crowd.model.command import AcceptMessages, OpenProposalSession, decode_command
 from crowd.model.errors import (
     BacklogFullError,
     DrainingError,
@@ -14,10 +14,10 @@ from crowd.model.errors import (
 )
 from crowd.model.idempotency import (
     BulkRequestResult,
-    DuplicateResult,
-    pack_duplicate_spans,
-    pack_idempotency_key_record,
-    unpack_key_records,
+    DuplicateOfStoredMessage,
+    pack_duplicate_message_ranges,
+    pack_idempotency_key,
+    unpack_idempotency_keys,
 )
 from crowd.replica.proposer import (
     BATCH_BYTES_MAX,
@@ -50,19 +50,23 @@ class FakeLedger:
         return self.accepted.get((session, number))
 
     def duplicate_messages_of_proposal(self, session, number):
-        return pack_duplicate_spans(self.without.get((session, number), []))
+        return pack_duplicate_message_ranges(self.without.get((session, number), []))
 
     def find_duplicates(self, keys, messages):
         spans = []
-        for place, count, key, request in unpack_key_records(keys):
+        for place, count, key, request in unpack_idempotency_keys(keys):
             first, position = self.known_keys.get(key, (None, 0))
             if first is None:
                 return b""
             spans.append((place, count, position if first == request else 0))
-        return pack_duplicate_spans(spans) if sum(size for _, size, _ in spans) == messages else b""
+        return (
+            pack_duplicate_message_ranges(spans)
+            if sum(size for _, size, _ in spans) == messages
+            else b""
+        )
 
     def take(self, command):
-        if isinstance(command, OpenSession):
+        if isinstance(command, OpenProposalSession):
             session = len(self.nonces) + 1
             self.nonces[command.node, command.nonce] = session
             self.open = {session}
@@ -72,7 +76,7 @@ class FakeLedger:
             self.accepted[command.session, command.number] = self.tip + 1
             without = self.without[command.session, command.number] = []
             gone = 0
-            for place, count, key, request in unpack_key_records(command.keys):
+            for place, count, key, request in unpack_idempotency_keys(command.keys):
                 if key not in self.known_keys:
                     self.known_keys[key] = request, self.tip + 1 + place - gone
                     continue
@@ -365,7 +369,7 @@ def test_stop_gives_every_producer_an_outcome(session):
 def kinds_of(results):
     """Return each producer's outcome: its value, or the type of its error."""
     return [
-        one if isinstance(one, int | DuplicateResult | BulkRequestResult) else type(one)
+        one if isinstance(one, int | DuplicateOfStoredMessage | BulkRequestResult) else type(one)
         for (one,) in results
     ]
 
@@ -384,7 +388,7 @@ def test_each_message_in_batch_gets_its_own_outcome():
         node.accept(b"four"),
     ]
     node.pump().commit()
-    assert kinds_of(outcomes) == [2, DuplicateResult(1), 3, KeyReusedError, 4]
+    assert kinds_of(outcomes) == [2, DuplicateOfStoredMessage(1), 3, KeyReusedError, 4]
     assert node.proposer.waiting_producer_count == 0
 
 
@@ -393,9 +397,9 @@ def test_the_same_key_twice_in_one_batch_is_stored_once():
     outcomes = [node.accept(b"x", b"k") for _ in range(3)]
     node.pump()
     (accept,) = node.offered
-    assert [place for place, *_ in unpack_key_records(accept.keys)] == [0, 1, 2]
+    assert [place for place, *_ in unpack_idempotency_keys(accept.keys)] == [0, 1, 2]
     node.commit()
-    assert kinds_of(outcomes) == [1, DuplicateResult(1), DuplicateResult(1)]
+    assert kinds_of(outcomes) == [1, DuplicateOfStoredMessage(1), DuplicateOfStoredMessage(1)]
 
 
 def test_a_batch_of_known_keys_alone_stores_nothing():
@@ -404,7 +408,7 @@ def test_a_batch_of_known_keys_alone_stores_nothing():
     node.pump().commit()
     outcomes = [node.accept(b"x", b"k"), node.accept(b"x", b"k", "s")]
     node.pump().commit()
-    assert kinds_of(outcomes) == [DuplicateResult(1), KeyReusedError]
+    assert kinds_of(outcomes) == [DuplicateOfStoredMessage(1), KeyReusedError]
     assert node.ledger.tip == 1
 
 
@@ -417,7 +421,7 @@ def test_resent_proposal_has_same_outcomes():
     first, second = node.offered
     assert first == second
     node.commit()
-    assert kinds_of(outcomes) == [1, DuplicateResult(1), 2]
+    assert kinds_of(outcomes) == [1, DuplicateOfStoredMessage(1), 2]
     assert node.ledger.tip == 2
 
 
@@ -433,9 +437,9 @@ def test_keys_stay_with_their_messages_after_older_messages_expire():
     node.reachable = True
     node.pump(1.0)
     (accept,) = node.offered
-    assert [place for place, *_ in unpack_key_records(accept.keys)] == [0, 2]
+    assert [place for place, *_ in unpack_idempotency_keys(accept.keys)] == [0, 2]
     node.commit()
-    assert kinds_of(late) == [1, 2, DuplicateResult(1)]
+    assert kinds_of(late) == [1, 2, DuplicateOfStoredMessage(1)]
 
 
 def test_expired_message_gets_one_outcome_and_rest_of_batch_succeeds():
@@ -454,7 +458,7 @@ def test_expired_message_gets_one_outcome_and_rest_of_batch_succeeds():
     node.pump(4.5)
     assert kinds_of([old]) == [OutcomeUnknownError]
     node.commit()
-    assert kinds_of(young) == [DuplicateResult(IN_FLIGHT_MAX + 1), IN_FLIGHT_MAX + 2]
+    assert kinds_of(young) == [DuplicateOfStoredMessage(IN_FLIGHT_MAX + 1), IN_FLIGHT_MAX + 2]
 
 
 REFUSALS = [BacklogFullError("full", retry_after_s=9), DrainingError("stopping")]
@@ -471,7 +475,12 @@ def test_i2_already_stored_message_is_not_rejected(refusal):
         node.accept(b"x", b"k"), node.accept(b"y", b"k", "s"), node.accept(b"z", b"new"),
         node.accept(b"x"),
     ]  # fmt: skip
-    assert kinds_of(outcomes) == [DuplicateResult(1), KeyReusedError, type(refusal), type(refusal)]
+    assert kinds_of(outcomes) == [
+        DuplicateOfStoredMessage(1),
+        KeyReusedError,
+        type(refusal),
+        type(refusal),
+    ]
     assert node.proposer.refused == 2
     node.pump()
     assert (node.offered, node.proposer.has_waiting_producers) == ([], False)
@@ -483,7 +492,7 @@ def test_i2_blocked_route_replays_already_stored_message():
     node.pump().commit()
     node.proposer.refusals = {1: BacklogFullError("full")}
     outcomes = [node.accept(b"x", b"k"), node.accept(b"x", b"new")]
-    assert kinds_of(outcomes) == [DuplicateResult(1), BacklogFullError]
+    assert kinds_of(outcomes) == [DuplicateOfStoredMessage(1), BacklogFullError]
 
 
 def test_keyed_message_is_rejected_before_ledger_is_available():
@@ -535,13 +544,13 @@ def test_a_group_is_never_split():
 def test_group_keys_are_offset_by_position_in_batch():
     """Covers one key for a whole group, and one key per message."""
     node = Node()
-    whole = pack_idempotency_key_record(0, b"w" * 32, 3)
-    each = pack_idempotency_key_record(0, b"x" * 32) + pack_idempotency_key_record(1, b"y" * 32)
+    whole = pack_idempotency_key(0, b"w" * 32, 3)
+    each = pack_idempotency_key(0, b"x" * 32) + pack_idempotency_key(1, b"y" * 32)
     outcomes = [node.accept(b"1"), node.accept_bulk_request(b"2", b"3", b"4", keys=whole)]
     outcomes.append(node.accept_bulk_request(b"5", b"6", keys=each))
     node.pump()
     (accept,) = node.offered
-    assert [(place, count) for place, count, *_ in unpack_key_records(accept.keys)] == [
+    assert [(place, count) for place, count, *_ in unpack_idempotency_keys(accept.keys)] == [
         (1, 3), (4, 1), (5, 1),
     ]  # fmt: skip
     node.commit()
@@ -549,9 +558,9 @@ def test_group_keys_are_offset_by_position_in_batch():
     outcomes = [
         node.accept(b"7"),
         node.accept_bulk_request(b"2", b"3", b"4", keys=whole),
-        node.accept_bulk_request(b"8", b"6", b"9", keys=pack_idempotency_key_record(1, b"y" * 32)),
+        node.accept_bulk_request(b"8", b"6", b"9", keys=pack_idempotency_key(1, b"y" * 32)),
         node.accept_bulk_request(
-            b"1", b"2", b"3", keys=pack_idempotency_key_record(0, b"w" * 16 + b"z" * 16, 3)
+            b"1", b"2", b"3", keys=pack_idempotency_key(0, b"w" * 16 + b"z" * 16, 3)
         ),
         node.accept(b"10"),
     ]
@@ -567,19 +576,19 @@ def test_group_times_out_with_no_quorum_or_unknown_if_forwarded():
     node.reachable = False
     early = [
         node.accept(b"0"),
-        node.accept_bulk_request(b"1", b"2", keys=pack_idempotency_key_record(0, b"k" * 32, 2)),
+        node.accept_bulk_request(b"1", b"2", keys=pack_idempotency_key(0, b"k" * 32, 2)),
     ]
     node.pump(5.1)
     assert kinds_of(early) == [NoQuorumError, NoQuorumError]
     late = [
         node.accept(b"3"),
-        node.accept_bulk_request(b"4", b"5", keys=pack_idempotency_key_record(0, b"k" * 32, 2)),
+        node.accept_bulk_request(b"4", b"5", keys=pack_idempotency_key(0, b"k" * 32, 2)),
     ]
     node.reachable = True
     node.pump(1.0)
     (accept,) = node.offered
     assert accept.messages == (b"3", b"4", b"5")
-    assert [(place, count) for place, count, *_ in unpack_key_records(accept.keys)] == [(1, 2)]
+    assert [(place, count) for place, count, *_ in unpack_idempotency_keys(accept.keys)] == [(1, 2)]
     node.pump(5.1)
     assert kinds_of(late) == [OutcomeUnknownError, OutcomeUnknownError]
     assert node.proposer.waiting_producer_count == 0
@@ -597,8 +606,8 @@ def test_i2_already_stored_group_is_not_rejected():
     """Every message of the group must be stored, under one key or one key each."""
     node = Node()
     whole, each = (
-        pack_idempotency_key_record(0, b"w" * 32, 2),
-        pack_idempotency_key_record(0, b"x" * 32) + pack_idempotency_key_record(1, b"y" * 32),
+        pack_idempotency_key(0, b"w" * 32, 2),
+        pack_idempotency_key(0, b"x" * 32) + pack_idempotency_key(1, b"y" * 32),
     )
     node.accept_bulk_request(b"1", b"2", keys=whole)
     node.accept_bulk_request(b"3", b"4", keys=each)
@@ -612,14 +621,13 @@ def test_i2_already_stored_group_is_not_rejected():
     assert [sum(count for _, count, _ in one.replayed) for (one,) in known] == [2, 2]
     outcomes = [
         node.accept_bulk_request(
-            b"1", b"0", keys=pack_idempotency_key_record(0, b"w" * 16 + b"z" * 16, 2)
+            b"1", b"0", keys=pack_idempotency_key(0, b"w" * 16 + b"z" * 16, 2)
         ),
         node.accept_bulk_request(b"3", b"4", b"5", keys=each),
         node.accept_bulk_request(
             b"3",
             b"5",
-            keys=pack_idempotency_key_record(0, b"x" * 32)
-            + pack_idempotency_key_record(1, b"z" * 32),
+            keys=pack_idempotency_key(0, b"x" * 32) + pack_idempotency_key(1, b"z" * 32),
         ),
         node.accept_bulk_request(b"1", b"2"),
     ]
@@ -688,13 +696,13 @@ def test_accept_requests_rejects_like_accept():
 
 def test_i2_accept_requests_does_not_reject_already_stored_messages():
     node = Node()
-    group = ((b"b", b"c"), pack_idempotency_key_record(0, b"k" * 32, 2))
+    group = ((b"b", b"c"), pack_idempotency_key(0, b"k" * 32, 2))
     places = [(b"a", b"j" * 32), group, (b"d", b"n" * 32)]
     wanted(node, places[:2])
     node.pump().commit()
     node.proposer.refusals = {1: BacklogFullError("full")}
     first, second, new = wanted(node, places)
-    assert first == [DuplicateResult(1)]
+    assert first == [DuplicateOfStoredMessage(1)]
     assert second[0].positions() == [2, 3]
     assert kinds_of([new]) == [BacklogFullError]
     assert not node.proposer.has_waiting_producers
@@ -725,13 +733,13 @@ def test_deadlines_are_non_decreasing():
 
 def test_accept_requests_supports_keys_and_groups():
     node = Node()
-    group = ((b"b", b"c"), pack_idempotency_key_record(0, b"k" * 32, 2))
+    group = ((b"b", b"c"), pack_idempotency_key(0, b"k" * 32, 2))
     outcomes = wanted(node, [(b"a", b"j" * 32), group, (b"d", b"")])
     assert node.proposer.waiting_producer_count == 3
     node.pump()
     (accept,) = node.offered
     assert accept.messages == (b"a", b"b", b"c", b"d")
-    assert [(place, count) for place, count, *_ in unpack_key_records(accept.keys)] == [
+    assert [(place, count) for place, count, *_ in unpack_idempotency_keys(accept.keys)] == [
         (0, 1),
         (1, 2),
     ]
@@ -740,7 +748,7 @@ def test_accept_requests_supports_keys_and_groups():
     again = wanted(node, [(b"a", b"j" * 32), group, (b"a", b"j" * 16 + b"x" * 16)])
     node.pump().commit()
     assert kinds_of(again) == [
-        DuplicateResult(1),
+        DuplicateOfStoredMessage(1),
         BulkRequestResult(5, 2, ((0, 2, 2),)),
         KeyReusedError,
     ]

@@ -13,7 +13,7 @@ from crowd.config.replays import (
 from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
-    OperatorRequest,
+    IdempotentOperatorCommand,
     RemoveConsumer,
     encode_command,
 )
@@ -25,7 +25,7 @@ NAME = f"{REST_API.name}.replay-1"
 
 
 def request(text=TEXT, order=b"o" * 16):
-    return OperatorRequest(
+    return IdempotentOperatorCommand(
         order,
         ApplyConfig(
             "a", NO_FILE_HASH, (), (build_replay_consumer(REST_API, NAME, (), "1/s", 1, 3, text),)

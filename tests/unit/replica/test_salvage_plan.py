@@ -6,7 +6,7 @@ import contextlib
 
 import pytest
 
-from crowd.model.command import SettleMessages
+from crowd.model.command import MarkMessagesDelivered
 from crowd.model.errors import CorruptDataError
 from crowd.model.tombstone import is_tombstone
 from crowd.storage.journal.recovery import recover
@@ -113,7 +113,7 @@ def test_compacted_log_is_salvaged(seed, is_restored):
     log.start()
     for _ in range(150):
         log.post(2)
-    log.put(SettleMessages(1, ((1, 300),)))
+    log.put(MarkMessagesDelivered(1, ((1, 300),)))
     log.checkpoints = [log.checkpoint()]
     if is_restored:
         entry = log.journal.entry(log.journal.last_index)
@@ -148,7 +148,7 @@ def test_messages_after_entry_of_unknown_count_are_redelivered():
     log.start()
     for _ in range(30):
         log.post(2)
-    log.put(SettleMessages(1, ((1, 20), (35, 60))))
+    log.put(MarkMessagesDelivered(1, ((1, 20), (35, 60))))
     log.stop()
     (segment,) = (inode for name, inode in log.disk.inodes.items() if name.endswith(".segment"))
     at = segment.disk.index(b"31" * 9)

@@ -9,13 +9,13 @@ from crowd.model.command import (
     AcceptMessages,
     ApplyConfig,
     BootstrapCluster,
+    MarkMessagesDelivered,
     Member,
-    OpenSession,
-    SettleMessages,
+    OpenProposalSession,
     decode_logged_command,
     encode_command,
-    encode_log_time,
-    split_time_and_command,
+    encode_entry_timestamp,
+    split_timestamp_and_command,
 )
 from crowd.model.message import Message, encode_message
 from crowd.raft.interfaces import REGULAR
@@ -55,7 +55,11 @@ class Log:
 
     def put(self, command):
         index = self.journal.last_index + 1
-        entry = REGULAR + encode_log_time(1_700_000_000_000_000 + index) + encode_command(command)
+        entry = (
+            REGULAR
+            + encode_entry_timestamp(1_700_000_000_000_000 + index)
+            + encode_command(command)
+        )
         self.journal.add(entry, index, 1)
         self.ledger.apply(index, 1, 1_700_000_000_000_000 + index, command)
         if self.chance.random() < 0.7:
@@ -67,7 +71,7 @@ class Log:
 
     def start(self):
         """Open a session, as every start of a node does."""
-        self.session = self.put(OpenSession("a", self.chance.randbytes(16)))
+        self.session = self.put(OpenProposalSession("a", self.chance.randbytes(16)))
         self.number = 0
 
     def post(self, count):
@@ -89,7 +93,7 @@ class Log:
         pending = self.ledger.pending_positions(1, 0, 40)
         if pending:
             first, last = sorted(self.chance.choices(pending, k=2))
-            self.put(SettleMessages(1, ((first, last),)))
+            self.put(MarkMessagesDelivered(1, ((first, last),)))
 
     def live(self, entries):
         self.start()
@@ -145,7 +149,7 @@ class Log:
             command, _, term = journal.entry(index)
             value = None
             if command[:1] == REGULAR:
-                time_us, body = split_time_and_command(command, 1)
+                time_us, body = split_timestamp_and_command(command, 1)
                 value = decode_logged_command(body)
             first = ledger.last_position + 1
             if value is None:
@@ -177,7 +181,7 @@ class Log:
         for index in range(newest.index + 1, journal.last_index + 1):
             command = journal.entry(index)[0]
             if command[:1] == REGULAR:
-                time_us, body = split_time_and_command(command, 1)
+                time_us, body = split_timestamp_and_command(command, 1)
                 ledger.apply(index, 1, time_us, decode_logged_command(body))
             else:
                 ledger.apply_noop(index, 1)
@@ -186,7 +190,7 @@ class Log:
         for position in ledger.pending_positions(1, 0, 10_000):
             place = ledger.locate_message(position)
             batch = decode_logged_command(
-                split_time_and_command(journal.entry(place.index)[0], 1)[1]
+                split_timestamp_and_command(journal.entry(place.index)[0], 1)[1]
             )
             waits[position] = batch.messages[place.offset]
         journal.close()

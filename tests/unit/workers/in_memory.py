@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.internet.task import Clock
 
 from crowd.config.loader import from_text
-from crowd.model.message import MessageIds
+from crowd.model.message import MessageIdCodec
 from crowd.workers.ipc import WorkerLink
 from crowd.workers.supervisor import WorkerSupervisor
 from crowd.workers.wire import RoutesAndBackpressure, error_to_wire
@@ -77,7 +77,7 @@ class Node:
     def state(self, configuration):
         routes = tuple((route.path, 1, 4) for route in configuration.routes)
         refusal = None if self.refusal is None else error_to_wire(self.refusal)
-        return RoutesAndBackpressure(MessageIds("0123abcd"), routes, refusal, ())
+        return RoutesAndBackpressure(MessageIdCodec("0123abcd"), routes, refusal, ())
 
     def pass_s(self, seconds):
         pass_s(self.clock, seconds)

@@ -14,8 +14,12 @@ from crowd.model.errors import (
     OutcomeUnknownError,
     RefusedError,
 )
-from crowd.model.idempotency import BulkRequestResult, DuplicateResult, pack_idempotency_key_record
-from crowd.model.message import MessageIds
+from crowd.model.idempotency import (
+    BulkRequestResult,
+    DuplicateOfStoredMessage,
+    pack_idempotency_key,
+)
+from crowd.model.message import MessageIdCodec
 from crowd.replica.proposer import BATCH_MESSAGES_MAX, GROUPS_BYTES_MAX
 from crowd.workers.proposal_client import (
     GRACE_S,
@@ -55,7 +59,7 @@ class Worker:
     def set_engine_state(self, refusal=None, refusals=()):
         self.message_log.on_routes_and_backpressure(
             RoutesAndBackpressure(
-                MessageIds("0123abcd"), (("/leads", 1, 0), ("/x", 2, 7)), refusal, refusals
+                MessageIdCodec("0123abcd"), (("/leads", 1, 0), ("/x", 2, 7)), refusal, refusals
             )
         )
 
@@ -226,7 +230,7 @@ def test_engine_rejection_state_is_applied_locally(worker):
 def test_i2_keyed_message_is_forwarded_while_engine_rejects(worker):
     """Its key may already be stored. Unkeyed messages, and all during a drain, fail locally."""
     full = error_to_wire(BacklogFullError("full", retry_after_s=10))
-    keys = pack_idempotency_key_record(0, b"k" * 32, 2)
+    keys = pack_idempotency_key(0, b"k" * 32, 2)
     worker.set_engine_state(refusals=((2, full),))
     results = [worker.post(b"a", route=2, digests=b"j" * 32)]
     worker.set_engine_state(refusal=full)
@@ -238,7 +242,7 @@ def test_i2_keyed_message_is_forwarded_while_engine_rejects(worker):
     worker.message_log.on_messages_rejected(MessagesRejected(1, 1, 1, full))
     worker.message_log.on_bulk_request_stored(BulkRequestStored(1, 2, 4, 2, ((0, 2, 4),)))
     assert (results[0], results[2]) == (
-        [DuplicateResult(3)],
+        [DuplicateOfStoredMessage(3)],
         [BulkRequestResult(4, 2, ((0, 2, 4),))],
     )
     assert isinstance(results[1][0], BacklogFullError)
@@ -291,13 +295,13 @@ def test_known_key_returns_original_position(worker):
     worker.message_log.on_messages_rejected(
         MessagesRejected(1, 2, 1, error_to_wire(KeyReusedError("another request")))
     )
-    assert results[:2] == [[DuplicateResult(3)], [9]]
+    assert results[:2] == [[DuplicateOfStoredMessage(3)], [9]]
     assert isinstance(results[2][0], KeyReusedError)
     assert not worker.message_log.has_pending_requests
 
 
 def test_group_occupies_one_slot_and_has_one_result(worker):
-    keys = pack_idempotency_key_record(0, b"k" * 32, 2)
+    keys = pack_idempotency_key(0, b"k" * 32, 2)
     results = [worker.post(b"a"), worker.post_group(b"b", b"c", keys=keys), worker.post(b"d")]
     worker.run_iteration()
     assert worker.link.proposals == [

@@ -7,7 +7,7 @@ import pytest
 from crowd.delivery.response_waiters import DeliveryReport
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
-from crowd.model.message import MessageIds
+from crowd.model.message import MessageIdCodec
 from crowd.model.struct import encode_value
 from crowd.producers.status_api import NotFoundReason
 from crowd.workers.queries import QUERIES_MAX, DeliveryQueryClient
@@ -34,7 +34,9 @@ class Link:
 def client():
     asked = DeliveryQueryClient(Link())
     asked.on_routes_and_backpressure(
-        RoutesAndBackpressure(MessageIds("0123abcd"), (("/leads", 1, 7), ("/x", 2, 0)), None, ())
+        RoutesAndBackpressure(
+            MessageIdCodec("0123abcd"), (("/leads", 1, 7), ("/x", 2, 0)), None, ()
+        )
     )
     return asked
 

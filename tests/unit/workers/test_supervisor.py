@@ -12,7 +12,7 @@ from twisted.logger import capturedLogs
 from crowd.config.loader import from_text
 from crowd.delivery.response_waiters import DeliveryReport
 from crowd.model.errors import BacklogFullError, ConfigurationError, KeyReusedError, NoQuorumError
-from crowd.model.idempotency import DuplicateResult
+from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import decode_message
 from crowd.model.metrics import parse_sample_key
 from crowd.producers.ingress import DRAIN_S
@@ -333,7 +333,7 @@ def test_idempotency_key_works_through_worker(authenticated_node):
     first = send_request(authenticated_node, b"POST /leads", b'Idempotency-Key: "k"', body=b"x")
     ((_, _, waiter, digests),) = authenticated_node.proposer.proposals
     assert len(digests) == 32
-    waiter.callback(DuplicateResult(7))
+    waiter.callback(DuplicateOfStoredMessage(7))
     settle(authenticated_node.clock)
     (answer,) = first.answers
     assert answer.fields[b"crowd-message-id"] == b"0123abcd-%016x" % 7

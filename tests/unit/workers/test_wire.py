@@ -19,8 +19,8 @@ from crowd.model.errors import (
     OutcomeUnknownError,
     RefusedError,
 )
-from crowd.model.idempotency import pack_idempotency_key_record
-from crowd.model.message import MessageIds
+from crowd.model.idempotency import pack_idempotency_key
+from crowd.model.message import MessageIdCodec
 from crowd.model.struct import encode_value
 from crowd.sockets.frames import FRAME_BYTES_MAX, encode_frame
 from crowd.workers.wire import (
@@ -61,7 +61,7 @@ FROM = (
         (1, 2),
         (b"a", b"b", b"c"),
         (0, 2),
-        (b"k" * 32, pack_idempotency_key_record(0, b"k" * 32, 2)),
+        (b"k" * 32, pack_idempotency_key(0, b"k" * 32, 2)),
     ),
     MessageStatusQuery(1, 2**62),
     AwaitDeliveryResult(2, 1, 3, 30_000),
@@ -70,9 +70,12 @@ TO = (
     ConfigureWorker(2, b"node", b"{}"),
     ConfigureWorker(1, b"node", b"{}", (("/a.pem", b"x"),)),
     RenewTLSFiles((("/a.pem", b"x"), ("/a.key", b"y"))),
-    RoutesAndBackpressure(MessageIds(), (), None, ()),
+    RoutesAndBackpressure(MessageIdCodec(), (), None, ()),
     RoutesAndBackpressure(
-        MessageIds("0123abcd"), (("/leads", 1, 0), ("/<path:rest>", 2, 3)), REFUSAL, ((1, REFUSAL),)
+        MessageIdCodec("0123abcd"),
+        (("/leads", 1, 0), ("/<path:rest>", 2, 3)),
+        REFUSAL,
+        ((1, REFUSAL),),
     ),
     MessagesStored(1, 0, 4096, 1),
     MessagesRejected(1, 4095, 1, REFUSAL),
@@ -107,7 +110,7 @@ def test_frame_in_wrong_direction_is_rejected(frame):
     [
         [], [99], [1], 7, b"x", [1, 1, 0, [1], [b"x", b"y"]], [1, 1, 0, [], []], [1, 0, 0, [1], [b"x"]],
         [1, 1, 0, [1], [b"x"], [0, 0], []], [1, 1, 0, [1], [b"x"], [2], []], [1, 1, 0, [1], [b"x"], [], [b"k"]],
-        [1, 1, 0, [1], [b"x", b"y"], [2], [b"k" * 32]], [1, 1, 0, [1], [b"x", b"y"], [2], [pack_idempotency_key_record(1, b"k" * 32, 2)]],
+        [1, 1, 0, [1], [b"x", b"y"], [2], [b"k" * 32]], [1, 1, 0, [1], [b"x", b"y"], [2], [pack_idempotency_key(1, b"k" * 32, 2)]],
         [3, 0, 1], [3, 1, 0], [4, 1, 1, 0, 1], [4, 1, 1, 1, -1],
         [1, 1, 0, [0], [b"x"]], [1, 1, -1, [1], [b"x"]], [1, 1, 0, [1], ["x"]], [1, 1, 0, [1], [b"x"], 1],
         [2, [["x", -1.0]]], [2, [["x", float("nan")]]], [2, [["x" * 257, 1.0]]], [[1], 1],

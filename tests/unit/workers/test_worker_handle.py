@@ -8,8 +8,12 @@ from twisted.logger import capturedLogs
 
 from crowd.delivery.response_waiters import DeliveryReport
 from crowd.model.errors import BacklogFullError, KeyReusedError, MalformedFrameError, NoQuorumError
-from crowd.model.idempotency import BulkRequestResult, DuplicateResult, pack_idempotency_key_record
-from crowd.model.message import MessageIds
+from crowd.model.idempotency import (
+    BulkRequestResult,
+    DuplicateOfStoredMessage,
+    pack_idempotency_key,
+)
+from crowd.model.message import MessageIdCodec
 from crowd.model.struct import encode_value
 from crowd.workers.ipc import WorkerLink
 from crowd.workers.wire import (
@@ -152,7 +156,7 @@ def test_i7_reading_pauses_while_worker_exceeds_window(harness):
 
 
 def test_state_is_sent_only_when_changed(harness):
-    state = RoutesAndBackpressure(MessageIds("0123abcd"), (), None, ())
+    state = RoutesAndBackpressure(MessageIdCodec("0123abcd"), (), None, ())
     harness.worker.push_state(state)
     harness.worker.push_state(state)
     assert harness.received() == [state]
@@ -163,13 +167,13 @@ def test_i7_state_updates_are_not_queued_for_stalled_worker(harness):
     for number in range(1000):
         harness.worker.push_state(
             RoutesAndBackpressure(
-                MessageIds("0123abcd"), (("/" + "x" * 1000, number + 1, 0),), None, ()
+                MessageIdCodec("0123abcd"), (("/" + "x" * 1000, number + 1, 0),), None, ()
             )
         )
     assert harness.ours.written_bytes < BUFFER_BYTES_MAX + 2000
     harness.theirs.resumeProducing()
     harness.received()
-    last = RoutesAndBackpressure(MessageIds("0123abcd"), (), None, ())
+    last = RoutesAndBackpressure(MessageIdCodec("0123abcd"), (), None, ())
     harness.worker.push_state(last)
     assert harness.received() == [last]
 
@@ -220,7 +224,7 @@ def test_only_counters_of_exited_worker_are_kept():
 
 
 def test_groups_and_keys_are_passed_to_proposer_unchanged(harness):
-    keys = pack_idempotency_key_record(0, b"k" * 32, 2)
+    keys = pack_idempotency_key(0, b"k" * 32, 2)
     harness.send(
         ProposeMessages(
             1, 0, (3, 4, 5), (b"a", b"b", b"c", b"d"), (0, 2, 0), (b"j" * 32, keys, b"")
@@ -237,7 +241,7 @@ def test_replayed_keys_and_groups_get_separate_reply_frames(harness):
     fates = [offer[2] for offer in harness.proposer.proposals]
     reused = KeyReusedError("another request")
     fates[0].callback(4)
-    fates[1].callback(DuplicateResult(5))
+    fates[1].callback(DuplicateOfStoredMessage(5))
     fates[2].callback(BulkRequestResult(5, 2, ((1, 1, 2),)))
     fates[3].callback(6)
     fates[4].callback(7)

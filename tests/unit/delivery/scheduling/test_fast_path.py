@@ -10,7 +10,7 @@ from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
 from crowd.delivery.scheduling.scheduler import DeliveryScheduler
 from crowd.model.definition import BreakerSettings
-from crowd.model.message import Position, SkippedPositions
+from crowd.model.message import Position, SkippedOrErasedMessages
 from tests.unit.delivery.scheduling.test_scheduler import (
     BAD,
     DOWN,
@@ -50,7 +50,7 @@ def disturb(scheduler, rng, now_s):
         queue.replay_blocking_key = lambda key: key == b"0"
     elif event == 6 and queue.key_queues is None:
         scheduler.drop_skipped_messages(
-            SkippedPositions(queue.cursor)
+            SkippedOrErasedMessages(queue.cursor)
         )  # an open breaker without retries
     elif event == 7 and len(queue.fresh) > 1:
         queue.probe_skipped.append(queue.fresh.popleft())

@@ -36,7 +36,7 @@ from crowd.delivery.scheduling.settings import SchedulerSettings
 from crowd.delivery.scheduling.uncommitted_results import DEAD_MAX, positions_to_ranges
 from crowd.http.client.failure import FailureKind
 from crowd.model.definition import BreakerSettings as BreakerDefinition
-from crowd.model.message import Position, SkippedPositions
+from crowd.model.message import Position, SkippedOrErasedMessages
 
 BACKOFF = Backoff(1.0, 2.0, 300.0)
 OK = ConsumerResponse(200)
@@ -570,7 +570,7 @@ def test_letter_probes_as_soon_as_its_payload_is_available():
     scheduler.load_positions(positions(1, 1))
     started(scheduler)
     scheduler.complete_attempt(Position(1), DOWN, 0.0, 0.5)
-    scheduler.drop_skipped_messages(SkippedPositions(Position(1)))
+    scheduler.drop_skipped_messages(SkippedOrErasedMessages(Position(1)))
     scheduler.sync_dead_letters([3, 7, 9], 0.0)
     assert dead_letter_number(scheduler.next_attempt(1.0).position) == 3
     scheduler.postpone(dead_letter_position(3), 2.5)  # its payload has to be read
@@ -1107,7 +1107,7 @@ class PlanMachine(RuleBasedStateMachine):
         self.ended.update(range(1, through + 1))
         self.scheduler.on_entries_applied(Position(self.watermark()), lambda p: p in self.settled)
         self.scheduler.drop_skipped_messages(
-            SkippedPositions(Position(self.watermark()), frozenset(self.settled))
+            SkippedOrErasedMessages(Position(self.watermark()), frozenset(self.settled))
         )
 
     @rule(data=st.data())
@@ -1122,7 +1122,7 @@ class PlanMachine(RuleBasedStateMachine):
                 Position(self.watermark()), lambda p: p in self.settled
             )
             self.scheduler.drop_skipped_messages(
-                SkippedPositions(Position(self.watermark()), frozenset(self.settled))
+                SkippedOrErasedMessages(Position(self.watermark()), frozenset(self.settled))
             )
 
     @rule(data=st.data())

@@ -29,8 +29,8 @@ from crowd.model.errors import (
     NoQuorumError,
     OutcomeUnknownError,
 )
-from crowd.model.idempotency import BulkRequestResult, DuplicateResult
-from crowd.model.message import ConsumerId, MessageIds, Position, RouteId, decode_message
+from crowd.model.idempotency import BulkRequestResult, DuplicateOfStoredMessage
+from crowd.model.message import ConsumerId, MessageIdCodec, Position, RouteId, decode_message
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
 from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.api import ProducerAPI
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 class ContractMessageLog:
     """Fake log that replies in the next reactor iteration, with an outcome chosen by the body."""
 
-    ids = MessageIds("0123abcd")
+    ids = MessageIdCodec("0123abcd")
     log_format = 1
     errors = (
         BacklogFullError, DrainingError, KeyReusedError, NoQuorumError, OutcomeUnknownError
@@ -71,7 +71,7 @@ class ContractMessageLog:
             if error.__name__.encode() == body:
                 outcome = error("test reason")
         if body == b"known":
-            outcome = DuplicateResult(Position(3))
+            outcome = DuplicateOfStoredMessage(Position(3))
         if body == b"a defect":
             outcome = RuntimeError("test reason")
         step = accepted.errback if isinstance(outcome, Exception) else accepted.callback
@@ -118,7 +118,7 @@ class Waits:
 class Statuses:
     """Fake status lookup with two known messages; earlier positions are released."""
 
-    ids = MessageIds("0123abcd")
+    ids = MessageIdCodec("0123abcd")
 
     def find_status(self, position: Position) -> defer.Deferred[MessageStatus | NotFoundReason]:
         if not 0 < position <= 8:

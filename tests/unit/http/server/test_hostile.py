@@ -17,7 +17,7 @@ from twisted.trial.unittest import TestCase
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory
 from crowd.model.definition import RouteDefinition
-from crowd.model.message import MessageIds, Position, RouteId, decode_message
+from crowd.model.message import MessageIdCodec, Position, RouteId, decode_message
 from crowd.producers.api import ProducerAPI
 from crowd.producers.router import KleinRouter
 from tests.unit.http.server.hostile.case import NEXT, Case
@@ -87,7 +87,7 @@ def test_hostile_cases_in_memory(make_server, theme, whole):
 class HostileMessageLog:
     """Fake log that records each body and accepts it in the next reactor iteration."""
 
-    ids = MessageIds("0123abcd")
+    ids = MessageIdCodec("0123abcd")
     log_format = 1
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ from crowd.http.server.listener import (
     ProducerListener,
 )
 from crowd.model.definition import RouteDefinition
-from crowd.model.message import MessageIds, Position, RouteId
+from crowd.model.message import MessageIdCodec, Position, RouteId
 from crowd.producers.api import ProducerAPI
 from crowd.producers.router import KleinRouter
 
@@ -31,7 +31,7 @@ POST = b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx"
 class SlowMessageLog:
     """Fake log that accepts each message after `wait_s`."""
 
-    ids = MessageIds("0123abcd")
+    ids = MessageIdCodec("0123abcd")
 
     def __init__(self, wait_s: float) -> None:
         self.stored = 0

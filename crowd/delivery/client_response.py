@@ -66,7 +66,7 @@ def report_from_attempt(state: FinalState, result: AttemptResult) -> DeliveryRep
         if outcome_of(result) is Outcome.UNKNOWN:
             return build_504_response_timed_out(state, result)
     elif result.headers_and_body is not None:
-        return report_with_response(state, result.status, *result.headers_and_body)
+        return client_result_from_response(state, result.status, *result.headers_and_body)
     elif result.unavailable_reason:
         return build_502_response_unavailable(state, result.unavailable_reason)
     return DeliveryReport(state)
@@ -96,7 +96,7 @@ def _build_response_header_filter(names: HeaderNames) -> _ResponseHeaderFilter:
 _LAYOUTS: Final = HeaderTemplateCache(_build_response_header_filter)
 
 
-def report_with_response(
+def client_result_from_response(
     state: FinalState, status: int, headers: Sequence[Field], body: bytes
 ) -> DeliveryReport:
     """Return a complete response for the client, without hop-by-hop and crowd's own headers.

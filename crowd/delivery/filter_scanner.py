@@ -67,16 +67,16 @@ class BacklogFilterScanner:
 
     def exclude_messages(self, now_s: float) -> list[Position]:
         """Filter the next messages and return those excluded. Proposes them to Raft in batches."""
-        while self._proposed and self._have_left_backlog(self._proposed[0]):
+        while self._proposed and self._are_all_removed_from_backlog(self._proposed[0]):
             self._uncommitted.difference_update(self._proposed.popleft())
         self._has_more = self._cursor < self._ledger.last_position
         excluded = (
-            self._exclude_next_messages(now_s)
-            if now_s >= self._scan_from_s and self._may_filter_more_messages
+            self._find_next_filtered_out(now_s)
+            if now_s >= self._scan_from_s and self._has_messages_to_filter_now
             else []
         )
         is_due = now_s >= self._propose_at_s or len(self._unproposed) >= SETTLE_AT
-        if is_due and self._may_propose_exclusions:
+        if is_due and self._may_propose_filtered_out:
             command = MarkMessagesFilteredOut(self._consumer, positions_to_ranges(self._unproposed))
             if self._leadership.propose(command):
                 self._proposed.append(self._unproposed)
@@ -87,17 +87,17 @@ class BacklogFilterScanner:
 
     def next_poll_s(self) -> float | None:
         """Return when to call `exclude_messages` again; None to wait for a new Raft log entry."""
-        dues = [self._scan_from_s] if self._may_filter_more_messages else []
+        dues = [self._scan_from_s] if self._has_messages_to_filter_now else []
         return min(
-            [*dues, self._propose_at_s] if self._may_propose_exclusions else dues, default=None
+            [*dues, self._propose_at_s] if self._may_propose_filtered_out else dues, default=None
         )
 
     @property
-    def _may_propose_exclusions(self) -> bool:
+    def _may_propose_filtered_out(self) -> bool:
         return bool(self._unproposed) and len(self._proposed) < SETTLE_PROPOSED_MAX
 
     @property
-    def _may_filter_more_messages(self) -> bool:
+    def _has_messages_to_filter_now(self) -> bool:
         if not self._has_more or len(self._unproposed) >= SETTLE_AT:
             return False
         has_capacity = (
@@ -105,14 +105,14 @@ class BacklogFilterScanner:
         )
         return has_capacity or self._queued_through >= self._cursor
 
-    def _have_left_backlog(self, positions: list[Position]) -> bool:
+    def _are_all_removed_from_backlog(self, positions: list[Position]) -> bool:
         # The last one alone proves nothing: an operator may have erased it.
         ledger, consumer = self._ledger, self._consumer
         return ledger.is_done_with_message(consumer, positions[-1]) and len(positions) == len(
             ledger.select_non_pending_positions(consumer, positions)
         )
 
-    def _exclude_next_messages(self, now_s: float) -> list[Position]:
+    def _find_next_filtered_out(self, now_s: float) -> list[Position]:
         pending = self._ledger.pending_positions(self._consumer, self._cursor, SCAN_MESSAGES_MAX)
         if not pending:
             self._cursor = self._ledger.last_position

@@ -39,7 +39,7 @@ class DeliveryCounters(msgspec.Struct):
     dead: int = 0
 
 
-class DeadLetterBurst:
+class DeadLetterSpikeDetector:
     """Detects many dead letters in a short time. `count` is 0 outside a burst."""
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class DeliveryStats:
         self.attempt_times = LatencyHistogram()
         self.delays = LatencyHistogram()
         """Message age at delivery. Replayed messages may be weeks old, and are not included."""
-        self.burst = DeadLetterBurst()
+        self.burst = DeadLetterSpikeDetector()
         self.activity = RecentDeliveryActivity(now_s)
         self.last_problem = ""
         self._consumer = consumer

@@ -38,7 +38,7 @@ def convert_body(message: Message, template: str | BodyTemplate) -> Message:
     view = MessageView.from_message(message)
     try:
         if isinstance(template, str):
-            return _whole_body_to_json(message, view)
+            return _form_or_json_body_as_json(message, view)
         body = _require_json(_fill_template(template, view))
     except UnreadableBodyError as error:
         raise MalformedMessageError(f"cannot convert the body to JSON: {error}") from None
@@ -56,7 +56,7 @@ def form_body_to_json(view: MessageView) -> bytes | None:
     )
 
 
-def _whole_body_to_json(message: Message, view: MessageView) -> Message:
+def _form_or_json_body_as_json(message: Message, view: MessageView) -> Message:
     if not message.body:
         return message
     body = form_body_to_json(view) or view.utf8_body()

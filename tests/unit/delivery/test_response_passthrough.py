@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.client_response import report_with_response
+from crowd.delivery.client_response import client_result_from_response
 from crowd.delivery.response_passthrough import RECHECK_MAX, REGISTER_WAIT_S
 from crowd.delivery.response_waiters import UNKNOWN
 from crowd.delivery.scheduling.outcome import ConsumerResponse
@@ -17,8 +17,8 @@ FIRST = ConsumerId(1)
 MADE = ConsumerResponse(201, headers_and_body=(((b"Location", b"/orders/1"),), b"made"))
 REFUSED = ConsumerResponse(422, headers_and_body=(((b"A", b"b"),), b"no"))
 RESULTS = {
-    201: [report_with_response("delivered", 201, *MADE.headers_and_body)],
-    422: [report_with_response("rejected", 422, *REFUSED.headers_and_body)],
+    201: [client_result_from_response("delivered", 201, *MADE.headers_and_body)],
+    422: [client_result_from_response("rejected", 422, *REFUSED.headers_and_body)],
 }
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.client_response import report_with_response
+from crowd.delivery.client_response import client_result_from_response
 from crowd.delivery.response_waiters import (
     CACHE_TTL_S,
     CACHED_BYTES_MAX,
@@ -149,7 +149,7 @@ def test_only_end_to_end_headers_are_returned():
         (b"Transfer-Encoding", b"chunked"), (b"Crowd-State", b"forged"), (b"Set-Cookie", b"a=b"),
         (b"Set-Cookie", b"c=d"), (b"Location", b"/made/1"), (b"Crowdfunding", b"yes"), (b"Idempotent-Replayed", b"true"),
     ]  # fmt: skip
-    ending = report_with_response("delivered", 201, headers, b"made")
+    ending = client_result_from_response("delivered", 201, headers, b"made")
     assert ending.headers == (
         (b"X-B", b"1"), (b"x-a", b"2"), (b"Set-Cookie", b"a=b"), (b"Set-Cookie", b"c=d"),
         (b"Location", b"/made/1"), (b"Crowdfunding", b"yes"), (b"Via", b"1.1 crowd"),
@@ -161,9 +161,9 @@ def test_only_end_to_end_headers_are_returned():
 def test_response_in_another_coding_than_chunked_becomes_502(coding):
     """Transfer-Encoding is not forwarded, so the client could not decode the body."""
     headers = [(b"transfer-encoding", coding), (b"A", b"b")]
-    assert report_with_response("delivered", 200, headers, b"\x1f\x8b").status == 502
+    assert client_result_from_response("delivered", 200, headers, b"\x1f\x8b").status == 502
     twice = [(b"Transfer-Encoding", b"gzip"), (b"Transfer-Encoding", b"chunked")]
-    assert report_with_response("delivered", 200, twice, b"\x1f\x8b").status == 502
+    assert client_result_from_response("delivered", 200, twice, b"\x1f\x8b").status == 502
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_response_in_another_coding_than_chunked_becomes_502(coding):
     ],
 )
 def test_response_with_too_many_headers_becomes_502(headers, body):
-    ending = report_with_response("dead", 422, headers, body)
+    ending = client_result_from_response("dead", 422, headers, body)
     assert (ending.state, ending.status) == ("dead", 502)
 
 
@@ -195,7 +195,7 @@ def delivered(answer, *, mark=1, more=b"", **definition):
 
 def test_waiter_gets_the_response_of_a_delivery():
     notified, node = delivered(lambda *_: CREATED)
-    assert notified == [report_with_response("delivered", 201, *CREATED.headers_and_body)]
+    assert notified == [client_result_from_response("delivered", 201, *CREATED.headers_and_body)]
     assert {(name, metadata.awaited) for name, _, metadata in node.attempts} == {
         ("c", True), ("other", False),
     }  # fmt: skip
@@ -277,7 +277,7 @@ def test_i3_dead_letter_is_reported_only_after_commit():
     assert ask(node.dispatcher.awaited, now_s=cluster.clock.seconds(), who="b") == []
     cluster.commit()
     node.pass_s(0.1)
-    assert notified == [report_with_response("dead", 422, *refused.headers_and_body)]
+    assert notified == [client_result_from_response("dead", 422, *refused.headers_and_body)]
 
 
 def test_awaited_dead_letter_is_proposed_promptly():

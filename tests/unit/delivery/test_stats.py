@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from crowd.delivery.stats import BURST_WINDOW_S, DeadLetterBurst
+from crowd.delivery.stats import BURST_WINDOW_S, DeadLetterSpikeDetector
 
 
 def test_ten_dead_letters_within_a_minute_are_a_burst():
-    burst = DeadLetterBurst()
+    burst = DeadLetterSpikeDetector()
     counts = []
     for second in range(12):
         burst.record_dead_letters(1, float(second), "answered 422")
@@ -16,14 +16,14 @@ def test_ten_dead_letters_within_a_minute_are_a_burst():
 
 
 def test_occasional_dead_letters_are_not_a_burst():
-    burst = DeadLetterBurst()
+    burst = DeadLetterSpikeDetector()
     for number in range(100):
         burst.record_dead_letters(1, 10.0 * number, "answered 422")
     assert (burst.count, burst.quiet_at_s()) == (0, None)
 
 
 def test_burst_ends_a_minute_after_the_last_dead_letter():
-    burst = DeadLetterBurst()
+    burst = DeadLetterSpikeDetector()
     burst.record_dead_letters(500, 5.0, "answered 422")
     assert burst.quiet_at_s() == 5.0 + BURST_WINDOW_S
     burst.end_burst_if_quiet(64.0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from crowd.delivery.client_response import report_with_response
+from crowd.delivery.client_response import client_result_from_response
 from crowd.http.client.header_templates import NAMES_BYTES_MAX, TEMPLATES_MAX, HeaderTemplateCache
 from crowd.http.client.proxy_headers import build_proxied_response_head
 from crowd.http.client.request import build_forwarded_head, parse_destination
@@ -126,7 +126,7 @@ def test_headers_for_a_waiting_client_agree_with_reference():
         options = b",".join(values_of(headers, b"connection")).lower().replace(b" ", b"")
         dropped = {*HOP_BY_HOP, *own, *options.split(b",")}
         expected = [header for header in headers if header[0].lower() not in dropped]
-        result = report_with_response("delivered", 200, headers, b"")
+        result = client_result_from_response("delivered", 200, headers, b"")
         assert result.headers == (*expected, (b"Via", b"1.1 crowd"))
 
 

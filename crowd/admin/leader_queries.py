@@ -18,7 +18,7 @@ from twisted.logger import Logger
 from crowd.delivery.dispatcher import DeliveryProgress
 from crowd.model.message import Position
 from crowd.model.struct import INTEGER_MAX
-from crowd.peers.wire import STATUS_REPLY_BYTES_MAX, StatusQuery, StatusReply
+from crowd.peers.wire import STATUS_REPLY_BYTES_MAX, AdminStatusQuery, AdminStatusReply
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -170,7 +170,7 @@ class StatusQueryClient:
         if (
             len(self._pending) >= IN_FLIGHT_MAX
             or not self._engine.formats.peer_supports_format(peer, FORMAT_MIN)
-            or not self._engine.peers.send(peer, StatusQuery(number, message_position))
+            or not self._engine.peers.send(peer, AdminStatusQuery(number, message_position))
         ):
             return succeed(b"")
         reply: Deferred[bytes] = Deferred()
@@ -198,8 +198,8 @@ class StatusQueryClient:
         for each in waiters:
             each.callback(None)
 
-    def _on_peer_message(self, _peer: str, message: StatusQuery | StatusReply) -> None:
-        if isinstance(message, StatusReply):
+    def _on_peer_message(self, _peer: str, message: AdminStatusQuery | AdminStatusReply) -> None:
+        if isinstance(message, AdminStatusReply):
             self._resolve_pending_query(message.number, message.document)
 
 
@@ -216,14 +216,14 @@ class StatusQueryResponder:
     def __post_init__(self) -> None:
         self.engine.peers.status_hooks.append(self._on_peer_message)
 
-    def _on_peer_message(self, peer: str, message: StatusQuery | StatusReply) -> None:
-        if isinstance(message, StatusQuery):
+    def _on_peer_message(self, peer: str, message: AdminStatusQuery | AdminStatusReply) -> None:
+        if isinstance(message, AdminStatusQuery):
             # In a later reactor iteration, so that an error is logged and does not stop the node.
             self.clock.callLater(0, self._reply_to_status_query, peer, message)
 
-    def _reply_to_status_query(self, peer: str, message: StatusQuery) -> None:
+    def _reply_to_status_query(self, peer: str, message: AdminStatusQuery) -> None:
         def send(document: bytes) -> None:
-            self.engine.peers.send(peer, StatusReply(message.number, document))
+            self.engine.peers.send(peer, AdminStatusReply(message.number, document))
 
         if message.position == _NODE_REPORT_QUERY:
             send(msgspec.json.encode(self.node_report()))

@@ -76,7 +76,7 @@ _BULK_MESSAGES: Final = (
     wire.EntryFetched,
     wire.DeadLetterFetched,
     wire.DeliveryResultNotice,
-    wire.StatusReply,
+    wire.AdminStatusReply,
 )
 
 
@@ -89,7 +89,7 @@ class PeerListener(Protocol):
     def on_peer_disconnected(self, peer: str, reason: str) -> None:
         """Handle a disconnect. The most recently sent messages may or may not have arrived."""
 
-    def on_large_message_progress(self, peer: str) -> None:
+    def on_partial_message_transferred(self, peer: str) -> None:
         """Note that part of a large message to or from `peer` was transferred."""
 
     def on_peer_message(self, peer: str, message: PeerMessage) -> None: ...
@@ -349,7 +349,7 @@ class PeerTransport(Service):
 
     def on_partial_message_transferred(self, connection: PeerConnection) -> None:
         assert connection.name is not None, "data before authentication"
-        self.listener.on_large_message_progress(connection.name)
+        self.listener.on_partial_message_transferred(connection.name)
 
     def on_message_received(self, connection: PeerConnection, message: PeerMessage) -> None:
         """Pass a peer's message to the listener synchronously, as there are thousands per second."""

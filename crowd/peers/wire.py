@@ -258,7 +258,7 @@ class ResponseBodyChunkAck(SubscribeToDelivery, frozen=True, tag=41):
     """
 
 
-class StatusQuery(CborStruct, frozen=True, tag=34):
+class AdminStatusQuery(CborStruct, frozen=True, tag=34):
     """Request to the leader for the delivery status of the message at `position`.
 
     A `position` of 0 requests the status of all consumers. `INTEGER_MAX` requests the receiver's
@@ -269,7 +269,7 @@ class StatusQuery(CborStruct, frozen=True, tag=34):
     position: Amount
 
 
-class StatusReply(CborStruct, frozen=True, tag=35):
+class AdminStatusReply(CborStruct, frozen=True, tag=35):
     """Response to delivery status query `number`: JSON for display, or empty from a non-leader."""
 
     number: Amount
@@ -296,8 +296,8 @@ PeerMessage = (
     | DeliveryResultNotice
     | ResponseBodyChunk
     | ResponseBodyChunkAck
-    | StatusQuery
-    | StatusReply
+    | AdminStatusQuery
+    | AdminStatusReply
 )
 
 _KINDS: Final = struct_classes_by_type_tag(PeerMessage)

@@ -575,7 +575,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         conflict_index = find_conflict_index(
             self._log, self.commit_index, message.prev_index, message.prev_term
         )
-        can_append = self._host.can_append_entries()
+        can_append = self._host.can_append_as_follower()
         if conflict_index and (can_append or message.prev_index <= self._log.last_index):
             self._send_append_response(
                 peer, success=False, next_index=conflict_index, sent_us=message.sent_us

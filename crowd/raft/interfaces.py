@@ -98,7 +98,7 @@ class RaftNodeCallbacks(Protocol):
     @property
     def applier(self) -> StateMachine: ...
 
-    def can_append_entries(self) -> bool:
+    def can_append_as_follower(self) -> bool:
         """Return whether to accept the leader's entries: False while too many await the disk."""
 
     def has_all_dead_letter_payloads(self) -> bool:
@@ -107,13 +107,13 @@ class RaftNodeCallbacks(Protocol):
     def can_campaign(self) -> bool:
         """Return whether this node may start an election: not while its log is corrupt."""
 
-    def has_producers_awaiting_commit(self, peer: str, after_index: int) -> bool:
-        """Return whether clients of `peer` are waiting for an entry after `after_index` to commit.
+    def needs_commit_index_now(self, peer: str, peer_commit_index: int) -> bool:
+        """Return whether clients of `peer` are waiting for an entry after `peer_commit_index` to commit.
 
         If not, the new commit index can wait for the next entries or heartbeat.
         """
 
-    def on_snapshot_needed(self, peer: str) -> None:
+    def on_follower_needs_snapshot(self, peer: str) -> None:
         """Report that a follower needs entries that have been compacted. Called repeatedly."""
 
     def on_follower_lost_entries(self, peer: str, last_index: int, acknowledged_index: int) -> None:

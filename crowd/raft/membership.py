@@ -257,12 +257,12 @@ class Membership:
             )
         )
 
-    def adopt_config_from_hello(
-        self, peer: str, hello: Hello, *, has_no_data: bool = False
+    def try_adopt_config_from_handshake(
+        self, peer: str, hello: Hello, *, is_local_log_empty: bool = False
     ) -> bool:
         """Record a peer's handshake, and adopt its Raft configuration if this node needs one.
 
-        Return True if its configuration was adopted; then persist `encoded_config`. `has_no_data`
+        Return True if its configuration was adopted; then persist `encoded_config`. `is_local_log_empty`
         means that this node has no entries and has not been contacted by a leader. Its
         configuration is then provisional: it may have come from a leftover node of an earlier
         cluster, and is replaced by that of any peer that has data.
@@ -274,7 +274,9 @@ class Membership:
         identities = theirs.voter_ids_including(peer, hello.journal_id) if theirs else frozenset()
         ours, switches = self._newest, False
         if theirs and ours.members and not is_same_cluster(self._known_voter_ids, identities):
-            is_provisional = has_no_data and not ours.has_voter_with_journal_id(self._journal_id)
+            is_provisional = is_local_log_empty and not ours.has_voter_with_journal_id(
+                self._journal_id
+            )
             is_peer_provisional = hello.empty and not theirs.has_voter_with_journal_id(
                 hello.journal_id
             )
@@ -352,7 +354,7 @@ class Membership:
         return member == self._name or member in self._connected
 
     @property
-    def log_index_when_became_sole_voter(self) -> int:
+    def cluster_restored_at_index(self) -> int:
         """The index at which this node became the sole voter of a restored cluster, or 0.
 
         Such a cluster starts with one voter and learners, which the persisted configuration shows

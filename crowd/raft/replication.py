@@ -180,7 +180,7 @@ class Replication:
         if progress.next <= self._log.first_index:
             # The next entry has been compacted. Heartbeats continue from the start of the log, and
             # the follower rejects them until it has installed the snapshot.
-            self._host.on_snapshot_needed(peer)
+            self._host.on_follower_needs_snapshot(peer)
             if heartbeat:
                 self._send_append_entries(peer, self._log.first_index, sent_us)
             return
@@ -207,7 +207,7 @@ class Replication:
             return
         if sent_us or (
             progress.commit_sent < self.commit_index
-            and self._host.has_producers_awaiting_commit(peer, progress.commit_sent)
+            and self._host.needs_commit_index_now(peer, progress.commit_sent)
         ):
             self._send_append_entries(peer, progress.next - 1, sent_us)
 

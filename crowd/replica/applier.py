@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.model.command import Command
-    from crowd.replica.components import ReplicaComponents
+    from crowd.replica.components import RaftEngineInterface
     from crowd.replica.housekeeping import PeriodicMaintenance
     from crowd.replica.message_reader import LogMessageReader
     from crowd.replica.peer_dispatcher import PeerDispatcher
@@ -44,7 +44,7 @@ MembershipChange = AddMember | PromoteLearner | DemoteVoter | RemoveMember
 class EntryApplier:
     """Raft's state machine: applies committed entries, and updates this node's storage to match."""
 
-    _replica: ReplicaComponents
+    _replica: RaftEngineInterface
     _reader: LogMessageReader
     _housekeeper: PeriodicMaintenance
     _peers: PeerDispatcher
@@ -101,7 +101,7 @@ class EntryApplier:
             if replica.is_leading:
                 self._reader.cached_batch = index, command.messages
         else:
-            self._on_control_command_applied(command, before_bootstrap=before_bootstrap)
+            self._on_non_message_command_applied(command, before_bootstrap=before_bootstrap)
 
     def _decode_command(self, body: bytes) -> Command:
         if self.unapplied_commands and self.unapplied_commands[0][0] == body:
@@ -110,7 +110,7 @@ class EntryApplier:
             return command
         return decode_logged_command(body)
 
-    def _on_control_command_applied(self, command: Command, *, before_bootstrap: bool) -> None:
+    def _on_non_message_command_applied(self, command: Command, *, before_bootstrap: bool) -> None:
         """Update this node's membership, connections and tasks after a control command is applied.
 
         `before_bootstrap` means that the cluster was not yet bootstrapped before this command.
@@ -121,14 +121,14 @@ class EntryApplier:
             for hook in self.define_hooks:
                 hook(unwrapped)
         elif isinstance(command, BootstrapFromExistingLog):
-            reconfiguration.adopt_applied_membership()
+            reconfiguration.update_raft_config_from_ledger()
             self._peers.reconnect_all()  # nodes of the old cluster are rejected when they reconnect
         elif isinstance(command, MembershipChange):
             # Stop retrying now, or a retry could undo a later request that reverses this one.
-            self._housekeeper.drop_completed_proposals()
-            reconfiguration.adopt_applied_membership()
+            self._housekeeper.stop_retrying_applied_commands()
+            reconfiguration.update_raft_config_from_ledger()
         elif isinstance(command, BootstrapCluster) and before_bootstrap:
-            reconfiguration.adopt_applied_membership()
+            reconfiguration.update_raft_config_from_ledger()
             self._housekeeper.is_due = True
             self._replica.proposer.on_leader_changed()  # proposals made before bootstrap are void
         elif isinstance(command, AllowCompaction | CopyMessagesForCompaction | UpgradeLogFormat):

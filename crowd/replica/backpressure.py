@@ -76,14 +76,14 @@ class Backpressure:
         self._consumers: dict[ConsumerId, _RetryAfterEstimator] = defaultdict(_RetryAfterEstimator)
 
     @property
-    def can_accept_entries(self) -> bool:
+    def is_disk_keeping_up(self) -> bool:
         """Whether the disk is keeping up well enough to accept entries from the leader."""
         return self._journal.pending_bytes < PENDING_BYTES_MAX
 
     @property
-    def can_accept_proposals(self) -> bool:
+    def can_append_as_leader(self) -> bool:
         """Whether the disk is keeping up well enough for this leader to append new log entries."""
-        return not self._journal.full and self.can_accept_entries
+        return not self._journal.full and self.is_disk_keeping_up
 
     @property
     def must_step_down_for_full_disk(self) -> bool:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from crowd.storage.snapshots import SnapshotTransfers
 
 
-class ReplicaComponents(Protocol):
+class RaftEngineInterface(Protocol):
     """One cluster member's Raft instance, storage and state machine, and its ways to propose.
 
     `crowd.replica.engine.Engine` implements it.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from crowd.replica.components import ReplicaComponents
+    from crowd.replica.components import RaftEngineInterface
 
 DELIVERY_LEASE_S: Final = 0.5
 """A delivery may start only if a quorum acknowledged a heartbeat that was sent this recently."""
@@ -16,7 +16,7 @@ partitioned. The excess over `DELIVERY_LEASE_S` allows for clock drift."""
 
 
 class DeliveryLease:
-    def __init__(self, replica: ReplicaComponents) -> None:
+    def __init__(self, replica: RaftEngineInterface) -> None:
         self._replica = replica
         self._expires_s = float("-inf")
 

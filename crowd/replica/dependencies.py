@@ -47,7 +47,7 @@ class EngineLimits(NamedTuple):
     """0 means no limit."""
 
     @property
-    def log_bytes_justifying_format_upgrade(self) -> int:
+    def format_upgrade_threshold_bytes(self) -> int:
         """Log size from which to upgrade to a format that can compact past undelivered messages."""
         return min(self.backlog_bytes or FORMAT_UPGRADE_LOG_BYTES, FORMAT_UPGRADE_LOG_BYTES)
 

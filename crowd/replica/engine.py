@@ -39,7 +39,7 @@ from crowd.replica.message_reader import LogMessageReader
 from crowd.replica.peer_dispatcher import PeerDispatcher
 from crowd.replica.proposer import Proposer
 from crowd.replica.reconfiguration import MembershipManager
-from crowd.replica.relocation import PendingMessageCopier
+from crowd.replica.relocation import CompactionCopier
 from crowd.replica.scheduler import TICK_S, TickScheduler
 from crowd.replica.snapshot_installer import SnapshotInstaller
 from crowd.storage.compaction import LogCompactor
@@ -121,7 +121,7 @@ class Engine(Service):
         self.installer = SnapshotInstaller(self)
         self.peers = PeerDispatcher(self, self.installer)
         self.housekeeper = PeriodicMaintenance(
-            self, self.installer, PendingMessageCopier(self, self.reader), rng
+            self, self.installer, CompactionCopier(self, self.reader), rng
         )
         self.applier = EntryApplier(self, self.reader, self.housekeeper, self.peers)
         self.scheduler = TickScheduler(
@@ -144,7 +144,7 @@ class Engine(Service):
         """
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
         storage = self._dependencies.open_storage()
-        self._create_storage_components(storage)
+        self._create_parts_that_need_storage(storage)
         self._start_raft(storage)
         peers = self.peers
         if self._dependencies.make_transport is not None:
@@ -156,11 +156,11 @@ class Engine(Service):
         peers.try_bootstrap()
         self.scheduler.schedule_tick()
 
-    def _create_storage_components(self, storage: NodeStorage) -> None:
+    def _create_parts_that_need_storage(self, storage: NodeStorage) -> None:
         clock, ledger, limits, peers = self.clock, self.ledger, self.limits, self.peers
-        member, run_fail_stop = self.member, self.scheduler.run_fail_stop
+        member, call_or_stop_node = self.member, self.scheduler.call_or_stop_node
         journal, store = self.journal, self.store = storage.journal, storage.checkpoints
-        journal.on_durable = partial(run_fail_stop, self._on_journal_durable)
+        journal.on_durable = partial(call_or_stop_node, self._on_journal_durable)
         journal.on_fatal = store.on_fatal = storage.dead_letters.on_fatal = (
             self.scheduler.on_fatal_error
         )
@@ -172,7 +172,7 @@ class Engine(Service):
             journal.encoded_raft_config,
         )
         self.reconfiguration = MembershipManager(
-            self.membership, journal, ledger, self._activate_durable_raft_config, self.housekeeper.propose_until
+            self.membership, journal, ledger, self._on_raft_config_durable, self.housekeeper.propose_until
         )  # fmt: skip
         self.compaction = LogCompactor(
             ledger, journal, store,
@@ -183,11 +183,11 @@ class Engine(Service):
         self.letter_store = storage.dead_letters
         self.letters = DeadLetterPayloads(
             clock, storage.dead_letters, ledger, peers.send, peers.connected_peers,
-            partial(run_fail_stop, self._on_dead_letter_io_done),
+            partial(call_or_stop_node, self._on_dead_letter_io_done),
         )  # fmt: skip
         self.repairs = CorruptEntryFetcher(
             clock, journal, peers.send, peers.connected_peers,
-            self._on_entry_repaired, self._on_log_repaired,
+            self._on_entry_repaired, self._on_all_corrupt_entries_repaired,
         )  # fmt: skip
         self.eraser: LogEraser = LogEraser(
             self.scheduler,
@@ -198,7 +198,7 @@ class Engine(Service):
         )
         self.snapshots = SnapshotTransfers(
             clock, store, peers.send, peers.has_send_capacity,
-            partial(run_fail_stop, self.installer.install),
+            partial(call_or_stop_node, self.installer.install),
             chunk_bytes=limits.chunk_bytes,
         )  # fmt: skip
         self.backpressure = Backpressure(clock, journal, ledger, limits, self._dependencies.space)
@@ -226,7 +226,7 @@ class Engine(Service):
             applied_index=applied_index,
             window=self.limits.window,
         )
-        self.reconfiguration.adopt_applied_membership()
+        self.reconfiguration.update_raft_config_from_ledger()
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
@@ -327,7 +327,7 @@ class Engine(Service):
         if self.raft.applied_index != self._notified_index:
             self._notified_index = self.raft.applied_index
             if self.backpressure.is_any_backlog_full and not self.proposer.retry_after_s:
-                self.housekeeper.reject_producers_while_full()  # without waiting for the next poll
+                self.housekeeper.update_backpressure_rejections()  # without waiting for the next poll
             self.proposer.on_entries_applied()
             for applied_hook in self.applied_hooks:
                 applied_hook()
@@ -352,11 +352,11 @@ class Engine(Service):
             self.ledger.erasures.redo_erasures_in_log_through(Index(index))
             self.eraser.enqueue(self.ledger.erasures.pop_erasure_tasks())
 
-    def _on_log_repaired(self) -> None:
+    def _on_all_corrupt_entries_repaired(self) -> None:
         self.raft.on_log_repaired()
         self.scheduler.schedule_tick()
 
-    def _activate_durable_raft_config(self) -> None:
+    def _on_raft_config_durable(self) -> None:
         """Switch to the Raft configuration that has just become durable."""
         if self.scheduler.is_stopped:
             return
@@ -380,7 +380,7 @@ class Engine(Service):
         if self.scheduler.is_stopped or self.is_transferring:
             return False
         if self.raft.is_leader:
-            if not self.backpressure.can_accept_proposals:
+            if not self.backpressure.can_append_as_leader:
                 return False
             self._append_command(command, encoded)
             return True
@@ -438,7 +438,7 @@ class Engine(Service):
     def _sync_log_clock(self) -> None:
         """Advance the clock that timestamps entries to the time that a majority's clocks show."""
         voters = max(1, len(self.membership.config.voters))
-        jump_us = self.log_clock.sync_and_return_jump_us(
+        jump_us = self.log_clock.jump_to_quorum_wall_clock(
             self.wall_us(), self.clock.seconds(), voters
         )
         ahead_s = jump_us / 1e6
@@ -467,8 +467,8 @@ class Engine(Service):
 
     # --- RaftNodeCallbacks ---
 
-    def can_append_entries(self) -> bool:
-        return self.backpressure.can_accept_entries and not self.membership.is_switching
+    def can_append_as_follower(self) -> bool:
+        return self.backpressure.is_disk_keeping_up and not self.membership.is_switching
 
     def has_all_dead_letter_payloads(self) -> bool:
         return self.letters.has_all_payloads
@@ -487,17 +487,17 @@ class Engine(Service):
         )
         return is_disk_healthy and not self.repairs.corrupt_entry_count
 
-    def has_producers_awaiting_commit(self, peer: str, after_index: int) -> bool:
-        """Return whether `peer` needs to learn at once that entries after `after_index` committed.
+    def needs_commit_index_now(self, peer: str, peer_commit_index: int) -> bool:
+        """Return whether `peer` needs to learn at once that entries after `peer_commit_index` committed.
 
         It does if it forwarded one of them, because its clients are waiting. It also does if one is
         a membership change: if this leader failed before the next heartbeat, the others would still
         use the old configuration, which may have no quorum.
         """
         forwarded_index = self._last_forwarded.get(peer, 0)
-        return max(forwarded_index, self.ledger.last_membership_change_index) > after_index
+        return max(forwarded_index, self.ledger.last_membership_change_index) > peer_commit_index
 
-    def on_snapshot_needed(self, peer: str) -> None:
+    def on_follower_needs_snapshot(self, peer: str) -> None:
         """Send a lagging follower a snapshot; without one to send, hand leadership to a peer."""
         self.snapshots.start_sending(peer, self.raft.term, self._start_leadership_transfer)
 
@@ -518,7 +518,7 @@ class Engine(Service):
         self.lease.invalidate()
         self.applier.forget_unapplied_proposals()
         self._last_forwarded.clear()
-        self.housekeeper.relocator.forget_proposed_copies()
+        self.housekeeper.relocator.forget_in_flight_copy_command()
         self.snapshots.cancel_all()
         for hook in self.leader_hooks:
             hook()
@@ -536,14 +536,14 @@ class Engine(Service):
 
     def log_time_us(self) -> int:
         """Return the timestamp that an entry would get now, in microseconds since 1970."""
-        return self.log_clock.current_time_us(self.wall_us(), self.clock.seconds())
+        return self.log_clock.peek_next_timestamp_us(self.wall_us(), self.clock.seconds())
 
     @property
     def has_waiting_producers(self) -> bool:
         """Whether producers on any node are waiting for a commit, or were very recently."""
         now_s, committed = self.clock.seconds(), self.raft.commit_index
         if self.proposer.has_waiting_producers or any(
-            self.has_producers_awaiting_commit(peer, committed) for peer in self._last_forwarded
+            self.needs_commit_index_now(peer, committed) for peer in self._last_forwarded
         ):
             self._producer_seen_s = now_s
         return now_s - self._producer_seen_s < PRODUCER_GRACE_S

@@ -58,11 +58,13 @@ def required_log_format(command: Command) -> FormatRequirement:
         return REJECT_SINCE, "recording a rejected write"
     if isinstance(command, CopyMessagesForCompaction):
         return RELOCATE_SINCE, "relocation of pending messages"
-    features = _features_needing_newer_format(command) if isinstance(command, ApplyConfig) else ()
+    features = (
+        _features_needing_log_format_above_1(command) if isinstance(command, ApplyConfig) else ()
+    )
     return max(features, default=(0, ""))  # 0 is allowed in any log, even before bootstrap
 
 
-def _features_needing_newer_format(command: ApplyConfig) -> Iterator[FormatRequirement]:
+def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[FormatRequirement]:
     if len(command.routes) > FORMAT_1_LIMITS[0]:
         yield 2, f"a configuration file with {len(command.routes)} routes"
     for route in command.routes:
@@ -131,15 +133,15 @@ class LogFormatNegotiator:
 
         It may define too many routes or consumers, or need a log format that a member lacks.
         """
-        if reason := self._describe_exceeded_count_limit(command):
+        if reason := self._route_or_consumer_limit_error(command):
             return reason
-        version, feature = self._required_format_in_cluster(command)
+        version, feature = self._log_format_needed_to_append(command)
         if version <= self._ledger.format:
             return ""
         blockers = self.describe_upgrade_blockers(version)
         return blockers and f"{feature} requires support from every member, but {blockers}"
 
-    def select_proposable_commands(self, commands: Iterable[Command]) -> list[Command]:
+    def filter_by_supported_log_format(self, commands: Iterable[Command]) -> list[Command]:
         """Return the commands to propose now, given the log's current format.
 
         Commands that need a newer format are withheld, and `waiting` gives the reason. If the
@@ -147,13 +149,13 @@ class LogFormatNegotiator:
         """
         proposable: list[Command] = []
         upgrade_to, waiting, log = 0, "", self._log.info
-        if self._should_partition_idempotency_keys():
+        if self._needs_idempotency_quota_upgrade():
             blockers = self.describe_upgrade_blockers(PRODUCER_TAGS_SINCE)
             upgrade_to = 0 if blockers else PRODUCER_TAGS_SINCE
             progress = blockers or f"requesting log format {PRODUCER_TAGS_SINCE}"
             waiting = f"a third of the capacity for idempotency keys is in use, so the keys will be partitioned by producer; {progress}"
         for command in commands:
-            version, feature = self._required_format_in_cluster(command)
+            version, feature = self._log_format_needed_to_append(command)
             if reason := self.rejection_reason(command):
                 waiting, log = reason, self._log.warn
             elif version <= self._ledger.format:
@@ -166,7 +168,7 @@ class LogFormatNegotiator:
         self.waiting = waiting
         return [*proposable, UpgradeLogFormat(upgrade_to)] if upgrade_to else proposable
 
-    def _should_partition_idempotency_keys(self) -> bool:
+    def _needs_idempotency_quota_upgrade(self) -> bool:
         """Return whether to upgrade to the log format that gives each producer its own key quota.
 
         Without that, one busy producer evicts the idempotency keys of the others. The upgrade must
@@ -181,20 +183,20 @@ class LogFormatNegotiator:
         """Return whether the leader may append `command` now. If not, its proposer retries."""
         if isinstance(command, UpgradeLogFormat):
             return not self.describe_upgrade_blockers(command.version)
-        version, _ = self._required_format_in_cluster(command)
-        return version <= self._ledger.format and not self._describe_exceeded_count_limit(command)
+        version, _ = self._log_format_needed_to_append(command)
+        return version <= self._ledger.format and not self._route_or_consumer_limit_error(command)
 
-    def _required_format_in_cluster(self, command: Command) -> FormatRequirement:
+    def _log_format_needed_to_append(self, command: Command) -> FormatRequirement:
         """Like `required_log_format`, but also count the routes and consumers already defined."""
         version, feature = required_log_format(command)
-        routes, consumers = self._count_routes_and_consumers(command)
+        routes, consumers = self._route_and_consumer_counts_after(command)
         if version < 2 and (routes > FORMAT_1_LIMITS[0] or consumers > FORMAT_1_LIMITS[1]):
             return 2, f"a cluster with {routes} routes and {consumers} consumers"
         return version, feature
 
-    def _describe_exceeded_count_limit(self, command: Command) -> str:
+    def _route_or_consumer_limit_error(self, command: Command) -> str:
         """Return an error if `command` exceeds the route or consumer limit; otherwise ""."""
-        routes, consumers = self._count_routes_and_consumers(command)
+        routes, consumers = self._route_and_consumer_counts_after(command)
         if routes <= ROUTES_MAX and consumers <= CONSUMERS_MAX:
             return ""
         return (
@@ -202,7 +204,7 @@ class LogFormatNegotiator:
             f"expected at most {ROUTES_MAX} and {CONSUMERS_MAX}"
         )
 
-    def _count_routes_and_consumers(self, command: Command) -> tuple[int, int]:
+    def _route_and_consumer_counts_after(self, command: Command) -> tuple[int, int]:
         if isinstance(command, IdempotentOperatorCommand):
             command = command.command
         if isinstance(command, ApplyConfig):

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.command import BootstrapCluster, Command
-    from crowd.replica.components import ReplicaComponents
-    from crowd.replica.relocation import PendingMessageCopier
+    from crowd.replica.components import RaftEngineInterface
+    from crowd.replica.relocation import CompactionCopier
     from crowd.replica.snapshot_installer import SnapshotInstaller
 
 STALLED_CHECKS_MAX: Final = 2
@@ -54,9 +54,9 @@ class SlowDiskDetector:
 class PeriodicMaintenance:
     """Runs the background tasks of a cluster member, twice a second and on demand."""
 
-    _replica: ReplicaComponents
+    _replica: RaftEngineInterface
     _installer: SnapshotInstaller
-    relocator: PendingMessageCopier
+    relocator: CompactionCopier
     _rng: random.Random
 
     def __post_init__(self) -> None:
@@ -79,7 +79,7 @@ class PeriodicMaintenance:
             self.is_due = True
         self._retried[replacement_key] = (is_done, build_command)
 
-    def drop_completed_proposals(self) -> None:
+    def stop_retrying_applied_commands(self) -> None:
         for name, (is_done, _) in list(self._retried.items()):
             if is_done(self._replica.ledger):
                 del self._retried[name]
@@ -104,7 +104,7 @@ class PeriodicMaintenance:
         replica.backpressure.retry_write_if_disk_full()
         if replica.backpressure.must_step_down_for_full_disk or replica.letters.is_blocked_by_disk:
             raft.step_down()  # this node cannot commit, and others may have disk space
-        self.reject_producers_while_full()
+        self.update_backpressure_rejections()
         # After a restart the log may already be durable, and no further durability report may
         # come: the next entries may be behind another snapshot, which waits for this one.
         self._installer.finish_install_if_log_durable()
@@ -119,7 +119,7 @@ class PeriodicMaintenance:
         if replica.repairs.highest_corrupt_index > raft.commit_index:
             raft.step_down()  # the corrupt entry may exist nowhere else; let an election decide
         is_full = replica.backpressure.is_disk_full
-        can_relocate = is_full and self.relocator.is_copying_worthwhile(
+        can_relocate = is_full and self.relocator.can_free_disk_by_copying_backlog(
             replica.ledger.last_position
         )
         compaction.force_compaction_if_disk_low(
@@ -133,7 +133,7 @@ class PeriodicMaintenance:
             )
         self._retry_proposals()
 
-    def reject_producers_while_full(self) -> None:
+    def update_backpressure_rejections(self) -> None:
         """Make the proposer reject messages if, and only if, the disk or a backlog is full."""
         proposer, backpressure = self._replica.proposer, self._replica.backpressure
         if isinstance(proposer.refusal, (type(None), BacklogFullError)):
@@ -167,8 +167,8 @@ class PeriodicMaintenance:
         for command in (change, release, *removals):
             if command is not None:
                 replica.propose(command)
-        if replica.backpressure.can_accept_proposals:
-            relocation = self.relocator.next_command(
+        if replica.backpressure.can_append_as_leader:
+            relocation = self.relocator.next_command_to_unblock_compaction(
                 compaction.find_checkpoint_held_back_by_backlog()
             )
             if relocation is not None:
@@ -176,14 +176,14 @@ class PeriodicMaintenance:
 
     def _retry_proposals(self) -> None:
         replica = self._replica
-        self.drop_completed_proposals()
+        self.stop_retrying_applied_commands()
         commands = []
         for name, (_, make) in list(self._retried.items()):
             if name == _BOOTSTRAP:
                 replica.propose(make())  # leader only: a deposed leader must not forward it
             elif replica.ledger.tag is not None:
                 commands.append(make())
-        for command in replica.formats.select_proposable_commands(commands):
+        for command in replica.formats.filter_by_supported_log_format(commands):
             replica.try_append_or_forward(command, encode_command(command))
 
 

@@ -58,7 +58,7 @@ class EntryTimestampClock:
     def forget_peer(self, peer: str) -> None:
         self._peer_clocks.pop(peer, None)
 
-    def sync_and_return_jump_us(self, wall_us: int, now_s: float, voter_count: int) -> int:
+    def jump_to_quorum_wall_clock(self, wall_us: int, now_s: float, voter_count: int) -> int:
         """On becoming leader, jump forward to the time that a majority of wall clocks has reached.
 
         A negative result is the size of a jump that was rejected for exceeding `TRUSTED_JUMP_US`.
@@ -74,7 +74,7 @@ class EntryTimestampClock:
         if self._last_us == 0:  # the log has no timestamp that is known to be committed
             self._last_us, self._at_s = reached_us, now_s
             return 0
-        ahead_us = max(0, reached_us - self.current_time_us(wall_us, now_s))
+        ahead_us = max(0, reached_us - self.peek_next_timestamp_us(wall_us, now_s))
         agreeing = sum(abs(clock_us - reached_us) <= AGREEMENT_US for clock_us in clocks)
         if ahead_us > TRUSTED_JUMP_US and not 1 < majority <= agreeing:
             return -ahead_us
@@ -84,10 +84,10 @@ class EntryTimestampClock:
 
     def next_timestamp_us(self, wall_us: int, now_s: float) -> int:
         """Return the timestamp for the next log entry, and advance the clock to it."""
-        self._last_us, self._at_s = self.current_time_us(wall_us, now_s), now_s
+        self._last_us, self._at_s = self.peek_next_timestamp_us(wall_us, now_s), now_s
         return self._last_us
 
-    def current_time_us(self, wall_us: int, now_s: float) -> int:
+    def peek_next_timestamp_us(self, wall_us: int, now_s: float) -> int:
         """Return the timestamp that an entry would get now; the wall time before any entry."""
         if self._last_us == 0:
             return max(1, wall_us)

@@ -14,11 +14,11 @@ from crowd.model.errors import CorruptDataError
 from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
-    from crowd.replica.components import ReplicaComponents
+    from crowd.replica.components import RaftEngineInterface
 
 
 class LogMessageReader:
-    def __init__(self, replica: ReplicaComponents) -> None:
+    def __init__(self, replica: RaftEngineInterface) -> None:
         self._replica = replica
         self.cached_batch: tuple[int, tuple[bytes, ...]] = 0, ()
         """Index and messages of the last batch applied as leader, which delivery reads next."""

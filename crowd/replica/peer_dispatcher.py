@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from crowd.peers.transport import PeerTransport
-    from crowd.replica.components import ReplicaComponents
+    from crowd.replica.components import RaftEngineInterface
     from crowd.replica.snapshot_installer import SnapshotInstaller
 
 FORWARDABLE_COMMANDS: Final = (
@@ -46,7 +46,7 @@ DeliveryWaitMessage = wire.SubscribeToDelivery | wire.DeliveryResultNotice
 class PeerDispatcher:
     _log = Logger()
 
-    def __init__(self, replica: ReplicaComponents, installer: SnapshotInstaller) -> None:
+    def __init__(self, replica: RaftEngineInterface, installer: SnapshotInstaller) -> None:
         self._replica = replica
         self._installer = installer
         self.network: PeerTransport | None = None
@@ -54,7 +54,9 @@ class PeerDispatcher:
         self.disconnected_at_s: dict[str, float] = {}
         self.await_hooks: list[Callable[[str, DeliveryWaitMessage], None]] = []
         """Called with a peer's message about a consumer response that a producer is waiting for."""
-        self.status_hooks: list[Callable[[str, wire.StatusQuery | wire.StatusReply], None]] = []
+        self.status_hooks: list[
+            Callable[[str, wire.AdminStatusQuery | wire.AdminStatusReply], None]
+        ] = []
         """Called with a peer's query about delivery status, or its reply to one."""
 
     def send(self, peer: str, message: wire.PeerMessage) -> bool:
@@ -109,12 +111,12 @@ class PeerDispatcher:
             self._disconnect(peer, "reconnecting after cluster bootstrap")
 
     def on_peer_connected(self, peer: str, hello: wire.Hello) -> None:
-        self._replica.scheduler.run_fail_stop(self._register_peer, peer, hello)
+        self._replica.scheduler.call_or_stop_node(self._register_peer, peer, hello)
 
     def _register_peer(self, peer: str, hello: wire.Hello) -> None:
         replica, membership = self._replica, self._replica.membership
         origins = replica.ledger.ids.origins
-        fork_index = origins[-1].index if origins else membership.log_index_when_became_sole_voter
+        fork_index = origins[-1].index if origins else membership.cluster_restored_at_index
         if not hello.empty and hello.config_index < fork_index:
             # Its log is from the predecessor cluster and may have diverged.
             reason = "its data predates the cluster's restore or recovery; start it with an empty data directory"
@@ -123,10 +125,10 @@ class PeerDispatcher:
             )
             self._disconnect(peer, reason)
             return
-        has_no_data = replica.journal.last_index == 1 and not replica.raft.known_commit
+        is_local_log_empty = replica.journal.last_index == 1 and not replica.raft.known_commit
         try:
-            has_adopted_config = membership.adopt_config_from_hello(
-                peer, hello, has_no_data=has_no_data
+            has_adopted_config = membership.try_adopt_config_from_handshake(
+                peer, hello, is_local_log_empty=is_local_log_empty
             )
         except PeerRejectedError as error:
             self._log.warn("rejected peer {name}: {why}", name=peer, why=str(error))
@@ -166,19 +168,19 @@ class PeerDispatcher:
         replica.formats.forget_peer(peer)
         replica.log_clock.forget_peer(peer)
         replica.snapshots.on_peer_disconnected(peer)
-        replica.scheduler.run_fail_stop(self._unregister_peer, peer)
+        replica.scheduler.call_or_stop_node(self._unregister_peer, peer)
 
     def _unregister_peer(self, peer: str) -> None:
         self._replica.letters.on_peer_disconnected(peer)
         self._replica.raft.on_peer_disconnected(peer)
         self._replica.scheduler.schedule_tick()
 
-    def on_large_message_progress(self, peer: str) -> None:
+    def on_partial_message_transferred(self, peer: str) -> None:
         replica = self._replica
-        replica.scheduler.run_fail_stop(lambda: replica.raft.record_peer_activity(peer))
+        replica.scheduler.call_or_stop_node(lambda: replica.raft.record_peer_activity(peer))
 
     def on_peer_message(self, peer: str, message: wire.PeerMessage) -> None:
-        self._replica.scheduler.run_fail_stop(self._handle_message, peer, message)
+        self._replica.scheduler.call_or_stop_node(self._handle_message, peer, message)
 
     def _handle_message(self, peer: str, message: wire.PeerMessage) -> None:
         try:
@@ -212,9 +214,9 @@ class PeerDispatcher:
             case wire.DeadLetterFetched():
                 replica.letters.on_fetch_response(peer, message)
             case wire.SubscribeToDelivery() | wire.DeliveryResultNotice():
-                _call_each(self.await_hooks, peer, message)
-            case wire.StatusQuery() | wire.StatusReply():
-                _call_each(self.status_hooks, peer, message)
+                _pass_message_to_handlers(self.await_hooks, peer, message)
+            case wire.AdminStatusQuery() | wire.AdminStatusReply():
+                _pass_message_to_handlers(self.status_hooks, peer, message)
             case _:
                 return raft.receive_message(peer, message)
         return False
@@ -232,7 +234,7 @@ class PeerDispatcher:
         """
         replica = self._replica
         is_leader = replica.raft.is_leader and not replica.is_transferring
-        if not is_leader or not replica.backpressure.can_accept_proposals:
+        if not is_leader or not replica.backpressure.can_append_as_leader:
             return  # the follower will resend it to the leader
         try:
             command = decode_command(encoded)
@@ -246,6 +248,8 @@ class PeerDispatcher:
         replica.append_forwarded_command(peer, command, encoded)
 
 
-def _call_each(hooks: Iterable[Callable[..., None]], peer: str, message: wire.PeerMessage) -> None:
+def _pass_message_to_handlers(
+    hooks: Iterable[Callable[..., None]], peer: str, message: wire.PeerMessage
+) -> None:
     for hook in hooks:
         hook(peer, message)

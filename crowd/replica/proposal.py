@@ -34,7 +34,7 @@ the result for a group.
 """
 
 
-class ResultWaiter(Protocol):
+class AcceptResultReceiver(Protocol):
     """Receiver, such as a Deferred, of the result of storing one request's messages.
 
     Exactly one of the two methods is called, once.
@@ -54,15 +54,17 @@ class ResultWaiter(Protocol):
 DuplicateMessageRange = tuple[int, int, int]
 """Consecutive duplicates in a batch: (offset in the batch, count, first original's position)."""
 
-PendingWaiter = tuple[ResultWaiter, float, int]
+PendingWaiter = tuple[AcceptResultReceiver, float, int]
 """A pending result: (waiter, deadline in seconds, group size or 0 for a single message)."""
 
-Submission = tuple["RouteId", "bytes | Sequence[bytes]", bytes, ResultWaiter]
+ProducerRequest = tuple["RouteId", "bytes | Sequence[bytes]", bytes, AcceptResultReceiver]
 """A submitted message or group: (route, stored message or messages, digests or key records,
 waiter).
 """
 
-QueuedMessage = tuple["RouteId", "bytes | Sequence[bytes]", ResultWaiter, float, bytes, int, int]
+QueuedMessage = tuple[
+    "RouteId", "bytes | Sequence[bytes]", AcceptResultReceiver, float, bytes, int, int
+]
 """A queued message or group that is not yet in a proposal: (route, stored message or messages,
 waiter, deadline in seconds, digests or key records, size in an entry, group size or 0).
 """
@@ -77,7 +79,7 @@ def max_encoded_size_of_messages(messages: Sequence[bytes], idempotency_keys: by
 
 
 @dataclass(slots=True)
-class Proposal:
+class ProposedMessageBatch:
     """A batch of messages proposed to Raft, and the producers waiting for it to commit.
 
     `waiters` are in message order. The first `notified` of them have a result.
@@ -130,29 +132,31 @@ class Proposal:
                 at += 1
             own = duplicates[begin:at]
             if number >= self.notified:
-                notify_waiter(waiter, first_position, offset, count, own)
+                send_accept_result(waiter, first_position, offset, count, own)
             first_position += end - offset - sum([size for _, size, _ in own])
             offset = end
 
 
-def notify_waiter(
-    waiter: ResultWaiter,
+def send_accept_result(
+    waiter: AcceptResultReceiver,
     first_position: int,
-    batch_offset: int,
-    group_size: int,
+    offset_in_batch: int,
+    bulk_message_count: int,
     duplicates: Sequence[DuplicateMessageRange],
 ) -> None:
     """Send a request its result, given which of its messages repeat a known idempotency key.
 
-    The request starts at `batch_offset`, and its new messages are numbered from `first_position`.
-    `group_size` is 0 for a single message. It fails if a key belongs to a different request.
+    The request starts at `offset_in_batch`, and its new messages are numbered from `first_position`.
+    `bulk_message_count` is 0 for a single message. It fails if a key belongs to a different request.
     """
     if any(position == MISMATCH for _, _, position in duplicates):
         detail = "this idempotency key was already used for a different request"
         waiter.errback(KeyReusedError(detail))
-    elif group_size:
-        replayed = tuple((at - batch_offset, size, position) for at, size, position in duplicates)
-        waiter.callback(BulkRequestResult(Position(first_position), group_size, replayed))
+    elif bulk_message_count:
+        replayed = tuple(
+            (at - offset_in_batch, size, position) for at, size, position in duplicates
+        )
+        waiter.callback(BulkRequestResult(Position(first_position), bulk_message_count, replayed))
     elif duplicates:
         waiter.callback(DuplicateOfStoredMessage(Position(duplicates[0][2])))
     else:

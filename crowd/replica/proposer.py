@@ -43,9 +43,9 @@ from crowd.model.idempotency import (
 )
 from crowd.replica.proposal import (
     MESSAGE_OVERHEAD_BYTES,
-    Proposal,
+    ProposedMessageBatch,
     max_encoded_size_of_messages,
-    notify_waiter,
+    send_accept_result,
 )
 from crowd.replica.retry_after import with_jitter
 
@@ -57,7 +57,12 @@ if TYPE_CHECKING:
     from crowd.model.command import Command, SessionId
     from crowd.model.idempotency import BulkRequestResult, DuplicateOfStoredMessage
     from crowd.model.message import Position, RouteId
-    from crowd.replica.proposal import PendingWaiter, QueuedMessage, ResultWaiter, Submission
+    from crowd.replica.proposal import (
+        AcceptResultReceiver,
+        PendingWaiter,
+        ProducerRequest,
+        QueuedMessage,
+    )
 
 IN_FLIGHT_MAX: Final = 4
 """Maximum proposals in flight. Above 1, so that an occasional producer need not wait for others."""
@@ -120,8 +125,8 @@ class Proposer:
         self._number = 0
         self._last_batch_size = 0
         self._queue: deque[QueuedMessage] = deque()
-        self._groups_bytes = 0
-        self._in_flight: dict[int, Proposal] = {}
+        self._queued_bulk_bytes = 0
+        self._in_flight: dict[int, ProposedMessageBatch] = {}
         self._flush_timer: Timer | None = None
         self._flush_s = 0.0
         self._deadline_timer: Timer | None = None
@@ -186,7 +191,7 @@ class Proposer:
         deadline_s = self._clock.seconds() + self._within_s
         size = len(message) + len(idempotency_digests) + MESSAGE_OVERHEAD_BYTES
         self._queue.append((route, message, waiter, deadline_s, idempotency_digests, size, 0))
-        self._on_requests_queued()
+        self._schedule_proposal_and_timeout()
         return waiter
 
     def accept_bulk_request(
@@ -207,7 +212,7 @@ class Proposer:
         return waiter
 
     def accept_requests(
-        self, submissions: Iterable[Submission], already_waited_s: float = 0.0
+        self, submissions: Iterable[ProducerRequest], already_waited_s: float = 0.0
     ) -> None:
         """Submit several requests for storage in the log; each has its own result callback.
 
@@ -228,46 +233,52 @@ class Proposer:
             else:
                 size, count = max_encoded_size_of_messages(stored, keys), len(stored)
                 if refusal is None:
-                    refusal = self._check_group_fits(count, size)
+                    refusal = self._queue_full_error_for_bulk_request(count, size)
             if refusal is not None:
                 self._reject_unless_duplicate(waiter, refusal, keys, count)
                 continue
             if count:
-                self._groups_bytes += size
+                self._queued_bulk_bytes += size
             self._queue.append((route, stored, waiter, deadline_s, keys, size, count))
         if len(self._queue) > before:
-            self._on_requests_queued()
+            self._schedule_proposal_and_timeout()
 
-    def _check_group_fits(self, count: int, size_bytes: int) -> RefusedError | None:
+    def _queue_full_error_for_bulk_request(
+        self, count: int, size_bytes: int
+    ) -> RefusedError | None:
         """Return an error if the queue has no room for a request. A lone request always fits."""
         assert 0 < count <= BATCH_MESSAGES_MAX, "empty request, or too many messages for an entry"
         assert size_bytes <= BATCH_BYTES_MAX or count == 1, "bulk request too large for an entry"
-        if self._groups_bytes and self._groups_bytes + size_bytes > GROUPS_BYTES_MAX:
+        if self._queued_bulk_bytes and self._queued_bulk_bytes + size_bytes > GROUPS_BYTES_MAX:
             return RefusedError(QUEUE_FULL_DETAIL, retry_after_s=1)
         return None
 
     def _reject_unless_duplicate(
-        self, waiter: ResultWaiter, error: RefusedError, idempotency_keys: bytes, group_size: int
+        self,
+        waiter: AcceptResultReceiver,
+        error: RefusedError,
+        idempotency_keys: bytes,
+        bulk_message_count: int,
     ) -> None:
         """Fail a request with `error`, unless its idempotency keys show that it is already stored.
 
-        `group_size` is 0 for a single message. Retry-After is staggered so that producers rejected
+        `bulk_message_count` is 0 for a single message. Retry-After is staggered so that producers rejected
         together do not retry together.
         """
         if idempotency_keys and self._ledger is not None:
-            if not group_size:
+            if not bulk_message_count:
                 idempotency_keys = pack_idempotency_key(0, idempotency_keys)
-            if packed := self._ledger.find_duplicates(idempotency_keys, group_size or 1):
+            if packed := self._ledger.find_duplicates(idempotency_keys, bulk_message_count or 1):
                 duplicates = list(unpack_duplicate_message_ranges(packed))
                 unused_position = duplicates[0][2]  # no message is stored
-                notify_waiter(waiter, unused_position, 0, group_size, duplicates)
+                send_accept_result(waiter, unused_position, 0, bulk_message_count, duplicates)
                 return
         self.refused += 1
         if isinstance(error, BacklogFullError):
             error = error.with_retry_after(with_jitter(error.retry_after_s, self.refused))
         waiter.errback(error)
 
-    def _on_requests_queued(self) -> None:
+    def _schedule_proposal_and_timeout(self) -> None:
         if self._deadline_timer is None:
             self._deadline_timer = self._clock.callLater(DEADLINE_CHECK_S, self._check_timeouts)
         if len(self._in_flight) < IN_FLIGHT_MAX:
@@ -298,7 +309,7 @@ class Proposer:
         elif self._drained is not None:
             self._propose_queued_messages()
 
-    def _record_ack_latencies(self, batch: Proposal) -> None:
+    def _record_ack_latencies(self, batch: ProposedMessageBatch) -> None:
         """Record how long each producer in a committed batch waited for its acknowledgement."""
         until_s = self._clock.seconds() + self._within_s
         self.acknowledged.observe_sorted_descending(
@@ -330,7 +341,7 @@ class Proposer:
         while self._queue:
             self._fail_oldest_queued(DrainingError("this node is stopping"))
         for number in list(self._in_flight):
-            self._fail_expired_waiters(number, float("inf"), "this node is stopping")
+            self._time_out_requests_in_proposal(number, float("inf"), "this node is stopping")
 
     def _schedule_flush(self) -> None:
         """Propose the queued messages now, after this reactor iteration, or shortly after.
@@ -345,16 +356,16 @@ class Proposer:
         is sent concurrently only if it is large.
         """
         count, is_wave = len(self._queue), self._last_batch_size >= WAVE_MIN
-        if count >= PIPELINE_MESSAGES_MIN or self._groups_bytes >= PIPELINE_BYTES_MIN:
+        if count >= PIPELINE_MESSAGES_MIN or self._queued_bulk_bytes >= PIPELINE_BYTES_MIN:
             self._propose_queued_messages()
         elif not self._in_flight:
-            self._propose_queued_within(
+            self._schedule_proposal_within(
                 BATCH_DELAY_S if is_wave and count < self._last_batch_size else 0
             )
         elif not is_wave:
-            self._propose_queued_within(BATCH_DELAY_S)
+            self._schedule_proposal_within(BATCH_DELAY_S)
 
-    def _propose_queued_within(self, delay_s: float) -> None:
+    def _schedule_proposal_within(self, delay_s: float) -> None:
         """Propose the queued messages within `delay_s`, unless that is already due sooner."""
         flush_s = self._clock.seconds() + delay_s
         if self._flush_timer is not None:
@@ -371,13 +382,13 @@ class Proposer:
                 self._flush_timer.cancel()
             self._flush_timer = None
         while self._queue and self._session is not None and len(self._in_flight) < IN_FLIGHT_MAX:
-            self._build_proposal(self._session)
+            self._move_queued_messages_into_proposal(self._session)
         self._send_due_proposals()
         if self._drained is not None and not self.has_waiting_producers:
             drained, self._drained = self._drained, None
             drained.callback(None)
 
-    def _build_proposal(self, session: SessionId) -> None:
+    def _move_queued_messages_into_proposal(self, session: SessionId) -> None:
         """Build one proposal from the oldest queued messages, within the limits of an entry."""
         routes: list[RouteId] = []
         messages: list[bytes] = []
@@ -403,7 +414,7 @@ class Proposer:
                 routes.append(route)
                 messages.append(stored)
             else:
-                self._groups_bytes -= item_size
+                self._queued_bulk_bytes -= item_size
                 routes += [route] * count
                 messages += stored
             waiters.append((waiter, deadline_s, count))
@@ -416,12 +427,14 @@ class Proposer:
             messages=tuple(messages),
             keys=b"".join(keys),
         )
-        self._in_flight[self._number] = Proposal(accept, encode_command(accept), waiters)
+        self._in_flight[self._number] = ProposedMessageBatch(
+            accept, encode_command(accept), waiters
+        )
 
     def _fail_oldest_queued(self, error: RefusedError) -> None:
-        _, _, waiter, _, _, size_bytes, group_size = self._queue.popleft()
-        if group_size:
-            self._groups_bytes -= size_bytes
+        _, _, waiter, _, _, size_bytes, bulk_message_count = self._queue.popleft()
+        if bulk_message_count:
+            self._queued_bulk_bytes -= size_bytes
         waiter.errback(error)
 
     def _send_due_proposals(self) -> None:
@@ -447,12 +460,12 @@ class Proposer:
             self._fail_oldest_queued(NoQuorumError(detail, retry_after_s=TIMEOUT_RETRY_AFTER_S))
         for number in list(self._in_flight):
             detail = f"no acknowledgement within {self._within_s:g} s"
-            self._fail_expired_waiters(number, now, detail, TIMEOUT_RETRY_AFTER_S)
+            self._time_out_requests_in_proposal(number, now, detail, TIMEOUT_RETRY_AFTER_S)
         self._propose_queued_messages()
         if self._session is None or self.has_waiting_producers:
             self._deadline_timer = self._clock.callLater(DEADLINE_CHECK_S, self._check_timeouts)
 
-    def _fail_expired_waiters(
+    def _time_out_requests_in_proposal(
         self, proposal_number: int, now_s: float, detail: str, retry_after_s: int = 1
     ) -> None:
         """Fail the requests of an in-flight proposal whose deadline is at or before `now_s`.
@@ -482,7 +495,9 @@ class Proposer:
             session=self._session,
         )
         for number in list(self._in_flight):
-            self._fail_expired_waiters(number, float("inf"), "this node's session was closed")
+            self._time_out_requests_in_proposal(
+                number, float("inf"), "this node's session was closed"
+            )
         self._session = None
         self._nonce = self._new_nonce()
         self._number = 0

@@ -64,7 +64,7 @@ class MembershipManager:
         for then in after:
             then()
 
-    def adopt_applied_membership(self) -> None:
+    def update_raft_config_from_ledger(self) -> None:
         """Adopt and persist the membership in the replicated state, if it is newer than Raft's."""
         ledger, members = self._ledger, self._ledger.members
         index = ledger.last_membership_change_index

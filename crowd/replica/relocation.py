@@ -28,7 +28,7 @@ from crowd.model.message import Position
 
 if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
-    from crowd.replica.components import ReplicaComponents
+    from crowd.replica.components import RaftEngineInterface
     from crowd.replica.message_reader import LogMessageReader
     from crowd.storage.checkpoints import Checkpoint
 
@@ -50,7 +50,7 @@ QUERIES_PER_CONSUMER_MAX: Final = 4
 """Queries per consumer for one entry. Each scans up to 16,384 positions, in about a millisecond."""
 
 
-class PendingMessageCopier:
+class CompactionCopier:
     """Leader task that copies old undelivered messages to the end of the log.
 
     Otherwise a few of them would prevent compaction of everything after them.
@@ -58,52 +58,52 @@ class PendingMessageCopier:
 
     _log = Logger()
 
-    def __init__(self, replica: ReplicaComponents, reader: LogMessageReader) -> None:
+    def __init__(self, replica: RaftEngineInterface, reader: LogMessageReader) -> None:
         self._replica = replica
         self._ledger = replica.ledger
         self._reader = reader
         self._in_flight_index = 0
         self._warning = ""
 
-    def forget_proposed_copies(self) -> None:
+    def forget_in_flight_copy_command(self) -> None:
         """Stop waiting for the proposed copies to be applied: a new leader may never commit them."""
         self._in_flight_index = 0
 
-    def is_copying_worthwhile(self, last_position: Position) -> bool:
+    def can_free_disk_by_copying_backlog(self, last_position: Position) -> bool:
         """Return whether copying the undelivered messages up to a position frees disk space."""
-        messages, size_bytes = self._max_size_to_copy(last_position)
-        return messages <= RELOCATED_MAX and self._does_copying_free_enough_space(size_bytes)
+        messages, size_bytes = self._backlog_of_consumers_behind(last_position)
+        return messages <= RELOCATED_MAX and self._is_backlog_small_enough_to_copy(size_bytes)
 
-    def next_command(
-        self, compact_to: Checkpoint | None
+    def next_command_to_unblock_compaction(
+        self, compaction_target: Checkpoint | None
     ) -> CopyMessagesForCompaction | UpgradeLogFormat | None:
         """Return the next command that copies forward the undelivered messages blocking compaction.
 
         The caller must propose it immediately.
         """
         ledger = self._ledger
-        if compact_to is None or ledger.applied_index < self._in_flight_index:
+        if compaction_target is None or ledger.applied_index < self._in_flight_index:
             return None
-        through = Position(compact_to.last_position)
-        if ledger.relocations.allows_compaction_through(Index(compact_to.index), through):
+        through = Position(compaction_target.last_position)
+        if ledger.relocations.allows_compaction_through(Index(compaction_target.index), through):
             return None
-        messages, size_bytes = self._max_size_to_copy(through)
-        if not self._does_copying_free_enough_space(size_bytes):
+        messages, size_bytes = self._backlog_of_consumers_behind(through)
+        if not self._is_backlog_small_enough_to_copy(size_bytes):
             return None
         if messages > RELOCATED_MAX:
-            self._warn_cannot_compact(
+            self._warn_backlog_blocks_compaction(
                 f"more than {RELOCATED_MAX:,} messages are pending; deliver or skip them", through
             )
             return None
         if ledger.format < RELOCATE_SINCE:
-            return self._format_upgrade_if_justified(through)
-        return self._next_copy_command(compact_to, messages)
+            return self._upgrade_command_if_log_is_large(through)
+        return self._next_copy_command(compaction_target, messages)
 
     def _next_copy_command(
-        self, compact_to: Checkpoint, message_count: int
+        self, compaction_target: Checkpoint, message_count: int
     ) -> CopyMessagesForCompaction | None:
-        ledger, through = self._ledger, Position(compact_to.last_position)
-        after = self._position_to_resume_copying_from(compact_to)
+        ledger, through = self._ledger, Position(compaction_target.last_position)
+        after = self._last_position_copied_in_this_pass(compaction_target)
         try:
             command = self._build_copy_command(after, through)
         except CorruptEntryError as error:
@@ -112,7 +112,7 @@ class PendingMessageCopier:
         if not ledger.relocations.can_record_copied_messages(
             command.after, command.through, len(command.positions)
         ):
-            self._warn_cannot_compact(
+            self._warn_backlog_blocks_compaction(
                 "too many pending messages were already copied to the end of the log; deliver or skip them",
                 through,
             )
@@ -121,25 +121,27 @@ class PendingMessageCopier:
         if not command.after:
             self._log.info(
                 "copying up to {count} pending messages of {names} to the end of the log to free disk space",
-                count=message_count, names=self._lagging_consumer_names(through),
+                count=message_count, names=self._format_consumers_behind(through),
             )  # fmt: skip
         self._in_flight_index = self._replica.last_proposed_log_index() + 1
         return command
 
-    def _position_to_resume_copying_from(self, compact_to: Checkpoint) -> Position:
+    def _last_position_copied_in_this_pass(self, compaction_target: Checkpoint) -> Position:
         """Return the last message that the current copying pass covered; 0 to start a new pass."""
         relocations = self._ledger.relocations
-        if compact_to.index >= relocations.started_index:  # its copies would be released, too
+        if (
+            compaction_target.index >= relocations.started_index
+        ):  # its copies would be released, too
             return Position(0)
         # A new pass drops the records of messages that were delivered since they were copied.
         is_crowded = relocations.count_copied_messages_through(relocations.cursor) > RELOCATED_MAX
         return Position(0) if is_crowded else relocations.cursor
 
-    def _max_size_to_copy(self, last_position: Position) -> BacklogSize:
-        lagging = self._lagging_consumers(last_position)
+    def _backlog_of_consumers_behind(self, last_position: Position) -> BacklogSize:
+        lagging = self._consumers_behind(last_position)
         return BacklogSize(sum(c.backlog for c in lagging), sum(c.backlog_bytes for c in lagging))
 
-    def _does_copying_free_enough_space(self, size_bytes: int) -> bool:
+    def _is_backlog_small_enough_to_copy(self, size_bytes: int) -> bool:
         ledger = self._ledger
         was_relocated = (
             ledger.lowest_delivery_watermark < ledger.released_position
@@ -155,28 +157,28 @@ class PendingMessageCopier:
     def _log_size_bytes(self) -> int:
         return self._ledger.position_index.bytes_after(self._ledger.released_position)
 
-    def _format_upgrade_if_justified(self, last_position: Position) -> UpgradeLogFormat | None:
+    def _upgrade_command_if_log_is_large(self, last_position: Position) -> UpgradeLogFormat | None:
         if (
             not self._replica.backpressure.is_disk_nearly_full
-            and self._log_size_bytes < self._replica.limits.log_bytes_justifying_format_upgrade
+            and self._log_size_bytes < self._replica.limits.format_upgrade_threshold_bytes
         ):
             return None
         if blockers := self._replica.formats.describe_upgrade_blockers(RELOCATE_SINCE):
-            self._warn_cannot_compact(
+            self._warn_backlog_blocks_compaction(
                 f"copying them to the end of the log requires log format {RELOCATE_SINCE}, but {blockers}",
                 last_position,
             )
             return None
         self._log.info(
             "raising the log format to {version}, to free the disk space held by pending messages of {names}",
-            version=RELOCATE_SINCE, names=self._lagging_consumer_names(last_position),
+            version=RELOCATE_SINCE, names=self._format_consumers_behind(last_position),
         )  # fmt: skip
         self._in_flight_index = self._replica.last_proposed_log_index() + 1
         return UpgradeLogFormat(RELOCATE_SINCE)
 
     def _build_copy_command(self, after: Position, last: Position) -> CopyMessagesForCompaction:
         """Build a command that copies the next pending messages above `after` to the log's end."""
-        pending, through = self._next_undelivered_and_scan_end(after, last)
+        pending, through = self._scan_for_undelivered_messages(after, last)
         entries: dict[Index, tuple[int, tuple[bytes, ...]]] = {}
         read_bytes = 0
         times_us: list[int] = []
@@ -202,7 +204,7 @@ class PendingMessageCopier:
             after, through, positions, tuple(times_us), tuple(messages)
         )
 
-    def _next_undelivered_and_scan_end(
+    def _scan_for_undelivered_messages(
         self, after: Position, last: Position
     ) -> tuple[list[Position], Position]:
         """Return the next messages that any consumer still needs, and the last position scanned.
@@ -225,16 +227,16 @@ class PendingMessageCopier:
             through = Position(positions[RELOCATE_BATCH_MAX] - 1)
         return positions[:RELOCATE_BATCH_MAX], through
 
-    def _warn_cannot_compact(self, reason: str, last_position: Position) -> None:
+    def _warn_backlog_blocks_compaction(self, reason: str, last_position: Position) -> None:
         if reason != self._warning:
             self._warning = reason
             self._log.warn(
                 "cannot compact the log past old pending messages of {names}: {why}",
-                names=self._lagging_consumer_names(last_position), why=reason,
+                names=self._format_consumers_behind(last_position), why=reason,
             )  # fmt: skip
 
-    def _lagging_consumer_names(self, last_position: Position) -> str:
-        return ", ".join(each.definition.name for each in self._lagging_consumers(last_position))
+    def _format_consumers_behind(self, last_position: Position) -> str:
+        return ", ".join(each.definition.name for each in self._consumers_behind(last_position))
 
-    def _lagging_consumers(self, last_position: Position) -> list[Consumer]:
+    def _consumers_behind(self, last_position: Position) -> list[Consumer]:
         return [each for each in self._ledger.consumers.values() if each.watermark < last_position]

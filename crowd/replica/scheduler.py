@@ -43,8 +43,8 @@ class TickScheduler:
         self._tick = tick
         self._on_fatal = on_fatal
         self._periodic: list[tuple[Any, float]] = [
-            (LoopingCall(self.run_fail_stop, tick), TICK_S),
-            (LoopingCall(self.run_fail_stop, housekeeping), POLL_INTERVAL_S),
+            (LoopingCall(self.call_or_stop_node, tick), TICK_S),
+            (LoopingCall(self.call_or_stop_node, housekeeping), POLL_INTERVAL_S),
         ]
         self._scheduled_tick: Timer | None = None
         self.seconds = clock.seconds
@@ -69,12 +69,12 @@ class TickScheduler:
 
     def _run_scheduled_tick(self) -> None:
         self._scheduled_tick = None
-        self.run_fail_stop(self._tick)
+        self.call_or_stop_node(self._tick)
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any) -> Timer:  # noqa: A002, N802
-        return self._clock.callLater(delay, self.run_fail_stop, callable, *args)
+        return self._clock.callLater(delay, self.call_or_stop_node, callable, *args)
 
-    def run_fail_stop(self, call: Callable[..., object], *args: Any) -> None:
+    def call_or_stop_node(self, call: Callable[..., object], *args: Any) -> None:
         """Run `call(*args)` unless the engine has stopped, and stop the node if it raises."""
         if self.is_stopped:
             return

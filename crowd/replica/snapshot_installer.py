@@ -12,14 +12,14 @@ from twisted.logger import Logger
 from crowd.model.errors import CorruptDataError, MalformedError
 
 if TYPE_CHECKING:
-    from crowd.replica.components import ReplicaComponents
+    from crowd.replica.components import RaftEngineInterface
     from crowd.storage.checkpoints import Checkpoint, CheckpointContents
 
 
 class SnapshotInstaller:
     _log = Logger()
 
-    def __init__(self, replica: ReplicaComponents) -> None:
+    def __init__(self, replica: RaftEngineInterface) -> None:
         self._replica = replica
         self.in_progress: Checkpoint | None = None
         """The snapshot that is restored, but whose log entry is not yet known to be durable."""
@@ -51,7 +51,7 @@ class SnapshotInstaller:
         self._log.info("installed the leader's snapshot at index {index}", index=checkpoint.index)
         self.in_progress = checkpoint
         replica.raft.install_snapshot(contents.entry)
-        replica.reconfiguration.adopt_applied_membership()
+        replica.reconfiguration.update_raft_config_from_ledger()
         replica.journal.flush()
         replica.scheduler.schedule_tick()
 

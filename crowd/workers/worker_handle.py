@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, Position
     from crowd.producers.status_api import MessageStatusSource
     from crowd.producers.wait_for_response import DeliveryResultSource
-    from crowd.replica.proposal import AcceptResult, Submission
+    from crowd.replica.proposal import AcceptResult, ProducerRequest
     from crowd.workers.ipc import WorkerLink
     from crowd.workers.wire import MetricSamples, RoutesAndBackpressure, ToWorker
 
@@ -63,7 +63,7 @@ class MainProcessServices(NamedTuple):
     ``accept_requests`` is `Proposer.accept_requests`.
     """
 
-    accept_requests: Callable[[Iterable[Submission], float], None]
+    accept_requests: Callable[[Iterable[ProducerRequest], float], None]
     statuses: MessageStatusSource
     waits: DeliveryResultSource
 
@@ -287,7 +287,7 @@ class WorkerHandle:
 
 def _split_batch_into_requests(
     proposal: ProposeMessages, result_receivers: list[_ProposalResultReceiver]
-) -> Iterator[Submission]:
+) -> Iterator[ProducerRequest]:
     """Yield the route, messages, idempotency keys and result receiver of each request of a batch.
 
     Raises MalformedFrameError if a bulk request does not fit in one log entry.

@@ -320,8 +320,8 @@ KEYED = (
     ),
     Mutation(
         "notify a producer twice", "a producer gets only one result", PROPOSAL,
-        "if number >= self.notified:\n                notify_waiter(",
-        "if True:\n                notify_waiter(",
+        "if number >= self.notified:\n                send_accept_result(",
+        "if True:\n                send_accept_result(",
         profile="keys",
     ),
     Mutation(

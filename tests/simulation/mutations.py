@@ -334,8 +334,8 @@ MUTATIONS = (
     Mutation(
         "no proposal deadlines", "every producer gets a response in time",
         "crowd/replica/proposer.py",
-        "            self._fail_expired_waiters(number, now, detail",
-        "            self._fail_expired_waiters(number, 0.0, detail",
+        "            self._time_out_requests_in_proposal(number, now, detail",
+        "            self._time_out_requests_in_proposal(number, 0.0, detail",
     ),
     Mutation(
         "no immediate resend", "an unconfirmed proposal is resent at once",

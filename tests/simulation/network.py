@@ -393,7 +393,7 @@ class Network:
 
     def _lives(self, end):
         if self._has(end) and end.is_open:
-            end.process.engine.peers.on_large_message_progress(end.peer)
+            end.process.engine.peers.on_partial_message_transferred(end.peer)
 
     def _resume(self, end):
         """Resume delivery of the data queued during a partition."""

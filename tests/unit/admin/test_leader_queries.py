@@ -19,7 +19,7 @@ from crowd.admin.ops.why import MessageDeliveryExplainer
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.model.command import ApplyConfig
 from crowd.model.message import Position, message_id
-from crowd.peers.wire import StatusQuery, StatusReply
+from crowd.peers.wire import AdminStatusQuery, AdminStatusReply
 from tests.unit.delivery.rig import FakeSender, stored
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
@@ -80,7 +80,9 @@ def explain(cluster, name, position, seconds=0.1):
 
 
 def sent_queries(cluster):
-    return [message for _, _, message in cluster.wires.sent if isinstance(message, StatusQuery)]
+    return [
+        message for _, _, message in cluster.wires.sent if isinstance(message, AdminStatusQuery)
+    ]
 
 
 def test_every_node_reports_the_leaders_delivery_progress(cluster):
@@ -182,7 +184,7 @@ def test_leader_query_times_out_after_a_second(cluster, monkeypatch):
 
 def test_undecodable_leader_response_leaves_progress_unknown(cluster, monkeypatch):
     follower, leader = cluster.followers[0], cluster.leader
-    replies = StatusReply(1, b'[{"consumer": "one"}]')
+    replies = AdminStatusReply(1, b'[{"consumer": "one"}]')
     answer = lambda name, message: cluster.engines[leader].peers.send(name, replies)  # noqa: E731
     monkeypatch.setattr(cluster.engines[leader].peers, "status_hooks", [answer])
     assert "unknown" in progress_on(cluster, follower).troubles
@@ -190,11 +192,11 @@ def test_undecodable_leader_response_leaves_progress_unknown(cluster, monkeypatc
 
 def test_follower_sends_an_empty_response_to_a_query(cluster):
     one, two = cluster.followers
-    cluster.engines[two].peers.on_peer_message(one, StatusQuery(7, 0))
+    cluster.engines[two].peers.on_peer_message(one, AdminStatusQuery(7, 0))
     cluster.run(0.1)
-    assert [m for _, to, m in cluster.wires.sent if isinstance(m, StatusReply) and to == one] == [
-        StatusReply(7, b"")
-    ]
+    assert [
+        m for _, to, m in cluster.wires.sent if isinstance(m, AdminStatusReply) and to == one
+    ] == [AdminStatusReply(7, b"")]
 
 
 def test_i7_pending_leader_queries_are_limited(cluster):

@@ -23,7 +23,7 @@ from crowd.model.command import (
 )
 from crowd.model.errors import MalformedCommandError, MalformedError
 from crowd.replica.dependencies import DiskSpace
-from crowd.replica.relocation import PendingMessageCopier
+from crowd.replica.relocation import CompactionCopier
 from tests.unit.ledger.history import History, consumer, route
 
 MAILER, SHOP = 1, 2
@@ -153,10 +153,10 @@ class Pair:
         replica = SimpleNamespace(
             ledger=self.compacted,
             backpressure=EMPTY_DISK,
-            limits=SimpleNamespace(log_bytes_justifying_format_upgrade=0),
+            limits=SimpleNamespace(format_upgrade_threshold_bytes=0),
             last_proposed_log_index=lambda: self.full.applied_index,
         )
-        self.relocator = PendingMessageCopier(replica, self)
+        self.relocator = CompactionCopier(replica, self)
         self.sync()
 
     def read_timestamp_us_and_messages(self, index):
@@ -231,7 +231,7 @@ class Pair:
             last_position=self.full.position_index.first_position_at_or_after(floor + 1, 0) - 1,
         )
         if floor > self.full.released_index:
-            while command := self.relocator.next_command(pinned):
+            while command := self.relocator.next_command_to_unblock_compaction(pinned):
                 if self.rng.random() < 0.3:
                     self.rng.choice((self.accept, self.settle, self.define))()
                 self.history.apply(command)

@@ -230,7 +230,7 @@ class Recorder:
     def on_peer_disconnected(self, name, why):
         self._record("disconnected", name, why)
 
-    def on_large_message_progress(self, name):
+    def on_partial_message_transferred(self, name):
         self._record("progress", name)
 
     def on_peer_message(self, name, message):

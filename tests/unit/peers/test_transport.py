@@ -388,7 +388,7 @@ def test_large_message_is_sent_in_chunks_and_progress_signals_liveness(network, 
 def test_send_from_liveness_callback_does_not_interleave_with_chunks(network, trio, stuck):
     """A follower responds to its leader from this callback."""
     a, b, (wire, large) = trio["a"], trio["b"], stuck
-    a.recorder.on_large_message_progress = lambda name: a.send(name, TimeoutNow(3))
+    a.recorder.on_partial_message_transferred = lambda name: a.send(name, TimeoutNow(3))
     wire.stuck = False
     wire.flush()
     network.settle()

@@ -46,7 +46,7 @@ def bootstrapped(name, config=CONFIG, *, present="abc", journal_id=None):
     made = member(name, encode_raft_config("leads", config), journal_id=journal_id)
     for other in present:
         if other != name:
-            made.adopt_config_from_hello(other, hello(other, empty=False))
+            made.try_adopt_config_from_handshake(other, hello(other, empty=False))
     return made
 
 
@@ -58,7 +58,7 @@ def test_only_lowest_name_bootstraps_and_only_when_all_are_empty():
     for one, others in ((a, "bc"), (b, "ac")):
         for name in others:
             assert not one.try_bootstrap()
-            assert not one.adopt_config_from_hello(name, hello(name))
+            assert not one.try_adopt_config_from_handshake(name, hello(name))
     assert not b.try_bootstrap()
     assert a.try_bootstrap()
     assert a.encoded_config == encode_raft_config("leads", CONFIG)
@@ -66,8 +66,8 @@ def test_only_lowest_name_bootstraps_and_only_when_all_are_empty():
 
 def test_bootstrap_configuration_takes_effect_only_when_durable():
     a = member("a")
-    a.adopt_config_from_hello("b", hello("b"))
-    a.adopt_config_from_hello("c", hello("c"))
+    a.try_adopt_config_from_handshake("b", hello("b"))
+    a.try_adopt_config_from_handshake("c", hello("c"))
     a.try_bootstrap()
     assert a.state is MembershipState.UNINITIALIZED
     assert not a.voters
@@ -77,15 +77,15 @@ def test_bootstrap_configuration_takes_effect_only_when_durable():
 
 def test_no_bootstrap_while_peer_has_entries():
     a = member("a")
-    a.adopt_config_from_hello("b", hello("b"))
-    a.adopt_config_from_hello("c", hello("c", empty=False))
+    a.try_adopt_config_from_handshake("b", hello("b"))
+    a.try_adopt_config_from_handshake("c", hello("c", empty=False))
     assert not a.try_bootstrap()
 
 
 def test_no_bootstrap_after_peer_disconnects():
     a = member("a")
-    a.adopt_config_from_hello("b", hello("b"))
-    a.adopt_config_from_hello("c", hello("c"))
+    a.try_adopt_config_from_handshake("b", hello("b"))
+    a.try_adopt_config_from_handshake("c", hello("c"))
     a.on_peer_disconnected("b")
     assert not a.try_bootstrap()
 
@@ -100,7 +100,7 @@ def test_single_node_bootstraps_immediately():
 
 def test_empty_node_adopts_configuration_from_hello():
     b = member("b")
-    assert b.adopt_config_from_hello("a", hello("a", encode_raft_config("leads", CONFIG)))
+    assert b.try_adopt_config_from_handshake("a", hello("a", encode_raft_config("leads", CONFIG)))
     assert b.state is MembershipState.UNINITIALIZED
     b.activate_persisted_config()
     assert b.state is MembershipState.VOTER
@@ -110,14 +110,18 @@ def test_empty_node_adopts_configuration_from_hello():
 
 def test_hello_with_configuration_of_other_cluster_is_rejected():
     with pytest.raises(MalformedError, match="cluster 'other'; expected 'leads'"):
-        member("b").adopt_config_from_hello("a", hello("a", encode_raft_config("other", CONFIG)))
+        member("b").try_adopt_config_from_handshake(
+            "a", hello("a", encode_raft_config("other", CONFIG))
+        )
 
 
 def test_bootstrapped_node_ignores_configuration_in_hello():
     """Newer configurations arrive through the log, once committed."""
     b = bootstrapped("b")
     newer = RaftConfiguration(9, 0, CONFIG.members[1:])
-    assert not b.adopt_config_from_hello("a", hello("a", encode_raft_config("leads", newer)))
+    assert not b.try_adopt_config_from_handshake(
+        "a", hello("a", encode_raft_config("leads", newer))
+    )
     b.activate_persisted_config()
     assert b.config == CONFIG
 
@@ -127,11 +131,13 @@ def test_bootstrapped_node_ignores_configuration_in_hello():
 
 def test_d8_a_new_journal_under_an_old_name_is_a_learner_until_promoted():
     wiped = member("b", journal_id=ID["d"])
-    wiped.adopt_config_from_hello("a", hello("a", encode_raft_config("leads", CONFIG), empty=False))
+    wiped.try_adopt_config_from_handshake(
+        "a", hello("a", encode_raft_config("leads", CONFIG), empty=False)
+    )
     wiped.activate_persisted_config()
     assert wiped.state is MembershipState.LEARNER
     a = bootstrapped("a", present="c")
-    a.adopt_config_from_hello("b", hello("b", journal_id=ID["d"]))
+    a.try_adopt_config_from_handshake("b", hello("b", journal_id=ID["d"]))
     assert not a.is_voter("b")
     assert "b" in a.voters  # the quorum size is unchanged, but b does not count towards it
     promoted = RaftConfiguration(
@@ -155,7 +161,9 @@ def test_disconnected_member_does_not_count_as_voter():
 
 def test_node_absent_from_configuration_is_outsider():
     d = Membership("leads", "d", ID["d"], {**FILE, "d": "d.example:2107"}, b"")
-    d.adopt_config_from_hello("a", hello("a", encode_raft_config("leads", CONFIG), empty=False))
+    d.try_adopt_config_from_handshake(
+        "a", hello("a", encode_raft_config("leads", CONFIG), empty=False)
+    )
     d.activate_persisted_config()
     assert d.state is MembershipState.OUTSIDER
     assert not d.is_voter("d")
@@ -266,7 +274,7 @@ def test_no_change_while_all_journal_ids_match():
 
 def test_a_voter_with_another_journal_is_demoted_and_then_promoted():
     a = bootstrapped("a", RaftConfiguration(5, 0, CONFIG.members), present="c")
-    a.adopt_config_from_hello("b", hello("b", journal_id=ID["d"]))
+    a.try_adopt_config_from_handshake("b", hello("b", journal_id=ID["d"]))
     assert a.next_promotion_or_demotion(caught_up("b")) == DemoteVoter(name="b", after=5)
     a.adopt_newer_config(
         RaftConfiguration(
@@ -300,7 +308,7 @@ def test_learner_is_promoted_only_when_caught_up():
             ),
         ),
     )
-    a.adopt_config_from_hello("d", hello("d"))
+    a.try_adopt_config_from_handshake("d", hello("d"))
     assert a.next_promotion_or_demotion(caught_up("b", "c")) is None
     assert a.next_promotion_or_demotion(caught_up("d")) == PromoteLearner(
         name="d", journal_id=ID["d"], after=9
@@ -325,15 +333,15 @@ def test_only_one_of_two_pending_changes_is_chosen():
         ),
         present="",
     )
-    a.adopt_config_from_hello("b", hello("b", journal_id=ID["d"]))
-    a.adopt_config_from_hello("c", hello("c"))
+    a.try_adopt_config_from_handshake("b", hello("b", journal_id=ID["d"]))
+    a.try_adopt_config_from_handshake("c", hello("c"))
     assert a.next_promotion_or_demotion(lambda _: True) == DemoteVoter(name="b", after=9)
 
 
 def test_no_demotion_before_bootstrap_entry_is_applied():
     """A change must name the previous one; an entry that names none would stop every node."""
     a = bootstrapped("a", CONFIG, present="")
-    a.adopt_config_from_hello("b", hello("b", journal_id=ID["d"]))
+    a.try_adopt_config_from_handshake("b", hello("b", journal_id=ID["d"]))
     assert CONFIG.index == 0
     assert a.next_promotion_or_demotion(lambda _: True) is None
 
@@ -393,8 +401,8 @@ def test_rebootstrap_index_is_known_before_log_is_read():
     """Other nodes' old data must not be mistaken for entries missing from this log."""
     learners = [member_entry(name, votes=False, since=7) for name in "bc"]
     restored = RaftConfiguration(7, 1, (member_entry("a", since=7), *learners))
-    assert bootstrapped("a", restored).log_index_when_became_sole_voter == 7
-    assert bootstrapped("b", restored, journal_id=b"").log_index_when_became_sole_voter == 0
+    assert bootstrapped("a", restored).cluster_restored_at_index == 7
+    assert bootstrapped("b", restored, journal_id=b"").cluster_restored_at_index == 0
     grown = RaftConfiguration(7, 1, (member_entry("a", since=2), *learners))
     for other in (CONFIG, RaftConfiguration(2, 1, (member_entry("a", since=2),)), grown):
-        assert bootstrapped("a", other).log_index_when_became_sole_voter == 0
+        assert bootstrapped("a", other).cluster_restored_at_index == 0

@@ -154,7 +154,7 @@ class Member:
     def can_apply_entries(self):
         return self.applies
 
-    def can_append_entries(self):
+    def can_append_as_follower(self):
         return self.takes
 
     def has_all_dead_letter_payloads(self):
@@ -163,10 +163,10 @@ class Member:
     def can_campaign(self):
         return self.is_log_intact
 
-    def has_producers_awaiting_commit(self, name, after):
+    def needs_commit_index_now(self, name, after):
         return name in self.waiting
 
-    def on_snapshot_needed(self, name):
+    def on_follower_needs_snapshot(self, name):
         self.wanted.append(name)
 
     def on_follower_lost_entries(self, name, last_index, had_index):

@@ -31,7 +31,7 @@ def accepts(own, peer):
     peer_name, peer_id, peer_memory = peer
     node = member(name, memory, journal_id=journal(journal_id))
     try:
-        node.adopt_config_from_hello(
+        node.try_adopt_config_from_handshake(
             peer_name, hello(peer_name, peer_memory, empty=False, journal_id=journal(peer_id))
         )
     except PeerRejectedError:
@@ -85,30 +85,32 @@ def test_both_sides_accept_a_member_that_is_behind(case):
 
 def test_empty_node_that_met_a_leftover_node_first_still_joins():
     c = member("c", journal_id=journal("c3"))
-    assert c.adopt_config_from_hello(
-        "b", hello("b", BOOTSTRAPPED, empty=False, journal_id=journal("b1")), has_no_data=True
+    assert c.try_adopt_config_from_handshake(
+        "b",
+        hello("b", BOOTSTRAPPED, empty=False, journal_id=journal("b1")),
+        is_local_log_empty=True,
     )
     c.activate_persisted_config()
     a = member("a", RESTORED, journal_id=journal("a2"))
-    assert not a.adopt_config_from_hello(
+    assert not a.try_adopt_config_from_handshake(
         "c", hello("c", c.encoded_config, journal_id=journal("c3"))
     )
-    assert c.adopt_config_from_hello(
-        "a", hello("a", RESTORED, empty=False, journal_id=journal("a2")), has_no_data=True
+    assert c.try_adopt_config_from_handshake(
+        "a", hello("a", RESTORED, empty=False, journal_id=journal("a2")), is_local_log_empty=True
     )
     assert (c.encoded_config, c.peers_of_unknown_cluster, c.is_switching) == (RESTORED, ["b"], True)
     c.activate_persisted_config()
     assert not c.is_switching
     with pytest.raises(PeerRejectedError):  # its leader has contacted it by now
-        c.adopt_config_from_hello(
+        c.try_adopt_config_from_handshake(
             "b", hello("b", BOOTSTRAPPED, empty=False, journal_id=journal("b1"))
         )
 
 
 def test_link_between_two_empty_nodes_is_unverified_after_one_joins():
     c = member("c")
-    c.adopt_config_from_hello("b", hello("b"), has_no_data=True)
-    c.adopt_config_from_hello(
-        "a", hello("a", RESTORED, empty=False, journal_id=journal("a2")), has_no_data=True
+    c.try_adopt_config_from_handshake("b", hello("b"), is_local_log_empty=True)
+    c.try_adopt_config_from_handshake(
+        "a", hello("a", RESTORED, empty=False, journal_id=journal("a2")), is_local_log_empty=True
     )
     assert c.peers_of_unknown_cluster == ["b"]

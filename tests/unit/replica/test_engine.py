@@ -174,8 +174,8 @@ def test_commit_of_membership_change_is_sent_to_followers_immediately(cluster):
     other = next(name for name in cluster.engines if name != cluster.leader)
     changed = engine.ledger.last_membership_change_index
     engine._last_forwarded.clear()
-    assert engine.has_producers_awaiting_commit(other, changed - 1)
-    assert not engine.has_producers_awaiting_commit(other, changed)
+    assert engine.needs_commit_index_now(other, changed - 1)
+    assert not engine.needs_commit_index_now(other, changed)
 
 
 def test_partitioned_leader_acknowledges_nothing(cluster):

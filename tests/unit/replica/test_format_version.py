@@ -56,7 +56,7 @@ def formats(ledger):
 def test_command_unsupported_by_member_waits_and_names_member(formats):
     """Other commands are not blocked."""
     settle = MarkMessagesDelivered(1, ((1, 1),))
-    assert formats.select_proposable_commands([using("keep_host"), settle]) == [
+    assert formats.filter_by_supported_log_format([using("keep_host"), settle]) == [
         settle,
         UpgradeLogFormat(2),
     ]
@@ -65,24 +65,24 @@ def test_command_unsupported_by_member_waits_and_names_member(formats):
         "option keep_host of consumer audit requires support from every member, but b runs an "
         "older version of crowd; upgrade it first"
     )
-    assert formats.select_proposable_commands([using("keep_host"), settle]) == [settle]
+    assert formats.filter_by_supported_log_format([using("keep_host"), settle]) == [settle]
     assert "b runs an older version of crowd" in formats.waiting
     formats.forget_peer("b")
-    assert formats.select_proposable_commands([using("keep_host")]) == []
+    assert formats.filter_by_supported_log_format([using("keep_host")]) == []
     assert "b is unreachable" in formats.waiting
     formats.record_peer_format("b", LATER)
-    assert formats.select_proposable_commands([using("keep_host"), UpgradeLogFormat(FORMAT)]) == [
-        UpgradeLogFormat(FORMAT)
-    ]
+    assert formats.filter_by_supported_log_format(
+        [using("keep_host"), UpgradeLogFormat(FORMAT)]
+    ) == [UpgradeLogFormat(FORMAT)]
     assert formats.waiting == ("requesting log format 2 for option keep_host of consumer audit")
-    assert formats.select_proposable_commands([settle]) == [settle]
+    assert formats.filter_by_supported_log_format([settle]) == [settle]
     assert formats.waiting == ""
 
 
 def test_command_in_current_format_needs_no_upgrade(formats):
     formats.record_peer_format("b", 1)
     assert formats.rejection_reason(using()) == ""
-    assert formats.select_proposable_commands([using()]) == [using()]
+    assert formats.filter_by_supported_log_format([using()]) == [using()]
     assert formats.can_append(using())
 
 
@@ -98,16 +98,16 @@ def test_exceeding_old_route_limit_requires_next_format(formats, ledger):
     """The count includes the cluster's existing routes from all configuration files."""
     ledger.apply(3, 1, 6, paths(0, 1_000))
     more = paths(990, 1_030)
-    assert formats.select_proposable_commands([paths(990, 1_024)]) == [paths(990, 1_024)]
-    assert formats.select_proposable_commands([more]) == [UpgradeLogFormat(2)]
+    assert formats.filter_by_supported_log_format([paths(990, 1_024)]) == [paths(990, 1_024)]
+    assert formats.filter_by_supported_log_format([more]) == [UpgradeLogFormat(2)]
     assert "1030 routes and 0 consumers" in formats.waiting
     assert not formats.can_append(more)
     formats.record_peer_format("b", 1)
     assert "b runs an older version of crowd" in formats.rejection_reason(more)
-    assert formats.select_proposable_commands([more]) == []
+    assert formats.filter_by_supported_log_format([more]) == []
     formats.record_peer_format("b", 2)
     ledger.apply(4, 1, 6, UpgradeLogFormat(2))
-    assert formats.select_proposable_commands([more]) == [more]
+    assert formats.filter_by_supported_log_format([more]) == [more]
     assert formats.can_append(more)
 
 
@@ -115,7 +115,7 @@ def test_definition_exceeding_every_route_limit_is_reported_and_not_proposed(for
     ledger.apply(3, 1, 6, UpgradeLogFormat(2))
     ledger.apply(4, 1, 6, paths(0, ROUTES_MAX))
     more = paths(ROUTES_MAX, ROUTES_MAX + 1)
-    assert formats.select_proposable_commands([more]) == []
+    assert formats.filter_by_supported_log_format([more]) == []
     assert "found 8193 routes" in formats.waiting
     assert formats.waiting == formats.rejection_reason(more)
     assert not formats.can_append(more)
@@ -137,7 +137,7 @@ def test_leader_rechecks_member_versions(formats, ledger):
     assert not formats.can_append(UpgradeLogFormat(FORMAT))
     ledger.apply(3, 1, 6, UpgradeLogFormat(FORMAT))
     assert formats.can_append(using("keep_host"))
-    assert formats.select_proposable_commands([using("keep_host")]) == [using("keep_host")]
+    assert formats.filter_by_supported_log_format([using("keep_host")]) == [using("keep_host")]
 
 
 def test_option_unknown_to_leader_is_admitted_by_format(formats, ledger):

@@ -14,7 +14,7 @@ YEAR = 365 * 24 * HOUR
 
 def test_the_first_stamp_is_the_wall_clock():
     clock = EntryTimestampClock()
-    assert clock.sync_and_return_jump_us(WALL, 0.0, 1) == 0
+    assert clock.jump_to_quorum_wall_clock(WALL, 0.0, 1) == 0
     assert clock.next_timestamp_us(WALL, 0.0) == WALL
 
 
@@ -23,7 +23,7 @@ def test_first_stamp_follows_majority_of_clocks():
     clock = EntryTimestampClock()
     clock.record_peer_clock("b", WALL, 0.0)
     clock.record_peer_clock("c", WALL + S, 0.0)
-    assert clock.sync_and_return_jump_us(WALL + HOUR, 0.0, 3) == 0
+    assert clock.jump_to_quorum_wall_clock(WALL + HOUR, 0.0, 3) == 0
     assert clock.next_timestamp_us(WALL + HOUR, 0.0) == WALL + S
 
 
@@ -34,13 +34,13 @@ def test_wrong_leader_clock_slews_log_time_by_one_thousandth(wrong):
     for step in range(1, 1_001):
         clock.next_timestamp_us(WALL + wrong, 10.0 + step)
     slew = S if wrong > 0 else -S
-    assert clock.current_time_us(WALL + wrong, 1_010.0) == WALL + 1_000 * S + slew
+    assert clock.peek_next_timestamp_us(WALL + wrong, 1_010.0) == WALL + 1_000 * S + slew
 
 
 def test_read_does_not_advance_log_time():
     clock = EntryTimestampClock()
     clock.next_timestamp_us(WALL, 10.0)
-    assert [clock.current_time_us(WALL + YEAR, 11.0) for _ in range(5)] == [
+    assert [clock.peek_next_timestamp_us(WALL + YEAR, 11.0) for _ in range(5)] == [
         WALL + S + S // SLEW_DIVISOR
     ] * 5
     assert clock.next_timestamp_us(WALL + S, 11.0) == WALL + S
@@ -75,7 +75,7 @@ def test_majority_of_clocks_determines_downtime(own, others, expected):
     clock.advance_to(WALL, 5.0)
     for number, ahead in enumerate(others):
         clock.record_peer_clock(str(number), WALL + ahead, 5.0)
-    assert clock.sync_and_return_jump_us(WALL + own, 5.0, 3) == expected
+    assert clock.jump_to_quorum_wall_clock(WALL + own, 5.0, 3) == expected
     assert clock.next_timestamp_us(WALL + own, 5.0) == WALL + max(0, expected)
 
 
@@ -83,18 +83,22 @@ def test_peer_clock_is_extrapolated_and_dropped_on_disconnection():
     clock = EntryTimestampClock()
     clock.advance_to(WALL, 0.0)
     clock.record_peer_clock("b", WALL + HOUR, 1.0)
-    assert clock.sync_and_return_jump_us(WALL + YEAR, 11.0, 3) == HOUR - S - 11 * S // SLEW_DIVISOR
+    assert (
+        clock.jump_to_quorum_wall_clock(WALL + YEAR, 11.0, 3) == HOUR - S - 11 * S // SLEW_DIVISOR
+    )
     clock.forget_peer("b")
-    assert clock.sync_and_return_jump_us(WALL + YEAR, 12.0, 3) == 0
+    assert clock.jump_to_quorum_wall_clock(WALL + YEAR, 12.0, 3) == 0
 
 
 def test_single_node_trusts_clock_jump_of_up_to_one_week():
     """A larger jump may be a wrong clock; ignoring it only keeps data longer."""
     clock = EntryTimestampClock()
     clock.advance_to(WALL, 0.0)
-    assert clock.sync_and_return_jump_us(WALL + TRUSTED_JUMP_US + 1, 0.0, 1) == -TRUSTED_JUMP_US - 1
+    assert (
+        clock.jump_to_quorum_wall_clock(WALL + TRUSTED_JUMP_US + 1, 0.0, 1) == -TRUSTED_JUMP_US - 1
+    )
     assert clock.next_timestamp_us(WALL + TRUSTED_JUMP_US + 1, 0.0) == WALL
-    assert clock.sync_and_return_jump_us(WALL + TRUSTED_JUMP_US, 0.0, 1) == TRUSTED_JUMP_US
+    assert clock.jump_to_quorum_wall_clock(WALL + TRUSTED_JUMP_US, 0.0, 1) == TRUSTED_JUMP_US
     assert clock.next_timestamp_us(WALL + TRUSTED_JUMP_US, 0.0) == WALL + TRUSTED_JUMP_US
 
 

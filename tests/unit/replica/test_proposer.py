@@ -644,7 +644,7 @@ def test_i7_bytes_of_pending_groups_are_limited():
     assert [kinds_of([one]) for one in outcomes if one] == [[RefusedError]] * 2
     node.proposer.stop()
     assert all(outcomes)
-    assert node.proposer._groups_bytes == 0
+    assert node.proposer._queued_bulk_bytes == 0
 
 
 class Waiter:
@@ -762,7 +762,7 @@ def test_i7_accept_requests_enforces_group_byte_limit():
     outcomes = wanted(node, places)
     assert [kinds_of([one]) for one in outcomes if one] == [[RefusedError]] * 2
     node.proposer.stop()
-    assert node.proposer._groups_bytes == 0
+    assert node.proposer._queued_bulk_bytes == 0
 
 
 def test_oversized_group_is_accepted_when_no_other_is_pending():

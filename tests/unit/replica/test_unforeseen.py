@@ -59,7 +59,7 @@ def test_i8_unexpected_error_in_disk_callback_is_fatal(monkeypatch, kind, name, 
 
 def test_unexpected_error_on_peer_connection_is_fatal(cluster):
     one = cluster.engines[cluster.followers[0]]
-    one.membership.adopt_config_from_hello = None
+    one.membership.try_adopt_config_from_handshake = None
     cluster.wires.disconnect(*cluster.names[:2], "forced reconnect")
     cluster.wires.disconnect(*cluster.names[1:], "forced reconnect")
     cluster.run(0.1)

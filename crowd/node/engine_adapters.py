@@ -24,11 +24,11 @@ class LocalMessageLog:
         self.route_id = engine.ledger.route_id
 
     @property
-    def ids(self) -> MessageIdCodec:
+    def message_id_codec(self) -> MessageIdCodec:
         return self._ledger.ids
 
     @property
-    def log_format(self) -> int:
+    def log_format_version(self) -> int:
         return self._ledger.format
 
     def find_status(

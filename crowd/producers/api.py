@@ -132,11 +132,11 @@ class MessageLog(Protocol):
     """Durable store for producers' messages, backed by the Raft log. Reactor thread only."""
 
     @property
-    def ids(self) -> MessageIdCodec:
+    def message_id_codec(self) -> MessageIdCodec:
         """The mapping between message ids and positions (sequence numbers)."""
 
     @property
-    def log_format(self) -> int:
+    def log_format_version(self) -> int:
         """Version of the cluster's Raft log encoding. Newer features need a minimum version."""
 
     def route_id(self, path: str) -> RouteId | None:
@@ -318,7 +318,7 @@ class _IngestRequestHandler:
             request.reply(self.replies.get_acknowledgement or PIXEL)
             return
         if request.method.upper() == b"GET":  # routing ignores the method's case
-            if self.message_log.log_format < STORED_GET_SINCE:
+            if self.message_log.log_format_version < STORED_GET_SINCE:
                 raise RouteNotReplicatedError(_GET_NOT_ENABLED)
             request.fields = without_cache_headers(request.fields)
         self.store_request(request)
@@ -403,7 +403,7 @@ class _IngestRequestHandler:
         Otherwise, count the messages that lack an id. The format is upgraded only while all members
         are up, so rejecting the request instead could take a working route down.
         """
-        if self.message_log.log_format < PROVIDER_ID.since_format:
+        if self.message_log.log_format_version < PROVIDER_ID.since_format:
             return replace(admitted, event_ids=())
         self.admissions.count_missing_event_ids(self.path, admitted.event_ids)
         return admitted
@@ -500,7 +500,7 @@ class _IngestRequestHandler:
 
         It is empty while the Raft log format is too old for such quotas.
         """
-        if self.message_log.log_format < PRODUCER_TAGS_SINCE:
+        if self.message_log.log_format_version < PRODUCER_TAGS_SINCE:
             return b""
         return idempotency_sender_hash(self.path, admitted.producer_name, client_ip)
 
@@ -518,12 +518,12 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         accepted = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
         if isinstance(result, DuplicateOfStoredMessage):
             result, headers = result.position, (_REPLAYED, *headers)
-        message_id = self.message_log.ids.id_for_position(result).encode("ascii")
+        message_id = self.message_log.message_id_codec.id_for_position(result).encode("ascii")
         reply = self.replies.success_redirect or self.replies.acknowledgement or accepted
         self.request.reply(reply, ((_ID, message_id), *headers))
 
     def acknowledge_bulk_request(self, result: BulkRequestResult) -> None:
-        ids, fields = self.message_log.ids, self.request.fields
+        ids, fields = self.message_log.message_id_codec, self.request.fields
         headers: tuple[Header, ...] = ((_ID, first_message_id(ids, result)), *self.cors_headers)
         if sum(count for _, count, _ in result.replayed) == result.count:
             headers = (_REPLAYED, *headers)
@@ -544,7 +544,7 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         )
 
         def respond(result: DeliveryReport | None) -> None:
-            message_id = self.message_log.ids.id_for_position(position).encode("ascii")
+            message_id = self.message_log.message_id_codec.id_for_position(position).encode("ascii")
             headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
             if isinstance(store_result, DuplicateOfStoredMessage):
                 headers = (_REPLAYED, *headers)

@@ -105,17 +105,20 @@ def pack_event_idempotency_keys(
 
 
 def build_bulk_reply(
-    ids: MessageIdCodec, result: BulkRequestResult, accept_encoding: bytes, status: int = 200
+    id_codec: MessageIdCodec, result: BulkRequestResult, accept_encoding: bytes, status: int = 200
 ) -> Reply:
     """Return the response that lists the message ids of a bulk request, and its duplicates."""
     # Format all ids in C: hex-encode the 8-byte positions, then expand the separator.
     positions = result.positions()
-    tag, numbers = ids.tag, array("Q", positions)
+    tag, numbers = id_codec.tag, array("Q", positions)
     if sys.byteorder == "little":
         numbers.byteswap()
     names = f'"{tag}-' + numbers.tobytes().hex("|", 8).replace("|", f'", "{tag}-') + '"'
-    if ids.origins and min(positions) <= ids.origins[-1].through:  # ids of a predecessor cluster
-        names = ", ".join(f'"{ids.id_for_position(Position(position))}"' for position in positions)
+    # Messages accepted by a predecessor cluster keep its tag.
+    if id_codec.origins and min(positions) <= id_codec.origins[-1].through:
+        names = ", ".join(
+            f'"{id_codec.id_for_position(Position(position))}"' for position in positions
+        )
     replayed = ""
     if result.replayed:
         indexes = [
@@ -130,8 +133,8 @@ def build_bulk_reply(
     return make_reply(status, ACCEPTED_HEADERS, body)
 
 
-def first_message_id(ids: MessageIdCodec, result: BulkRequestResult) -> bytes:
+def first_message_id(id_codec: MessageIdCodec, result: BulkRequestResult) -> bytes:
     position = result.first
     if result.replayed and result.replayed[0][0] == 0:
         position = Position(result.replayed[0][2])
-    return ids.id_for_position(position).encode("ascii")
+    return id_codec.id_for_position(position).encode("ascii")

@@ -55,7 +55,7 @@ class MessageStatusSource(Protocol):
     """Lookup of message status in this node's replicated state."""
 
     @property
-    def ids(self) -> MessageIdCodec:
+    def message_id_codec(self) -> MessageIdCodec:
         """The mapping between message ids and positions (sequence numbers)."""
 
     def find_status(self, position: Position) -> Deferred[MessageStatus | NotFoundReason]:
@@ -90,8 +90,9 @@ class MessageStatusAPI:
             request.reply(problem_reply(NOT_FOUND))
 
     def _handle_status_query(self, request: Request) -> Deferred[None] | None:
+        _, message_id = _split_last_segment(request.uri)
         try:
-            position = self.statuses.ids.position_for_id(_split_last_segment(request.uri)[1])
+            position = self.statuses.message_id_codec.position_for_id(message_id)
         except ValueError:
             request.reply(_INVALID_ID)
             return None
@@ -126,7 +127,7 @@ class MessageStatusAPI:
             cors_headers = verdict.cors_headers
         is_authenticated = admission is not None and admission.requires_auth
         with_consumers = is_authenticated or status.route in self.routes_listing_consumers
-        message_id = self.statuses.ids.id_for_position(status.position)
+        message_id = self.statuses.message_id_codec.id_for_position(status.position)
         return _status_reply(message_id, status, with_consumers=with_consumers), cors_headers
 
 

@@ -126,11 +126,11 @@ class ProposalClient:
         self._clock = clock
         self._link = link
         self._timeout_s = acknowledge_within_s
-        self.ids = MessageIdCodec()
+        self.message_id_codec = MessageIdCodec()
         self._routes: dict[str, RouteId] = {}
         self._refusal: ProposalError | None = None
         self._refusals: dict[RouteId, ProposalError] = {}
-        self.log_format = 0
+        self.log_format_version = 0
         self.refused_count = 0
         """Number of requests rejected locally, without contacting the main process."""
         self._exit_error: DrainingError | None = None
@@ -223,8 +223,8 @@ class ProposalClient:
         refusals: dict[RouteId, ProposalError] = {
             route: error_from_wire(refusal) for route, refusal in state.refusals
         }
-        self.ids = state.ids
-        self.log_format = state.log_format
+        self.message_id_codec = state.ids
+        self.log_format_version = state.log_format
         self._routes = {path: route for path, route, _ in state.routes}
         self._refusal, self._refusals = refusal, refusals
 

@@ -39,7 +39,7 @@ class DeliveryQueryClient:
     """A worker's client for asking the main process for message status and delivery results."""
 
     def __init__(self, link: WorkerLink) -> None:
-        self.ids = MessageIdCodec()
+        self.message_id_codec = MessageIdCodec()
         self._link = link
         self._last_query_id = 0
         self._consumers: dict[RouteId, ConsumerId] = {}
@@ -108,7 +108,7 @@ class DeliveryQueryClient:
     # --- Frames from the main process ---
 
     def on_routes_and_backpressure(self, state: RoutesAndBackpressure) -> None:
-        self.ids = state.ids
+        self.message_id_codec = state.ids
         self._consumers = {
             route: ConsumerId(consumer) for _, route, consumer in state.routes if consumer
         }

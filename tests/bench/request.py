@@ -47,8 +47,8 @@ CONNECTIONS = 64
 class QuickMessageLog:
     """A fake log that accepts every message in the next reactor iteration."""
 
-    ids = MessageIdCodec("0123abcd")
-    log_format = 1
+    message_id_codec = MessageIdCodec("0123abcd")
+    log_format_version = 1
 
     def __init__(self):
         self.position = 0

@@ -56,8 +56,8 @@ ROUTES = (
 class FakeMessageLog:
     """Fake log that replies on demand; `offered` holds each message and its Deferred."""
 
-    ids = MessageIdCodec("0123abcd")
-    log_format = 1
+    message_id_codec = MessageIdCodec("0123abcd")
+    log_format_version = 1
 
     def __init__(self) -> None:
         self.routes = {route.path: RouteId(number) for number, route in enumerate(ROUTES, 1)}
@@ -137,7 +137,7 @@ class FakeWaits:
 class FakeStatuses:
     """Fake status lookup: positions 1 to 9 on ``/leads``, of which 1 and 2 are released."""
 
-    ids = FakeMessageLog.ids
+    message_id_codec = FakeMessageLog.message_id_codec
     route = "/leads"
 
     def find_status(self, position: Position) -> Deferred[MessageStatus | NotFoundReason]:

@@ -131,7 +131,7 @@ def test_key_is_logged_as_digest_and_stored_unchanged(server, post):
 def test_digest_includes_owner_once_log_supports_owners(server, post):
     field = b"Idempotency-Key: k"
     server.connect().send(post(b"/leads", b"x", field))
-    server.message_log.log_format = 2
+    server.message_log.log_format_version = 2
     server.connect().send(post(b"/leads", b"x", field))
     before, since = server.message_log.digests
     assert before[:KEY_ID_BYTES] == since[:KEY_ID_BYTES]

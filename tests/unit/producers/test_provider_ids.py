@@ -33,7 +33,7 @@ def send(make_server, post):
             from_text(ROUTE + settings, "a").policies, [(PATH, ("POST", "DELETE"))]
         )
         server.message_log.routes = {PATH: 1}
-        server.message_log.log_format = 3
+        server.message_log.log_format_version = 3
         for request in requests:
             server.connect().send(
                 request if type(request) is bytes else post(b"/shops/a", *request)
@@ -140,7 +140,7 @@ def test_every_value_of_a_repeated_field_is_part_of_the_id(send, post):
 
 def test_committed_route_ignores_the_ids_until_log_format_3(send, post):
     server = send(BY_ID)
-    for server.message_log.log_format in (2, 3):
+    for server.message_log.log_format_version in (2, 3):
         for headers in ([], [b"Idempotency-Key: a"]):
             server.connect().send(post(b"/shops/a", b'{"id": 7}', *headers))
     plain, with_key, by_id, retry = server.message_log.digests

@@ -26,7 +26,7 @@ def serve(make_server, tmp_path):
         configuration = from_text(ROUTE + keys, "test", tmp_path)
         routes = [(route.path, route.methods) for route in configuration.routes]
         server = make_server(configuration.policies, routes)
-        server.message_log.log_format = 3
+        server.message_log.log_format_version = 3
         return server, server.connect()
 
     return start
@@ -51,7 +51,7 @@ def test_reply_is_sent_only_after_the_message_is_stored(serve, post):
 @pytest.mark.parametrize("method", [b"GET", b"get"])
 def test_committed_route_stores_no_get_until_log_format_3(serve, post, method):
     server, producer = serve(PIXEL)
-    server.message_log.log_format = 2
+    server.message_log.log_format_version = 2
     producer.send(get(method=method) + post(body=b"lead"))
     server.message_log.answer_all()
     refused, accepted = producer.answers

@@ -255,7 +255,7 @@ def test_i2_keyed_message_is_forwarded_while_engine_rejects(worker):
 def test_route_ids_come_from_engine_state(worker):
     assert worker.message_log.route_id("/x") == 2
     assert worker.message_log.route_id("/y") is None
-    assert worker.message_log.ids.tag == "0123abcd"
+    assert worker.message_log.message_id_codec.tag == "0123abcd"
 
 
 def test_unknown_error_kind_raises_and_resolves_nothing(worker):

@@ -105,7 +105,7 @@ def test_route_consumer_comes_from_engine_state(client):
         7,
         None,
     )
-    assert client.ids.tag == "0123abcd"
+    assert client.message_id_codec.tag == "0123abcd"
 
 
 def test_engine_loss_fails_lookups_and_ends_waits(client):

@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 class ContractMessageLog:
     """Fake log that replies in the next reactor iteration, with an outcome chosen by the body."""
 
-    ids = MessageIdCodec("0123abcd")
-    log_format = 1
+    message_id_codec = MessageIdCodec("0123abcd")
+    log_format_version = 1
     errors = (
         BacklogFullError, DrainingError, KeyReusedError, NoQuorumError, OutcomeUnknownError
     )  # fmt: skip
@@ -118,7 +118,7 @@ class Waits:
 class Statuses:
     """Fake status lookup with two known messages; earlier positions are released."""
 
-    ids = MessageIdCodec("0123abcd")
+    message_id_codec = MessageIdCodec("0123abcd")
 
     def find_status(self, position: Position) -> defer.Deferred[MessageStatus | NotFoundReason]:
         if not 0 < position <= 8:

@@ -87,8 +87,8 @@ def test_hostile_cases_in_memory(make_server, theme, whole):
 class HostileMessageLog:
     """Fake log that records each body and accepts it in the next reactor iteration."""
 
-    ids = MessageIdCodec("0123abcd")
-    log_format = 1
+    message_id_codec = MessageIdCodec("0123abcd")
+    log_format_version = 1
 
     def __init__(self) -> None:
         self.stored: list[bytes] = []

@@ -31,7 +31,7 @@ POST = b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx"
 class SlowMessageLog:
     """Fake log that accepts each message after `wait_s`."""
 
-    ids = MessageIdCodec("0123abcd")
+    message_id_codec = MessageIdCodec("0123abcd")
 
     def __init__(self, wait_s: float) -> None:
         self.stored = 0

@@ -87,7 +87,7 @@ def test_large_body_needs_its_key_elsewhere(server, post):
 
 
 def test_status_query_accepts_a_key_in_the_query(server):
-    path = b"/.crowd/messages/" + server.message_log.ids.id_for_position(5).encode()
+    path = b"/.crowd/messages/" + server.message_log.message_id_codec.id_for_position(5).encode()
     requests = [
         b"GET %b?key=%b HTTP/1.1\r\nHost: a\r\n\r\n" % (path, key) for key in (b"a+key", b"c")
     ]

@@ -39,7 +39,7 @@ def read_route(table: TableReader) -> ParsedRoute:
 
     The table also has the keys of the admission policy, so the caller checks for unknown keys.
     """
-    fields = options.ROUTE.read_struct_fields(table)
+    fields = options.ROUTE.parse_to_struct_kwargs(table)
     stores = fields.pop("store")
     route = RouteDefinition(**fields)
     is_proxy = route.reads == "proxy"
@@ -68,10 +68,10 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
     """Read a ``[[consumer]]`` table. Its routes must be in `route_paths`, unless that is None."""
     url = table.unvalidated_string("url")
     is_http = destinations.destination_of(url) is None
-    fields = options.CONSUMER.read_struct_fields(
-        table, url_type=destinations.consumer_url_type(url), is_http=is_http
+    fields = options.CONSUMER.parse_to_struct_kwargs(
+        table, url_type=destinations.url_parser_with_suggestion(url), is_http=is_http
     )
-    consumer = key_format.encode_key_format_option(table, ConsumerDefinition(**fields))
+    consumer = key_format.with_replicated_key_quoting(table, ConsumerDefinition(**fields))
     if is_http and options.PASS_HEADERS.name not in dict(consumer.options):
         # crowd 0.2.0 accepts this value and `crowd check` prints it, so it must stay without effect.
         table.warn_no_effect(
@@ -92,7 +92,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
         )
     if route_paths is not None and not route_paths.issuperset(consumer.routes):
         table.add_problem("routes", "paths of existing routes: " + ", ".join(sorted(route_paths)))
-    _check_filter_order_and_body(table, consumer, consumer.routes or route_paths)
+    _check_consumer_selectors(table, consumer, consumer.routes or route_paths)
     _check_retry_delays(table, consumer)
     _check_status_rules(table.subtable("answers"), consumer)
     token_url = options.OAUTH2.token_url.value_in(consumer) or ""
@@ -105,7 +105,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
     return consumer
 
 
-def warn_if_batches_drop_get_queries(
+def warn_if_batching_loses_query_string(
     table: TableReader, consumer: ConsumerDefinition, routes_storing_gets: Iterable[str]
 ) -> None:
     """Warn if a consumer gets batches of request bodies from a route that stores GET requests.
@@ -131,10 +131,10 @@ def read_notify_table(root: TableReader) -> ConsumerDefinition | None:
     It is returned as a consumer definition, so that it shares the consumers' client and limits.
     """
     if not root.has("notify"):
-        root.record_unset_key("notify")
+        root.list_absent_key_in_report("notify")
         return None
     table = root.subtable("notify")
-    fields = options.NOTIFY.read_struct_fields(table)
+    fields = options.NOTIFY.parse_to_struct_kwargs(table)
     url = fields.pop("url")
     origin = url_origin(url)
     notify = ConsumerDefinition(
@@ -163,7 +163,7 @@ def _check_tls_and_egress_settings(
 
 def _check_credentials(
     table: TableReader,
-    auth_keys: options.CredentialOptions,
+    auth_keys: options.OutboundAuthConfigKeys,
     definition: ConsumerDefinition | RouteDefinition,
 ) -> None:
     """Report incomplete or conflicting credentials. A request has one Authorization header."""
@@ -184,7 +184,7 @@ def _check_credentials(
 
 def _check_oauth2(table: TableReader, consumer: ConsumerDefinition) -> None:
     auth = table.subtable("auth")
-    if not options.OAUTH2.is_any_key_set(table, consumer):
+    if not options.OAUTH2.is_used_by_consumer(table, consumer):
         auth.warn_no_effect("oauth2", "auth.oauth2.token_url is not set")
         return
     for name in ("token_url", "client_id", "client_secret"):
@@ -199,7 +199,7 @@ def _check_oauth2(table: TableReader, consumer: ConsumerDefinition) -> None:
         auth.add_problem("oauth2", "no value, because it applies only to HTTP and Kafka consumers")
 
 
-def _check_filter_order_and_body(
+def _check_consumer_selectors(
     table: TableReader, consumer: ConsumerDefinition, route_paths: Collection[str] | None
 ) -> None:
     """Check the request values that a consumer's filter, ordering key and body template select.

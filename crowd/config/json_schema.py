@@ -89,7 +89,7 @@ def compile_schema(text: str) -> Schema:
         jsonschema_rs.validator_for,
         retriever=_reject_remote_ref,
         pattern_options=jsonschema_rs.RegexOptions(),
-        keywords={"uniqueItems": _UniqueItemsKeyword},
+        keywords={"uniqueItems": _UniqueItemsValidator},
     )
     try:
         validator = build_validator(document)
@@ -97,14 +97,18 @@ def compile_schema(text: str) -> Schema:
         detail = str(error).partition("\n")[0]
         raise ValueError(f"an invalid or unsupported schema ({detail[:_MESSAGE_MAX]})") from None
     try:
-        simplified = _simplify_union_errors(document, keep_annotations="unevaluated" in text)
+        simplified = _schema_with_terse_union_errors(
+            document, keep_annotations="unevaluated" in text
+        )
         explainer = build_validator(simplified)
     except (jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, RecursionError):
-        explainer = None  # a $ref points into an alternative that `_simplify_union_errors` moved
+        explainer = (
+            None  # a $ref points into an alternative that `_schema_with_terse_union_errors` moved
+        )
     return Schema(validator, explainer, jsonschema_rs.ValidationError)
 
 
-class _UniqueItemsKeyword:
+class _UniqueItemsValidator:
     """A linear-time implementation of the ``uniqueItems`` keyword."""
 
     def __init__(self, parent: Any, enabled: bool, path: Any) -> None:  # noqa: FBT001  library API
@@ -134,12 +138,12 @@ def _are_unique(items: list[Any]) -> bool:
     return len(set(map(_encode, _decode(_encode(items))))) == len(items)
 
 
-def _simplify_union_errors(schema: Any, *, keep_annotations: bool) -> Any:
+def _schema_with_terse_union_errors(schema: Any, *, keep_annotations: bool) -> Any:
     """Return an equivalent schema whose ``anyOf`` and ``oneOf`` fail without collecting errors.
 
     Set `keep_annotations` if the schema uses ``unevaluatedProperties`` or ``unevaluatedItems``.
     """
-    simplify = partial(_simplify_union_errors, keep_annotations=keep_annotations)
+    simplify = partial(_schema_with_terse_union_errors, keep_annotations=keep_annotations)
     if type(schema) is list:
         return [simplify(each) for each in schema]
     if type(schema) is not dict:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _TEXT_KEYS: Final = KEY_FORMAT.name, '"text"'
 
 
-def encode_key_format_option(
+def with_replicated_key_quoting(
     table: TableReader, consumer: ConsumerDefinition
 ) -> ConsumerDefinition:
     """Return `consumer` with ``key_format`` as it is replicated: "text" stored, "json" omitted.
@@ -49,6 +49,6 @@ def strips_quotes_from_message_keys(consumer: ConsumerDefinition) -> bool:
     return _TEXT_KEYS in consumer.options
 
 
-def without_key_format_option(consumer: ConsumerDefinition) -> ConsumerDefinition:
+def with_legacy_key_quoting(consumer: ConsumerDefinition) -> ConsumerDefinition:
     """Return `consumer` as crowd 0.2.0 parses it, to which the ``key_format`` option is unknown."""
     return replace(consumer, options=tuple(each for each in consumer.options if each != _TEXT_KEYS))

@@ -233,7 +233,7 @@ def _parse_configuration(text: str, report: ConfigReport) -> Configuration:
         root.subtable("node").warn_no_effect("retain", 'limits.retention is "0 s"')
     routes, pass_through, policies = _read_routes(root, limits.body_bytes, idempotency)
     consumers = _read_consumers(root, routes, pass_through, limits)
-    _check_consumers_that_answer_clients(report, routes, policies, consumers)
+    _check_routes_that_relay_responses(report, routes, policies, consumers)
     for name, count, maximum in (
         ("route", len(routes) + len(pass_through), ROUTES_MAX),
         ("consumer", len(consumers), CONSUMERS_MAX),
@@ -250,14 +250,14 @@ def _parse_configuration(text: str, report: ConfigReport) -> Configuration:
     parsed = Configuration(
         node, cluster, limits, routes, consumers, idempotency, b"", policies, notify, pass_through
     )
-    legacy_consumers = tuple(map(key_format.without_key_format_option, consumers))
+    legacy_consumers = tuple(map(key_format.with_legacy_key_quoting, consumers))
     if legacy_consumers != consumers:
         legacy_hash = _hash_definitions(parsed, legacy_consumers)
         parsed = msgspec.structs.replace(parsed, legacy_file_hash=legacy_hash)
     return msgspec.structs.replace(parsed, file_hash=_hash_definitions(parsed, consumers))
 
 
-class _RoutesAndPolicies(NamedTuple):
+class _ParsedRouteTables(NamedTuple):
     stored: tuple[RouteDefinition, ...]
     pass_through: tuple[RouteDefinition, ...] = ()
     policies: tuple[AdmissionPolicy, ...] = ()
@@ -265,22 +265,22 @@ class _RoutesAndPolicies(NamedTuple):
 
 def _read_routes(
     root: TableReader, body_bytes_max: int, key_limits: IdempotencyKeyLimits
-) -> _RoutesAndPolicies:
+) -> _ParsedRouteTables:
     """Read all ``[[route]]`` tables. Admission policies that have no effect are omitted."""
     if not root.has("route"):
         rest = RouteDefinition(CATCH_ALL_PATH, tuple(options.METHODS_DEFAULT), "refuse", None)
-        root.record_unset_key(
+        root.list_absent_key_in_report(
             "route", value_text=f"{CATCH_ALL_PATH}, because the file has no [[route]]"
         )
-        return _RoutesAndPolicies((rest,))
+        return _ParsedRouteTables((rest,))
     stored, pass_through, policies = [], [], []
     for table in root.table_array("route"):
         route, stores = definition_tables.read_route(table)
         policy = policy_tables.read_admission_policy(table, route, body_bytes_max)
         if stores:
-            policy_tables.check_stored_route(table, route, policy)
+            policy_tables.check_route_response_conflicts(table, route, policy)
             stored.append(
-                policy_tables.with_idempotency_selectors(table, route, policy, key_limits)
+                policy_tables.add_deduplication_keys_to_route(table, route, policy, key_limits)
             )
         else:
             pass_through.append(route)
@@ -299,7 +299,7 @@ def _read_routes(
     _report_duplicate_definitions(
         root.report, "route", "path", [route.path for route in stored + pass_through]
     )
-    return _RoutesAndPolicies(tuple(stored), tuple(pass_through), tuple(policies))
+    return _ParsedRouteTables(tuple(stored), tuple(pass_through), tuple(policies))
 
 
 def _read_consumers(
@@ -316,7 +316,7 @@ def _read_consumers(
         if not unstored.isdisjoint(consumer.routes):
             expected = "stored routes only, because a route with store = false has no messages"
             table.add_problem("routes", expected)
-        definition_tables.warn_if_batches_drop_get_queries(table, consumer, get_paths)
+        definition_tables.warn_if_batching_loses_query_string(table, consumer, get_paths)
         if 0 < limits.backlog_bytes < consumer.backlog_bytes:
             table.warn_no_effect("backlog", "limits.backlog is smaller")
         if 0 < limits.backlog_messages < consumer.backlog_messages:
@@ -336,7 +336,7 @@ def _report_duplicate_definitions(
         )
 
 
-def _check_consumers_that_answer_clients(
+def _check_routes_that_relay_responses(
     report: ConfigReport,
     routes: tuple[RouteDefinition, ...],
     policies: tuple[AdmissionPolicy, ...],

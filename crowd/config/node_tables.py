@@ -73,7 +73,7 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 def read_node(table: TableReader, *, in_cluster: bool) -> NodeSettings:
-    fields = options.NODE.read_struct_fields(table, in_cluster=in_cluster)
+    fields = options.NODE.parse_to_struct_kwargs(table, in_cluster=in_cluster)
     if fields["tls"] is not None:
         fields["tls"] = ProducerPortTLS(**fields["tls"])
     node = NodeSettings(**fields)
@@ -99,7 +99,7 @@ def read_node(table: TableReader, *, in_cluster: bool) -> NodeSettings:
 
 def read_cluster(table: TableReader, node: NodeSettings) -> ClusterSettings:
     """Read the ``[cluster]`` table, which must list `node` as a member."""
-    cluster = ClusterSettings(**options.CLUSTER.read_struct_fields(table))
+    cluster = ClusterSettings(**options.CLUSTER.parse_to_struct_kwargs(table))
     if cluster.peers and node.name and node.name not in cluster.peers:
         table.add_problem("peers", f"an entry for this node, {format_for_error(node.name)}")
     table.check_unknown_keys()
@@ -109,8 +109,8 @@ def read_cluster(table: TableReader, node: NodeSettings) -> ClusterSettings:
 def read_limits(table: TableReader, node: NodeSettings) -> tuple[Limits, IdempotencyKeyLimits]:
     """Read ``[limits]`` into the node's limits and the cluster-wide idempotency key limits."""
     has_retain = options.RETAIN.value_in(node) is not None
-    limits = Limits(**options.LIMITS.read_struct_fields(table, has_retain=has_retain))
-    key_limits = IdempotencyKeyLimits(**options.IDEMPOTENCY_LIMITS.read_struct_fields(table))
+    limits = Limits(**options.LIMITS.parse_to_struct_kwargs(table, has_retain=has_retain))
+    key_limits = IdempotencyKeyLimits(**options.IDEMPOTENCY_LIMITS.parse_to_struct_kwargs(table))
     if not key_limits.count_max:
         table.warn_no_effect("idempotency_window", "limits.idempotency_keys is 0")
     if 0 < limits.in_flight_bytes < limits.body_bytes:

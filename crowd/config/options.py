@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from crowd.config import policy, policy_types, value_types
-from crowd.config.schema import Context, TableSchema
+from crowd.config.schema import KeysReadSoFar, TableSchema
 from crowd.config.table_reader import REQUIRED, TableReader
 from crowd.config.value_type import (
     duration_s_type,
@@ -28,12 +28,12 @@ from crowd.model.message_filter import MessageFilter
 METHODS_DEFAULT: Final = ["POST", "PUT", "PATCH", "DELETE"]
 
 
-def _is_hmac(context: Context) -> bool:
+def _is_custom_signature_scheme(context: KeysReadSoFar) -> bool:
     return bool(context["form"] == "hmac")
 
 
 # fmt: off
-class CredentialOptions:
+class OutboundAuthConfigKeys:
     """Declares the credentials that crowd sends to a consumer, upstream or webhook."""
 
     def __init__(self, table: TableSchema, prefix: str = "") -> None:
@@ -68,7 +68,7 @@ class OAuth2Options:
         self.audience = table.add_option("auth.oauth2.audience", value_types.TEXT, None, """
             The `audience` parameter, which some providers require to identify the API.""", since_format=3)
 
-    def is_any_key_set(self, consumer_toml: TableReader, consumer: definition.ConsumerDefinition) -> bool:
+    def is_used_by_consumer(self, consumer_toml: TableReader, consumer: definition.ConsumerDefinition) -> bool:
         """Return whether a consumer sets any OAuth 2.0 key to something other than its default."""
         # An invalid `token_url` is only in the TOML table, not in the definition.
         return consumer_toml.subtable("auth").subtable("oauth2").has("token_url") or any(
@@ -243,7 +243,7 @@ IDEMPOTENCY_LIMITS.add_field("idempotency_keys", value_types.IDEMPOTENCY_KEY_COU
 NOTIFY: Final = TableSchema()
 NOTIFY.add_field("url", value_types.WEBHOOK_URL, REQUIRED, """
     URL of the webhook, including path and query. Logs show only the host.""")
-NOTIFY_LOGIN: Final = CredentialOptions(NOTIFY)
+NOTIFY_LOGIN: Final = OutboundAuthConfigKeys(NOTIFY)
 _add_signing_secrets(NOTIFY)
 _add_tls_and_egress_keys(NOTIFY)
 
@@ -273,7 +273,7 @@ _KEEP_HOST: Final = """
     Whether to send the request's original `Host` header instead of the URL's, for example to a multi-tenant API. The
     URL's host is still used for DNS and certificate verification. Cannot be combined with `batch`."""
 UPSTREAM_KEEP_HOST: Final = ROUTE.add_option("keep_host", FLAG, False, _KEEP_HOST, since_format=2)
-UPSTREAM_LOGIN: Final = CredentialOptions(ROUTE, "upstream_")
+UPSTREAM_LOGIN: Final = OutboundAuthConfigKeys(ROUTE, "upstream_")
 """Credentials sent to a route's upstream; prefixed, unlike those that authenticate producers."""
 _add_tls_and_egress_keys(ROUTE)
 
@@ -320,29 +320,29 @@ _SIGNATURE.add_field("secrets", value_types.SIGNATURE_SECRETS, REQUIRED, """
 # A lower limit would reject slight clock skew, and a higher one would allow late replay attacks.
 _SIGNATURE.add_field("tolerance", duration_s_type("1 s", "24 h"), "5 min", """
     Maximum difference between a signature's timestamp and the node's clock.""", "tolerance_s")
-_SIGNATURE.add_field("header", policy_types.HEADER_NAME, lambda context: REQUIRED if _is_hmac(context) else None, """
+_SIGNATURE.add_field("header", policy_types.HEADER_NAME, lambda context: REQUIRED if _is_custom_signature_scheme(context) else None, """
     Header that contains the signature. Required with `"hmac"`. Overrides a preset's header
     name, for example with `"Acme-Signature"`.""")
 _SIGNATURE.add_field("prefix", policy_types.SIGNATURE_PREFIX, "", """
-    For `"hmac"`: text that precedes the signature, such as `"sha256="`.""", only_if=_is_hmac)
+    For `"hmac"`: text that precedes the signature, such as `"sha256="`.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("encoding", enum_type("hex", "base64"), "hex", """
-    For `"hmac"`: encoding of the signature.""", only_if=_is_hmac)
+    For `"hmac"`: encoding of the signature.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("hash", enum_type("sha256", "sha512", "sha1"), "sha256", """
-    For `"hmac"`: hash function.""", only_if=_is_hmac)
+    For `"hmac"`: hash function.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("content", policy_types.SIGNATURE_TEMPLATE, "{body}", """
     For `"hmac"`: [template](../internals/options.md#signature-schemes) of the signed data, such as
-    `"{timestamp}.{body}"`.""", only_if=_is_hmac)
+    `"{timestamp}.{body}"`.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("timestamp", policy_types.TIMESTAMP_SOURCE, None, """
     Header that contains the timestamp. Required with `"hmac"` if `content` includes a timestamp; there, `"t="` reads it from
     a signature header such as `t=TIME,v1=HEX`. Overrides a preset's header name.""",
-    only_if=lambda context: _is_hmac(context) or policy.SIGNATURE_SCHEMES[context["form"]].has_timestamp_header,
-    type_for=lambda context: policy_types.TIMESTAMP_SOURCE if _is_hmac(context) else policy_types.HEADER_NAME)
+    only_if=lambda context: _is_custom_signature_scheme(context) or policy.SIGNATURE_SCHEMES[context["form"]].has_timestamp_header,
+    type_for=lambda context: policy_types.TIMESTAMP_SOURCE if _is_custom_signature_scheme(context) else policy_types.HEADER_NAME)
 _SIGNATURE.add_field("base_url", value_types.URL, None, """
     Public URL at which the provider reaches crowd, without the route's path, such as `"https://hooks.example"`. Include any
     path prefix that a proxy removes. Required if the scheme signs the URL, as HubSpot, Square and Twilio do.""")
 _SIGNATURE.add_field("id", policy_types.HEADER_NAME, None, """
     Header that contains the webhook ID. Overrides a preset's header name.""",
-    only_if=lambda context: not _is_hmac(context) and policy.SIGNATURE_SCHEMES[context["form"]].id)
+    only_if=lambda context: not _is_custom_signature_scheme(context) and policy.SIGNATURE_SCHEMES[context["form"]].id)
 
 _CLIENT_CERTIFICATE: Final = ADMISSION.add_table("certificate", policy.CertificatePolicy, """
     One `[[route.certificate]]` table for each [producer with a client certificate](../post.md#client-certificates-mtls).""",
@@ -398,7 +398,7 @@ ADMISSION.add_field("idempotency", policy_types.IDEMPOTENCY_SOURCE, "header", ""
     Source of the deduplication key. `"header"` uses `Idempotency-Key`. `"event"` falls back to a
     [CloudEvent's `source` and `id`](../post.md#deduplicate-cloudevents) if that header is absent. A selector, such as
     `"json:/id"`, uses [the provider's own ID](../post.md#deduplicate-by-the-providers-id), and needs log format 3.""")
-PROVIDER_ID: Final = ROUTE.add_internal_option("idempotency", policy_types.IDEMPOTENCY_SOURCE, since_format=3)
+PROVIDER_ID: Final = ROUTE.add_key_not_settable_in_file("idempotency", policy_types.IDEMPOTENCY_SOURCE, since_format=3)
 """A replicated copy of the ``idempotency`` selectors: an older member would store duplicates."""
 THANKS: Final = ADMISSION.add_option("thanks", value_types.PAGE, None, """
     Page to which browsers are redirected (303) after [a form submission](../post.md#browsers-and-cors) is stored.
@@ -474,7 +474,7 @@ CONSUMER.add_field("order", value_types.ORDERING, "none", """
     [Ordering key](../deliver.md#ordering). Messages with the same key are delivered in order.""")
 CONSUMER.add_field("from", value_types.START_POSITION, "now", """
     [Starting point](../deliver.md#start-position-of-a-new-consumer) in the log for a new consumer.""", "from_")
-LOGIN: Final = CredentialOptions(CONSUMER)
+LOGIN: Final = OutboundAuthConfigKeys(CONSUMER)
 OAUTH2: Final = OAuth2Options(CONSUMER)
 KEEP_HOST: Final = CONSUMER.add_option("keep_host", FLAG, False, _KEEP_HOST, since_format=2)
 PASS_HEADERS: Final = CONSUMER.add_option("pass_headers", value_types.HEADER_NAMES, ["Content-Type"], """
@@ -578,13 +578,15 @@ _DEAD_LETTERS.add_field("bytes", SIZE, "1 GiB", """
 
 # fmt: on
 
-REPLAY_OF: Final = CONSUMER.add_internal_option("replay.of", NAME, since_format=2)
+REPLAY_OF: Final = CONSUMER.add_key_not_settable_in_file("replay.of", NAME, since_format=2)
 """The consumer that a replay delivers for (`crowd.config.replays`)."""
-REPLAY_THROUGH: Final = CONSUMER.add_internal_option(
+REPLAY_THROUGH: Final = CONSUMER.add_key_not_settable_in_file(
     "replay.through", value_types.POSITION, since_format=2
 )
 """The position of a replay's last message."""
-REPLAY_TEXT: Final = CONSUMER.add_internal_option("replay.text", value_types.TEXT, since_format=2)
+REPLAY_TEXT: Final = CONSUMER.add_key_not_settable_in_file(
+    "replay.text", value_types.TEXT, since_format=2
+)
 """Text that a message's body must contain to be replayed (`crowd.model.body_search`)."""
 
 

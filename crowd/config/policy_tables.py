@@ -49,7 +49,7 @@ def read_admission_policy(
 
     `definition` has its path and methods. `body_bytes_max` is the node's limit on a request body.
     """
-    fields, path = options.ADMISSION.read_struct_fields(route), definition.path
+    fields, path = options.ADMISSION.parse_to_struct_kwargs(route), definition.path
     decoded_bytes_max = body_bytes_max
     if keys := fields["signature"]:
         fields["signature"] = _build_signature_policy(route.subtable("signature"), path, keys)
@@ -93,7 +93,9 @@ def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy)
     )
 
 
-def check_stored_route(table: TableReader, route: RouteDefinition, policy: AdmissionPolicy) -> None:
+def check_route_response_conflicts(
+    table: TableReader, route: RouteDefinition, policy: AdmissionPolicy
+) -> None:
     """Report a route's ``reads``, ``answer``, ``reply`` and ``handshake`` keys if they conflict.
 
     They may conflict with each other, or with the HTTP methods that the route stores.
@@ -118,7 +120,7 @@ def check_stored_route(table: TableReader, route: RouteDefinition, policy: Admis
         table.add_problem("methods", '"POST" among the methods, because handshake is set')
 
 
-def with_idempotency_selectors(
+def add_deduplication_keys_to_route(
     table: TableReader,
     route: RouteDefinition,
     policy: AdmissionPolicy,

@@ -18,9 +18,9 @@ from crowd.config.value_type import (
     array_type,
     duration_s_type,
     duration_us_type,
+    parser_from_predicate,
     regex_parser,
     regex_type,
-    validator,
 )
 from crowd.config.value_types import CUSTOM_HEADERS_MAX, parse_http_token
 from crowd.model.definition import NETWORKS_MAX
@@ -116,7 +116,7 @@ def _parse_certificate_name(value: Any) -> str:
     return f"dns:{name.lower()}" if prefix == "dns" else text
 
 
-def _parse_wildcard_or_list(
+def _parse_list_or_lone_asterisk(
     parse_item: Callable[[Any], str], length_min: int, value: Any
 ) -> tuple[str, ...]:
     items = array_parser(parse_item, length_min, 64)(value)
@@ -160,12 +160,12 @@ CORS_ORIGINS: Final[ValueType[tuple[str, ...]]] = ValueType(
     'an array of at most 64 origins such as ["https://shop.example", "https://*.shop.example"], '
     'or ["*"]',
     (),
-    partial(_parse_wildcard_or_list, regex_parser(rf"\*|null|{_ORIGIN}"), 1),
+    partial(_parse_list_or_lone_asterisk, regex_parser(rf"\*|null|{_ORIGIN}"), 1),
 )
 CORS_HEADERS: Final[ValueType[tuple[str, ...]]] = ValueType(
     'an array of at most 64 header names, or ["*"]',
     (),
-    partial(_parse_wildcard_or_list, parse_http_token, 0),
+    partial(_parse_list_or_lone_asterisk, parse_http_token, 0),
 )
 # Chromium caches a preflight response for at most two hours, and Firefox for a day.
 CORS_MAX_AGE: Final = duration_us_type("0 s", "24 h").map(lambda age_us: age_us // 1_000_000)
@@ -187,7 +187,9 @@ REPLY_HEADERS: Final[ValueType[tuple[tuple[str, str], ...]]] = ValueType(
 REGISTERED_URL: Final = regex_type(
     'a URL such as "https://crowd.example/hooks/ebay"', r"https?://[!-~]{1,2000}"
 )
-REPLY_BODY: Final = ValueType("a string", "", validator(lambda value: type(value) is str))
+REPLY_BODY: Final = ValueType(
+    "a string", "", parser_from_predicate(lambda value: type(value) is str)
+)
 HEADER_NAME: Final = ValueType("a header name", "", parse_http_token)
 SIGNATURE_PREFIX: Final = regex_type(
     "at most 40 printable ASCII characters without spaces", r"[!-~]{0,40}"

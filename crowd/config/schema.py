@@ -37,11 +37,11 @@ TEXT_MAX: Final = 4_096
 TomlValue: TypeAlias = str | int | float | bool | list[Any] | dict[str, Any]
 KeyAndJsonValue: TypeAlias = tuple[str, str]
 
-Context: TypeAlias = "Mapping[str, Any]"
-"""The keys read so far in this and enclosing tables, and the arguments of `read_struct_fields`."""
+KeysReadSoFar: TypeAlias = "Mapping[str, Any]"
+"""The keys read so far in this and enclosing tables, and the arguments of `parse_to_struct_kwargs`."""
 
 
-class _StructWithOptions(Protocol):
+class _ParsedTomlTable(Protocol):
     """A parsed table, such as a consumer, that stores some keys as (key name, value as JSON)."""
 
     @property
@@ -67,10 +67,10 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     description: str
     struct_field: str = ""
     since_format: int = 0
-    only_if: Callable[[Context], object] | None = None
-    type_for: Callable[[Context], ValueType[T]] | None = None
+    only_if: Callable[[KeysReadSoFar], object] | None = None
+    type_for: Callable[[KeysReadSoFar], ValueType[T]] | None = None
 
-    def value_in(self, parsed_settings: _StructWithOptions) -> T:
+    def value_in(self, parsed_settings: _ParsedTomlTable) -> T:
         """Return the value that a parsed table, such as a consumer, has for this key, or the default.
 
         It is parsed on each call, so cache it. A value from a newer version that is invalid here
@@ -85,7 +85,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     def _parse(self, value: Any) -> T:
         return self.type.parse(value) if value is not None else None  # type: ignore[return-value]
 
-    def read_from_toml(self, table: TableReader, context: Context) -> Any:
+    def read_from_toml(self, table: TableReader, context: KeysReadSoFar) -> Any:
         """Validate this key in `table`, and return what the parsed struct stores for it.
 
         That is the parsed value if it has a struct field, or else JSON text ("" for the default).
@@ -142,9 +142,9 @@ class TableSchema:
         since_format: int = 0,
     ) -> Option[Any]:
         """Declare a key stored in the struct's ``options``. A dot in `name` denotes a subtable."""
-        return self._register(Option(name, type_, default, description, "", since_format))
+        return self._add_declaration(Option(name, type_, default, description, "", since_format))
 
-    def add_internal_option(
+    def add_key_not_settable_in_file(
         self, name: str, type_: ValueType[T], *, since_format: int
     ) -> Option[T | None]:
         """Declare a replicated key that crowd sets itself, and that a file cannot contain.
@@ -152,12 +152,12 @@ class TableSchema:
         All members must support version `since_format` of the Raft log's format before it is used.
         """
         option: Option[Any] = Option(name, type_, None, "", "", since_format, lambda _: False)
-        return self._register(option)
+        return self._add_declaration(option)
 
     def add_field(
         self, name: str, type_: ValueType[Any], default: Any, description: str, struct_field: str = "",
-        only_if: Callable[[Context], object] | None = None,
-        type_for: Callable[[Context], ValueType[Any]] | None = None,
+        only_if: Callable[[KeysReadSoFar], object] | None = None,
+        type_for: Callable[[KeysReadSoFar], ValueType[Any]] | None = None,
     ) -> None:  # fmt: skip
         """Declare the TOML key `name`, stored in a struct field, by default of the same name.
 
@@ -165,7 +165,9 @@ class TableSchema:
         replaces `type_`.
         """
         field = struct_field or name
-        self._register(Option(name, type_, default, description, field, 0, only_if, type_for))
+        self._add_declaration(
+            Option(name, type_, default, description, field, 0, only_if, type_for)
+        )
 
     def add_table(
         self, name: str, constructor: Callable[..., Any], description: str = "", struct_field: str = "",
@@ -173,16 +175,16 @@ class TableSchema:
     ) -> SubtableSchema:  # fmt: skip
         """Declare a nested table, and return it so that its keys can be declared."""
         field = struct_field or name
-        return self._register(
+        return self._add_declaration(
             SubtableSchema(name, constructor, description, field, is_optional, is_array)
         )
 
-    def _register(self, declaration: _Declaration) -> _Declaration:
+    def _add_declaration(self, declaration: _Declaration) -> _Declaration:
         assert declaration.name not in self.known, f"{declaration.name} is declared twice"
         self.known[declaration.name] = declaration
         return declaration
 
-    def read_struct_fields(
+    def parse_to_struct_kwargs(
         self, table: TableReader, /, **inputs_for_defaults: Any
     ) -> dict[str, Any]:
         """Validate all declared keys in `table`, and return the parsed struct's keyword arguments.
@@ -210,7 +212,7 @@ class TableSchema:
         entry = self.known.get(name)
         return entry if isinstance(entry, Option) and not entry.struct_field else None
 
-    def log_format_by_option(self, definition: _StructWithOptions) -> dict[str, int]:
+    def log_format_by_option(self, definition: _ParsedTomlTable) -> dict[str, int]:
         """Return the Raft log format version needed by each optional key that `definition` sets."""
         declared = {name: self.find_option_declaration(name) for name, _ in definition.options}
         return {
@@ -218,7 +220,7 @@ class TableSchema:
             for name, option in declared.items()
         }
 
-    def check_options_supported(self, definition: _StructWithOptions) -> None:
+    def check_options_supported(self, definition: _ParsedTomlTable) -> None:
         """Raise ValueError if `definition.options` has a key or value unknown to this version.
 
         Another node may have written `definition`. This fails only between development builds,
@@ -253,12 +255,12 @@ class SubtableSchema(TableSchema):
     def __post_init__(self) -> None:
         super().__init__()
 
-    def read_from_toml(self, parent: TableReader, context: Context) -> Any:
+    def read_from_toml(self, parent: TableReader, context: KeysReadSoFar) -> Any:
         if not parent.has(self.name) and (self.is_optional or self.is_array):
-            parent.record_unset_key(self.name, self.description)
+            parent.list_absent_key_in_report(self.name, self.description)
             return () if self.is_array else None
         readers = parent.table_array(self.name) if self.is_array else [parent.subtable(self.name)]
         built = tuple(
-            self.constructor(**self.read_struct_fields(each, **context)) for each in readers
+            self.constructor(**self.parse_to_struct_kwargs(each, **context)) for each in readers
         )
         return built if self.is_array else built[0]

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.config.value_type import InvalidItemError
+from crowd.config.value_type import InvalidArrayElementError
 from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class TableReader:
         """
         is_default = key_name not in self._content
         if is_default and default is None:
-            self.record_unset_key(key_name, help_text, type_.expected)
+            self.list_absent_key_in_report(key_name, help_text, type_.expected)
             return None
         self._read_keys.append(key_name)
         self._formatters[key_name] = type_.format_invalid or format_for_error
@@ -115,7 +115,11 @@ class TableReader:
             parsed = type_.parse(value)
         except (ValueError, TypeError) as error:
             found = None
-            if isinstance(error, InvalidItemError) and not type_.format_invalid and len(value) > 1:
+            if (
+                isinstance(error, InvalidArrayElementError)
+                and not type_.format_invalid
+                and len(value) > 1
+            ):
                 found = f"[…, {format_for_error(error.args[0])}, …]"
             self.add_problem(key_name, type_.expected, found=found)
             return type_.placeholder
@@ -178,7 +182,7 @@ class TableReader:
         if self.has(name):
             self.warn(name, f"has no effect because {reason}")
 
-    def record_unset_key(
+    def list_absent_key_in_report(
         self,
         name: str,
         help_text: str = "",

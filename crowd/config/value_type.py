@@ -23,7 +23,7 @@ _ITEMS_MAX: Final = 1_024
 """Default maximum array length, well above any realistic use."""
 
 
-class InvalidItemError(ValueError):
+class InvalidArrayElementError(ValueError):
     """An array in the configuration has an invalid element, which is the error's argument."""
 
 
@@ -54,12 +54,14 @@ def integer_type(minimum: int, maximum: int, valid_values_text: str = "") -> Val
     return ValueType(
         valid_values_text or f"a whole number from {minimum:,} to {maximum:,}",
         0,
-        validator(lambda value: type(value) is int and minimum <= value <= maximum),
+        parser_from_predicate(lambda value: type(value) is int and minimum <= value <= maximum),
     )
 
 
 def float_type(minimum: int, maximum: int, expected_suffix: str = "") -> ValueType[float]:
-    check = validator(lambda value: type(value) in {int, float} and minimum <= value <= maximum)
+    check = parser_from_predicate(
+        lambda value: type(value) in {int, float} and minimum <= value <= maximum
+    )
     expected = f"a number from {minimum:,} to {maximum:,}{expected_suffix}"
     return ValueType(expected, 1.0, lambda value: float(check(value)))
 
@@ -87,7 +89,7 @@ def _quantity_type(
     maximum_with_unit: str,
 ) -> ValueType[int]:
     low, high = parse_amount(minimum_with_unit), parse_amount(maximum_with_unit)
-    check = validator(lambda amount: low <= amount <= high)
+    check = parser_from_predicate(lambda amount: low <= amount <= high)
     expected = f'a {quantity_name} from "{minimum_with_unit}" to "{maximum_with_unit}"'
     return ValueType(expected, 0, lambda value: check(parse_amount(value)))
 
@@ -99,7 +101,9 @@ def enum_type(*choices: str, if_invalid: str = "") -> ValueType[str]:
     """
     *others, last = (f'"{choice}"' for choice in choices)
     expected = f"{', '.join(others)} or {last}"
-    return ValueType(expected, if_invalid or choices[0], validator(lambda value: value in choices))
+    return ValueType(
+        expected, if_invalid or choices[0], parser_from_predicate(lambda value: value in choices)
+    )
 
 
 def regex_type(expected: str, pattern: str) -> ValueType[str]:
@@ -134,7 +138,7 @@ def array_parser(
             try:
                 parsed.append(parse_item(item))
             except (ValueError, TypeError):
-                raise InvalidItemError(item) from None
+                raise InvalidArrayElementError(item) from None
         if len(set(parsed)) != len(parsed):
             raise ValueError
         return tuple(parsed)
@@ -145,10 +149,10 @@ def array_parser(
 def regex_parser(pattern: str) -> Callable[[Any], str]:
     """Return a parser that accepts only strings that match `pattern` in full."""
     matches = re.compile(pattern).fullmatch
-    return validator(lambda value: type(value) is str and matches(value))
+    return parser_from_predicate(lambda value: type(value) is str and matches(value))
 
 
-def validator(is_valid: Callable[[Any], object]) -> Callable[[Any], Any]:
+def parser_from_predicate(is_valid: Callable[[Any], object]) -> Callable[[Any], Any]:
     """Return a parser that returns a value unchanged if `is_valid`, and else raises ValueError."""
 
     def parse(value: Any) -> Any:

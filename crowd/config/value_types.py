@@ -21,10 +21,10 @@ from crowd.config.value_type import (
     array_type,
     duration_us_type,
     integer_type,
+    parser_from_predicate,
     regex_parser,
     regex_type,
     size_bytes_type,
-    validator,
 )
 from crowd.model.definition import (
     NETWORKS_MAX,
@@ -117,7 +117,9 @@ def normalize_header_name(name: str) -> str:
 
 parse_http_token: Final = regex_parser(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}")  # RFC 9110, 5.6.2
 _parse_visible_ascii: Final = regex_parser(rf"[!-~]{{1,{_TEXT_MAX}}}")
-_parse_secret_reference: Final = validator(lambda value: _SECRET.match(_parse_text(value)))
+_parse_secret_reference: Final = parser_from_predicate(
+    lambda value: _SECRET.match(_parse_text(value))
+)
 
 
 def _parse_text(value: Any) -> str:
@@ -229,7 +231,7 @@ def _parse_delivery_order(value: Any) -> str:
     return text
 
 
-def _parse_start_position(value: Any) -> str:
+def _normalize_consumer_start_point(value: Any) -> str:
     text = _parse_text(value)
     start = parse_consumer_start_point(text)
     # Normalize a time to the one form that every version can read from the log.
@@ -277,7 +279,9 @@ def _parse_body_template(value: Any, depth: int = 1) -> BodyTemplate:
 
 
 TEXT: Final = ValueType("a non-empty string", "", _parse_text)
-FLAG: Final = ValueType("true or false", False, validator(lambda value: type(value) is bool))
+FLAG: Final = ValueType(
+    "true or false", False, parser_from_predicate(lambda value: type(value) is bool)
+)
 LOCAL_PATH: Final = msgspec.structs.replace(TEXT, is_local_path=True)
 # Absolute, because a definition is shared by all nodes, wherever their configuration files are.
 SHARED_PATH: Final = ValueType(
@@ -345,7 +349,7 @@ MESSAGE_COUNT: Final = integer_type(1, 1_000_000_000)
 IDEMPOTENCY_KEY_COUNT: Final = ValueType(
     f"a whole number from 2 to {KEYS_MAX:,}, or 0 to disable",
     0,
-    validator(lambda count: integer_type(0, KEYS_MAX).parse(count) != 1),
+    parser_from_predicate(lambda count: integer_type(0, KEYS_MAX).parse(count) != 1),
 )
 WORKERS: Final = integer_type(0, WORKERS_MAX)
 # Above 1,000 concurrent requests to one consumer, sockets become the bottleneck.
@@ -378,7 +382,7 @@ BODY_CONVERSION: Final[ValueType[str | BodyTemplate]] = ValueType(
 START_POSITION: Final = ValueType(
     '"now", "beginning", "position:123" or a time such as "2026-11-24T12:00:00Z"',
     "now",
-    _parse_start_position,
+    _normalize_consumer_start_point,
 )
 RETRY_SCHEDULE: Final[ValueType[tuple[int, ...]]] = ValueType(
     '"patient", or an array of at most 64 durations such as ["5 s", "5 min"]',
@@ -406,7 +410,7 @@ USER: Final = ValueType(
     'a name without a colon, or a reference such as "file:/etc/crowd/user" or "env:USER"',
     "",
     # A user name cannot contain a colon (RFC 7617, 2), so it cannot be mistaken for a reference.
-    validator(lambda value: ":" not in _parse_text(value) or _SECRET.match(value)),
+    parser_from_predicate(lambda value: ":" not in _parse_text(value) or _SECRET.match(value)),
     format_redacted,
 )
 SCOPES: Final = array_type(

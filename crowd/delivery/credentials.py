@@ -18,7 +18,7 @@ from crowd.delivery.secrets import SecretKeyring
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.options import CredentialOptions
+    from crowd.config.options import OutboundAuthConfigKeys
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 Fields: TypeAlias = tuple[tuple[bytes, bytes], ...]
@@ -28,7 +28,7 @@ _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
 
 class Credentials:
     def __init__(
-        self, auth: CredentialOptions, definition: ConsumerDefinition | RouteDefinition,
+        self, auth: OutboundAuthConfigKeys, definition: ConsumerDefinition | RouteDefinition,
         seconds: Callable[[], float],
     ) -> None:  # fmt: skip
         """Prepare the `auth` headers, reading secrets lazily. `seconds` is a monotonic clock."""

@@ -197,7 +197,7 @@ class LogCompactor:
             if checkpoint.last_position <= lowest and self._is_past_retention(checkpoint):
                 return AllowCompaction(floor=Index(checkpoint.index)) if ledger.consumers else None
         blocked = self.find_checkpoint_held_back_by_backlog()
-        if blocked is not None and self._have_undelivered_messages_moved_after(blocked):
+        if blocked is not None and self._is_backlog_copied_to_log_after(blocked):
             return AllowCompaction(floor=Index(blocked.index))
         return None
 
@@ -222,7 +222,7 @@ class LogCompactor:
         usable = reversed(found if self._is_out_of_space else found[:-1])
         return [each for each in usable if each.index > self._ledger.released_index]
 
-    def _have_undelivered_messages_moved_after(self, checkpoint: Checkpoint) -> bool:
+    def _is_backlog_copied_to_log_after(self, checkpoint: Checkpoint) -> bool:
         """Return whether the log can be deleted up to `checkpoint` despite undelivered messages.
 
         Each of them must have been copied to a later entry. A newer checkpoint must also record the

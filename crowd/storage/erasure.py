@@ -185,7 +185,7 @@ class LogEraser:
     def enqueue(self, erasures: Sequence[ErasureTask]) -> None:
         if erasures:
             self._queue += erasures
-            self._continue_after(0.0)
+            self._schedule_erasing(0.0)
 
     def drop_pending_erasures(self) -> None:
         """Cancel all queued and running erasures because a snapshot replaced the log."""
@@ -196,7 +196,7 @@ class LogEraser:
             self._timer.cancel()
             self._timer = None
 
-    def _continue_after(self, delay_s: float) -> None:
+    def _schedule_erasing(self, delay_s: float) -> None:
         # Each finished overwrite advances the pass, so two at once would skip an entry.
         if self._timer is None and not self._is_rewriting:
             self._timer = self._clock.callLater(delay_s, self._continue_erasing)
@@ -221,7 +221,7 @@ class LogEraser:
             )
         self._pass = None
         self._on_pass_done()
-        self._continue_after(0.0)
+        self._schedule_erasing(0.0)
 
     def _erase_in_next_log_chunk(self, log_pass: _LogErasurePass) -> _HasMoreWork:
         """Erase messages in the next chunk of the log; return False when the pass is complete."""
@@ -229,7 +229,7 @@ class LogEraser:
         if log_pass.next_index > log_pass.last_index:
             return False
         if log_pass.next_index > self._journal.durable_index:
-            self._continue_after(RETRY_DELAY_S)
+            self._schedule_erasing(RETRY_DELAY_S)
             return True
         try:
             entries = self._journal.entries(log_pass.next_index, CHUNK_BYTES)
@@ -249,13 +249,13 @@ class LogEraser:
                 )
                 return True
             log_pass.next_index = entry[1] + 1
-        self._continue_after(PAUSE_S)
+        self._schedule_erasing(PAUSE_S)
         return True
 
     def _on_entry_overwritten(self, log_pass: _LogErasurePass, succeeded: bool) -> None:  # noqa: FBT001  callback
         self._is_rewriting = False
         log_pass.next_index += succeeded  # harmless if a snapshot has replaced the pass
-        self._continue_after(0.0 if succeeded else RETRY_DELAY_S)
+        self._schedule_erasing(0.0 if succeeded else RETRY_DELAY_S)
 
     def _request_repair_or_skip_entry(
         self, log_pass: _LogErasurePass, error: CorruptEntryError
@@ -273,4 +273,4 @@ class LogEraser:
             self._corrupt_since_s = None
             self._unreadable.add(error.index)
             log_pass.next_index += 1
-        self._continue_after(RETRY_DELAY_S)
+        self._schedule_erasing(RETRY_DELAY_S)

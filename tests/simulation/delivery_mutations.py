@@ -668,7 +668,7 @@ DELIVERY = (
     Mutation(
         "never reconcile", "stored letters are reconciled with the ledger after a snapshot",
         "crowd/storage/dead_letters/payloads.py",
-        "        self._reconciler.restart()\n",
+        "        self._reconciler.restart_comparison_with_ledger()\n",
         "        self._reconciler.is_done = True\n",
         profile="letters",
     ),
@@ -713,7 +713,7 @@ DELIVERY = (
     Mutation(
         "never scrub letters", "stored payloads are verified periodically",
         "crowd/storage/dead_letters/payloads.py",
-        "        self._reconciler.verify_next_stored_payloads()\n", "",
+        "        self._reconciler.scrub_a_few_payloads()\n", "",
         profile="letters", seeds=300,
         test="tests/unit/storage/dead_letters/test_payloads.py"
         "::test_scrub_detects_and_repairs_unread_corrupt_letter",

@@ -46,7 +46,7 @@ from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
 from crowd.storage.journal.metadata_file import JournalMetadata, read_metadata
 from crowd.storage.journal.opening import LOCK_NAME
 from crowd.storage.journal.recovery import RecoveredJournal, recover
-from crowd.storage.journal.rewrite import replay_redo_file
+from crowd.storage.journal.rewrite import finish_interrupted_erasure
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 from crowd.storage.repair.salvage_plan import DataLossReport, IntactCheckpoint, LogSalvage
 
@@ -239,7 +239,7 @@ class DataDirectoryRepairer:
     def scan_for_corruption(self) -> Iterator[str]:
         """Check all data, and yield a line for each corruption found. Blocks."""
         # Finish an interrupted overwrite, as at start-up; it is not corruption.
-        replay_redo_file(self._filesystem, self._directory)
+        finish_interrupted_erasure(self._filesystem, self._directory)
         try:
             self._metadata = self._read_metadata(self._directory)
         except CorruptDataError as error:

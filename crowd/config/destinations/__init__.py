@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from crowd.config import value_types
 from crowd.config.destinations.amqp import AMQP
-from crowd.config.destinations.connection_strings import suggest_sqs_url, suggest_url
+from crowd.config.destinations.connection_strings import suggest_consumer_url, suggest_sqs_url
 from crowd.config.destinations.destination import Destination, FeatureNameOrEmpty
 from crowd.config.destinations.kafka import KAFKA
 from crowd.config.destinations.postgresql import POSTGRESQL
@@ -54,14 +54,14 @@ def _is_consumer_url(text: str) -> bool:
     return True
 
 
-def consumer_url_type(configured_url: str) -> ValueType[str]:
+def url_parser_with_suggestion(configured_url: str) -> ValueType[str]:
     """Return the parser for a consumer's URL; its error suggests how to fix `configured_url`."""
     destination = destination_of(configured_url)
     if destination is None:
         expected = value_types.URL.expected
     else:
         expected = f'a URL such as "{destination.example_url}", without query or credentials'
-    suggestion = None if _is_consumer_url(configured_url) else suggest_url(configured_url)
+    suggestion = None if _is_consumer_url(configured_url) else suggest_consumer_url(configured_url)
     if suggestion is not None and _is_consumer_url(suggestion.url):
         expected = f'a URL such as "{suggestion.url}", {suggestion.advice}'
     return ValueType(expected, "", _parse_consumer_url, value_types.URL.format_invalid)

@@ -9,7 +9,7 @@ import msgspec
 
 from crowd.config import options
 from crowd.config.destinations.destination import Destination, FeatureNameOrEmpty
-from crowd.config.value_type import ValueType, validator
+from crowd.config.value_type import ValueType, parser_from_predicate
 
 if TYPE_CHECKING:
     from crowd.config.table_reader import TableReader
@@ -56,7 +56,7 @@ def parse_broker_url(url: str) -> Broker:
     return Broker(parts.hostname, port, vhost or "/", parts.scheme == "amqps")
 
 
-def _normalize_url(text: str) -> str:
+def _validate_and_trim_url(text: str) -> str:
     parse_brokers(text)
     return text.removesuffix("/")
 
@@ -69,7 +69,7 @@ def _is_amqp_name(value: Any) -> bool:
     return type(value) is str and value.isprintable() and 0 < len(value.encode()) <= _NAME_BYTES_MAX
 
 
-def _report_invalid_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
+def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> None:
     amqp = table.subtable("amqp")
     if amqp.has("queue") == amqp.has("exchange"):
         amqp.add_problem("queue", "either a queue or an exchange")
@@ -78,7 +78,9 @@ def _report_invalid_settings(table: TableReader, consumer: ConsumerDefinition) -
 
 
 _NAME: Final = ValueType(
-    f'a name such as "leads", of at most {_NAME_BYTES_MAX} bytes', "", validator(_is_amqp_name)
+    f'a name such as "leads", of at most {_NAME_BYTES_MAX} bytes',
+    "",
+    parser_from_predicate(_is_amqp_name),
 )
 
 QUEUE: Final = options.CONSUMER.add_option("amqp.queue", _NAME, None, """
@@ -89,7 +91,7 @@ ROUTING_KEY: Final = options.CONSUMER.add_option("amqp.routing_key", _NAME, None
     Routing key of the messages published to `exchange`. Empty by default.""", since_format=2)  # fmt: skip
 
 AMQP: Final = Destination(
-    "RabbitMQ", ("amqp", "amqps"), "amqp://rabbit.internal:5672", _normalize_url,
-    (QUEUE, EXCHANGE, ROUTING_KEY), _report_invalid_settings, "pika", "amqp",
+    "RabbitMQ", ("amqp", "amqps"), "amqp://rabbit.internal:5672", _validate_and_trim_url,
+    (QUEUE, EXCHANGE, ROUTING_KEY), _check_consumer_table, "pika", "amqp",
     feature_needing_log_format_3=_feature_needing_log_format_3,
 )  # fmt: skip

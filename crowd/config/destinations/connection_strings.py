@@ -58,7 +58,7 @@ def suggest_sqs_url(text: str) -> SuggestedURL | None:
     return SuggestedURL(f"sqs://{region}/{account}/{name}", advice)
 
 
-def suggest_url(connection_string: str) -> SuggestedURL | None:
+def suggest_consumer_url(connection_string: str) -> SuggestedURL | None:
     """Suggest a consumer URL for a provider's connection string; None if it is not recognized."""
     connection_string = connection_string.strip()
     if len(connection_string) > _TEXT_MAX or not connection_string.isascii():
@@ -74,7 +74,7 @@ def suggest_url(connection_string: str) -> SuggestedURL | None:
         return _suggest_url_from_other_url(connection_string)
     if match := _BARE_HOSTS.match(connection_string):
         return _suggest_url_from_hosts(match[1])
-    return _suggest_url_from_keywords(connection_string)
+    return _suggest_url_from_libpq_keywords(connection_string)
 
 
 def _suggest_url_for_cloud_service(text: str) -> SuggestedURL | None:
@@ -126,7 +126,7 @@ def _suggest_url_from_hosts(hosts: str) -> SuggestedURL | None:
     return SuggestedURL(f"kafka+ssl://{hosts}", f"or kafka:// without TLS, {_LOGIN}")
 
 
-def _suggest_url_from_keywords(connection_string: str) -> SuggestedURL | None:
+def _suggest_url_from_libpq_keywords(connection_string: str) -> SuggestedURL | None:
     """Suggest a URL for a ``keyword=value`` connection string of libpq or ADO.NET."""
     settings = {
         name.lower().replace(" ", ""): value.strip("'\"")

@@ -31,18 +31,18 @@ def parse_brokers(url: str) -> list[tuple[str, int]]:
     return brokers
 
 
-def _normalize_url(text: str) -> str:
+def _validate_and_trim_url(text: str) -> str:
     text = text.rstrip("/")
     parse_brokers(text)
     return text
 
 
-def _report_invalid_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
+def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> None:
     if TOPIC.value_in(consumer) is None and not table.subtable("kafka").has("topic"):
         table.subtable("kafka").add_problem("topic", _TOPIC.expected)
     if consumer.proof != TlsFiles() and not consumer.url.startswith(TLS_SCHEME):
         table.add_problem("url", f"a {TLS_SCHEME}:// URL, because tls is set")
-    kafka, has_oauth2 = table.subtable("kafka"), options.OAUTH2.is_any_key_set(table, consumer)
+    kafka, has_oauth2 = table.subtable("kafka"), options.OAUTH2.is_used_by_consumer(table, consumer)
     if kafka.has("mechanism") and has_oauth2 != (MECHANISM.value_in(consumer) == OAUTHBEARER):
         kafka.add_problem("mechanism", f'"{OAUTHBEARER}" if auth.oauth2 is set, and only then')
     if kafka.has("oauth2_extensions") and not has_oauth2:
@@ -81,6 +81,6 @@ EXTENSIONS: Final = options.CONSUMER.add_option("kafka.oauth2_extensions", _EXTE
     SASL extensions that are sent with the OAuth 2.0 token, as Confluent Cloud requires.""", since_format=3)  # fmt: skip
 
 KAFKA: Final = Destination(
-    "Kafka", ("kafka", TLS_SCHEME), "kafka://k1:9092,k2:9092", _normalize_url,
-    (TOPIC, MECHANISM, EXTENSIONS), _report_invalid_settings, "confluent_kafka", "kafka",
+    "Kafka", ("kafka", TLS_SCHEME), "kafka://k1:9092,k2:9092", _validate_and_trim_url,
+    (TOPIC, MECHANISM, EXTENSIONS), _check_consumer_table, "confluent_kafka", "kafka",
 )  # fmt: skip

@@ -67,7 +67,7 @@ def _normalize_url(text: str) -> str:
     return "postgresql:" + text.partition(":")[2]
 
 
-def _report_invalid_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
+def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> None:
     if TABLE.value_in(consumer) is None and not table.subtable("postgresql").has("table"):
         table.subtable("postgresql").add_problem("table", _TABLE.expected)
     mode = ssl_mode(consumer)
@@ -82,6 +82,6 @@ def _report_invalid_settings(table: TableReader, consumer: ConsumerDefinition) -
 
 POSTGRESQL: Final = Destination(
     "PostgreSQL", ("postgresql", "postgres"), "postgresql://db.example:5432/shop", _normalize_url,
-    (TABLE, TLS), _report_invalid_settings, "asyncpg", "postgresql",
+    (TABLE, TLS), _check_consumer_table, "asyncpg", "postgresql",
     feature_needing_log_format_3=lambda consumer: "the sslmode" if "?" in consumer.url else "",
 )  # fmt: skip

@@ -9,7 +9,7 @@ import msgspec
 
 from crowd.config import options, value_types
 from crowd.config.destinations.destination import Destination, FeatureNameOrEmpty
-from crowd.config.value_type import validator
+from crowd.config.value_type import parser_from_predicate
 from crowd.model.definition import TlsFiles
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> FeatureNameOr
     return "the AWS credential chain" if uses_credential_chain(consumer) else ""
 
 
-def _report_invalid_settings(table: TableReader, consumer: ConsumerDefinition) -> None:
+def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> None:
     if SESSION_TOKEN.value_in(consumer) and not table.has("auth"):
         table.subtable("sqs").add_problem("session_token", "no value, because auth is not set")
     if consumer.order != "none" and not consumer.url.endswith(".fifo"):
@@ -78,7 +78,7 @@ SESSION_TOKEN: Final = options.CONSUMER.add_option("sqs.session_token", value_ty
     Reference to the session token of temporary AWS credentials.""", since_format=2)  # fmt: skip
 
 SQS: Final = Destination(
-    "Amazon SQS", ("sqs",), "sqs://eu-central-1/123456789012/leads.fifo", validator(_URL.match),
-    (ENDPOINT, SESSION_TOKEN), _report_invalid_settings, "botocore", "aws",
+    "Amazon SQS", ("sqs",), "sqs://eu-central-1/123456789012/leads.fifo", parser_from_predicate(_URL.match),
+    (ENDPOINT, SESSION_TOKEN), _check_consumer_table, "botocore", "aws",
     uses_credential_chain, _feature_needing_log_format_3,
 )  # fmt: skip

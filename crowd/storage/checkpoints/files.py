@@ -44,7 +44,7 @@ OpenFileAndPath: TypeAlias = "tuple[File, str]"
 
 
 @dataclass(eq=False)
-class CheckpointFiles:
+class CheckpointDirectory:
     """Operations on the checkpoint files of one directory. Methods may raise OSError."""
 
     filesystem: FileSystem
@@ -56,7 +56,7 @@ class CheckpointFiles:
     def path(self, index: int, suffix: str) -> str:
         return f"{self.directory}/{index:016d}{suffix}"
 
-    def installed_paths(self, checkpoint: Checkpoint) -> list[str]:
+    def possible_file_paths(self, checkpoint: Checkpoint) -> list[str]:
         """Return the paths of a checkpoint before and after the log may be compacted up to it."""
         return [self.path(checkpoint.index, suffix) for suffix in (CHECKPOINT_SUFFIX, BASE_SUFFIX)]
 
@@ -94,7 +94,7 @@ class CheckpointFiles:
                     f"wrong checkpoint size: found {size_bytes:,} bytes; expected {header.size_bytes:,}",
                     place=f"{path}, offset {min(size_bytes, header.size_bytes)}",
                 )
-            return header.with_digest(file.read(DIGEST_BYTES, size_bytes - DIGEST_BYTES))
+            return header.to_checkpoint_metadata(file.read(DIGEST_BYTES, size_bytes - DIGEST_BYTES))
 
     def read_and_verify(
         self, file: File, path: str, *, keep_contents: bool

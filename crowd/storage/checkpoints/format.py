@@ -72,7 +72,7 @@ class CheckpointHeader(msgspec.Struct, frozen=True, gc=False):
     size_bytes: int
     cluster: str
 
-    def with_digest(self, file_sha256: bytes) -> Checkpoint:
+    def to_checkpoint_metadata(self, file_sha256: bytes) -> Checkpoint:
         """Return the checkpoint's metadata, given the SHA-256 at the end of its file."""
         last = self.last_entry
         return Checkpoint(
@@ -227,7 +227,7 @@ class CheckpointVerifier:
         digest = self._sha.digest()
         if (yield from _receive_exactly(DIGEST_BYTES)) != digest:
             raise self._corruption_error("checkpoint SHA-256 mismatch", sections_end)
-        return header.with_digest(digest)
+        return header.to_checkpoint_metadata(digest)
 
     def _parse_section(self, sections_end: int) -> _IncrementalParser[None]:
         start = self._offset

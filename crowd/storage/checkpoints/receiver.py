@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.storage.checkpoints.background import IoThreadJobRunner, StepwiseJob
-    from crowd.storage.checkpoints.files import CheckpointFiles
+    from crowd.storage.checkpoints.files import CheckpointDirectory
     from crowd.storage.journal.interfaces import File
 
 PENDING_CHUNKS_MAX: Final = 4
@@ -45,7 +45,7 @@ class CheckpointReceiver:
     ``offset`` counts accepted bytes, ``written`` those on disk, unsynced.
     """
 
-    _files: CheckpointFiles
+    _files: CheckpointDirectory
     _background: IoThreadJobRunner
     digest: bytes
     total_bytes: int

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-def choose_compaction_checkpoint(
+def choose_next_log_start(
     checkpoint_indices: Sequence[int], log_start_index: int | None, index_max: int
 ) -> int | None:
     """Return the newest checkpoint index up to which the log may now be compacted further."""

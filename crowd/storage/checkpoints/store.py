@@ -29,7 +29,7 @@ from crowd.storage.checkpoints.files import (
     FILE_NAME_PATTERN,
     RECEIVED_SUFFIX,
     TEMP_SUFFIX,
-    CheckpointFiles,
+    CheckpointDirectory,
 )
 from crowd.storage.checkpoints.format import (
     CLUSTER_BYTES,
@@ -38,7 +38,7 @@ from crowd.storage.checkpoints.format import (
     LastIncludedEntry,
 )
 from crowd.storage.checkpoints.receiver import CheckpointReceiver
-from crowd.storage.checkpoints.retention import checkpoints_to_delete, choose_compaction_checkpoint
+from crowd.storage.checkpoints.retention import checkpoints_to_delete, choose_next_log_start
 from crowd.storage.checkpoints.writer import CheckpointWriter
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 
@@ -95,7 +95,7 @@ class CheckpointStore:
         """
         assert len(cluster) < CLUSTER_BYTES, "a cluster's name is a DNS label"
         filesystem = BadSectorTolerantFileSystem(filesystem)
-        self._files = CheckpointFiles(filesystem, directory, cluster, chunk_bytes)
+        self._files = CheckpointDirectory(filesystem, directory, cluster, chunk_bytes)
         self._background = IoThreadJobRunner(background, "checkpoint I/O", self._on_fatal_error)
         self.disk = self._background.disk
         self.checkpoints: tuple[Checkpoint, ...] = ()
@@ -229,19 +229,19 @@ class CheckpointStore:
                 except_path=self._files.path(result.index, CHECKPOINT_SUFFIX)
             )
             self._delete_obsolete_checkpoints()
-            self._advance_compaction_point()
+            self._advance_log_start()
         on_written(result)
 
     def allow_compaction_to(self, index: int) -> None:
         """Permit log compaction up to `index`; it is deferred while a checkpoint is being sent."""
         self._compactable_index = max(self._compactable_index, index)
-        self._advance_compaction_point()
+        self._advance_log_start()
 
-    def _advance_compaction_point(self) -> None:
+    def _advance_log_start(self) -> None:
         if self._next_base is not None or self._pins:
             return
         base = None if self.base is None else self.base.index
-        index = choose_compaction_checkpoint(
+        index = choose_next_log_start(
             [kept.index for kept in self.checkpoints], base, self._compactable_index
         )
         if index is None:
@@ -250,15 +250,15 @@ class CheckpointStore:
         self._background.submit_job(
             "mark a checkpoint for log compaction",
             partial(self._files.mark_log_compactable_below, index, CHECKPOINT_SUFFIX),
-            partial(self._on_compaction_point_durable, self._next_base),
+            partial(self._on_new_log_start_durable, self._next_base),
         )
 
-    def _on_compaction_point_durable(self, checkpoint: Checkpoint, _: None) -> None:
+    def _on_new_log_start_durable(self, checkpoint: Checkpoint, _: None) -> None:
         self._next_base = None
         if checkpoint in self.checkpoints:  # not found corrupt or superseded in the meantime
             self.base = checkpoint
         self._delete_obsolete_checkpoints()
-        self._advance_compaction_point()
+        self._advance_log_start()
 
     def _delete_obsolete_checkpoints(self) -> None:
         if self._next_base is not None:
@@ -269,7 +269,9 @@ class CheckpointStore:
         if not obsolete:
             return
         self.checkpoints = tuple(kept for kept in self.checkpoints if kept not in obsolete)
-        self._remove_files(path for each in obsolete for path in self._files.installed_paths(each))
+        self._remove_files(
+            path for each in obsolete for path in self._files.possible_file_paths(each)
+        )
 
     def _remove_files(self, paths: Iterable[str]) -> None:
         self._background.submit_job(
@@ -293,7 +295,7 @@ class CheckpointStore:
         if not self._pins[checkpoint.digest]:
             del self._pins[checkpoint.digest]
             self._readers.pop(checkpoint.digest).close()
-            self._advance_compaction_point()
+            self._advance_log_start()
 
     def read(self, checkpoint: Checkpoint, offset: int, size_bytes: int) -> bytes:
         """Read bytes of a checkpoint opened with `pin`. The receiving peer verifies them.
@@ -339,7 +341,7 @@ class CheckpointStore:
             partial(self._files.mark_log_compactable_below, checkpoint.index, RECEIVED_SUFFIX),
         )
         base_path = self._files.path(checkpoint.index, BASE_SUFFIX)
-        paths = {path for kept in old for path in self._files.installed_paths(kept)}
+        paths = {path for kept in old for path in self._files.possible_file_paths(kept)}
         self._remove_files(sorted(paths - {base_path}))
         self._remove_corrupt_files(except_path=base_path)
 
@@ -413,7 +415,7 @@ class CheckpointStore:
         self.checkpoints = tuple(kept for kept in self.checkpoints if kept != checkpoint)
         if self.base == checkpoint:
             self.base = None  # until log compaction reaches another checkpoint
-        self._corrupt_files += self._files.installed_paths(checkpoint)
+        self._corrupt_files += self._files.possible_file_paths(checkpoint)
         if self.checkpoints:
             self._remove_corrupt_files()
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from crowd.model.errors import NoSpaceError
     from crowd.storage.checkpoints.background import IoThreadJobRunner
-    from crowd.storage.checkpoints.files import CheckpointFiles
+    from crowd.storage.checkpoints.files import CheckpointDirectory
     from crowd.storage.checkpoints.format import Checkpoint, CheckpointEncoder
 
 
@@ -29,7 +29,7 @@ class CheckpointWriter:
     It starts at once. `on_written` is called once, unless the task is cancelled.
     """
 
-    _files: CheckpointFiles
+    _files: CheckpointDirectory
     _background: IoThreadJobRunner
     _encoder: CheckpointEncoder
     _is_log_durable: Callable[[], bool]
@@ -74,7 +74,9 @@ class CheckpointWriter:
         if self._cancelled:
             self._remove_file(self._path)
         else:
-            self._on_written(result or self._encoder.header.with_digest(self._encoder.digest))
+            self._on_written(
+                result or self._encoder.header.to_checkpoint_metadata(self._encoder.digest)
+            )
 
     def _remove_file(self, path: str) -> None:
         self._background.submit_job("remove a checkpoint", partial(self._files.remove, [path]))

@@ -16,7 +16,7 @@ from twisted.logger import Logger
 
 from crowd.model.errors import PeerRejectedError
 from crowd.peers.wire import DeadLetterFetched, FetchDeadLetter
-from crowd.storage.dead_letters.reconcile import DeadLetterReconciler
+from crowd.storage.dead_letters.reconcile import PayloadConsistencyChecker
 from crowd.storage.dead_letters.store import CACHE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ SERVED_BYTES_MAX: Final = 32 << 20
 """Maximum bytes being read for peers. Further requests are dropped, and the peer retries."""
 
 
-class _FetchRequest(NamedTuple):
+class _PeerPayloadRequest(NamedTuple):
     peer: str
     sent_s: float
     size: int
@@ -65,11 +65,13 @@ class DeadLetterPayloads:
     _log = Logger()
 
     def __post_init__(self) -> None:
-        self._reconciler = DeadLetterReconciler(self._store, self._ledger, self._start_fetching)
+        self._reconciler = PayloadConsistencyChecker(
+            self._store, self._ledger, self._start_fetching
+        )
         self._reading: dict[int, int] = {}  # the size of each payload being read from disk
         self._missing: set[int] = set()
         self._due: deque[tuple[int, set[str]]] = deque()  # with the peers already tried
-        self._requests: dict[int, _FetchRequest] = {}
+        self._requests: dict[int, _PeerPayloadRequest] = {}
         self._backing_off: deque[tuple[float, int]] = deque()
         self._prioritized: set[int] = set()
         self._peer_rotation = self._served_bytes = self.fetched_from_peers_count = 0
@@ -84,7 +86,7 @@ class DeadLetterPayloads:
         self._requests.clear()
         self._backing_off.clear()
         self._prioritized.clear()
-        self._reconciler.restart()
+        self._reconciler.restart_comparison_with_ledger()
 
     def apply_changes(
         self, log_index: int, added: Sequence[NumberedPayload], removed: Sequence[DeadLetterNumber]
@@ -96,8 +98,8 @@ class DeadLetterPayloads:
     def run_periodic_tasks(self) -> None:
         """Retry due payload fetches and writes that hit a full disk; verify a few checksums."""
         self._store.retry_after_disk_full()
-        self._send_due_requests()
-        self._reconciler.verify_next_stored_payloads()
+        self._request_missing_payloads()
+        self._reconciler.scrub_a_few_payloads()
 
     def get_or_load_payload(self, number: DeadLetterNumber) -> bytes | None:
         """Return a dead letter's verified payload if it is in memory, otherwise start loading it.
@@ -136,7 +138,7 @@ class DeadLetterPayloads:
 
     def _on_payloads_durable(self, numbers: Iterable[DeadLetterNumber]) -> None:
         self._stop_fetching(numbers)
-        self._send_due_requests()
+        self._request_missing_payloads()
         self._on_changed()
 
     @property
@@ -176,14 +178,14 @@ class DeadLetterPayloads:
         new = [number for number in numbers if number not in self._missing]
         self._missing.update(new)
         self._due.extend((number, set()) for number in new)
-        self._send_due_requests()
+        self._request_missing_payloads()
 
     def _prioritize_payload_fetch(self, number: DeadLetterNumber) -> None:
         """Move a missing payload to the front of the queue because a reader is waiting for it."""
         if number in self._missing and number not in self._prioritized:
             self._prioritized.add(number)
             self._due.appendleft((number, set()))
-            self._send_due_requests()
+            self._request_missing_payloads()
 
     def _stop_fetching(self, numbers: Iterable[DeadLetterNumber]) -> None:
         """Stop fetching the payloads of these dead letters, which are now stored or deleted."""
@@ -192,7 +194,7 @@ class DeadLetterPayloads:
             self._prioritized.discard(number)
             self._requests.pop(number, None)
 
-    def _send_due_requests(self) -> None:
+    def _request_missing_payloads(self) -> None:
         """Expire timed-out payload requests and send due ones, within the limits."""
         now_s = self._clock.seconds()
         for number, request in list(self._requests.items()):
@@ -203,7 +205,7 @@ class DeadLetterPayloads:
         peers = self._peers()
         while self._due and peers and self._can_send_request():
             number, tried = self._due.popleft()
-            if number in self._requests or not self._is_payload_still_needed(number):
+            if number in self._requests or not self._must_fetch_payload_from_peer(number):
                 continue
             if not self._try_request_payload(number, tried, peers, now_s):
                 return
@@ -216,7 +218,7 @@ class DeadLetterPayloads:
             and not self._store.disk.is_stalled
         )
 
-    def _is_payload_still_needed(self, number: DeadLetterNumber) -> bool:
+    def _must_fetch_payload_from_peer(self, number: DeadLetterNumber) -> bool:
         return (
             number in self._missing
             and number in self._ledger.dead_letters
@@ -241,7 +243,7 @@ class DeadLetterPayloads:
         if not self._send(peer, FetchDeadLetter(number=number, sha256=record.sha256)):
             self._due.appendleft((number, tried_peers))
             return False
-        self._requests[number] = _FetchRequest(peer, now_s, record.size, tried_peers)
+        self._requests[number] = _PeerPayloadRequest(peer, now_s, record.size, tried_peers)
         return True
 
     def _try_another_peer(self, number: DeadLetterNumber) -> None:
@@ -254,7 +256,7 @@ class DeadLetterPayloads:
         """Redirect a disconnected peer's outstanding requests to other peers."""
         for number in [n for n, request in self._requests.items() if request.peer == peer]:
             self._try_another_peer(number)
-        self._send_due_requests()
+        self._request_missing_payloads()
 
     def on_fetch_response(self, peer: str, message: DeadLetterFetched) -> None:
         """Verify and store a requested payload. Raises PeerRejectedError if its size is wrong."""
@@ -264,7 +266,7 @@ class DeadLetterPayloads:
             return
         if not message.message:
             self._try_another_peer(number)
-            self._send_due_requests()
+            self._request_missing_payloads()
             return
         record = self._ledger.dead_letters.get(number)
         if record is None:
@@ -291,10 +293,10 @@ class DeadLetterPayloads:
                 number=number,
             )
             self._try_another_peer(number)
-        elif self._requests.pop(number, None) and self._is_payload_still_needed(number):
+        elif self._requests.pop(number, None) and self._must_fetch_payload_from_peer(number):
             self.fetched_from_peers_count += 1
             self._store.queue_payload_writes_and_deletes([(number, payload)], ())
-        self._send_due_requests()
+        self._request_missing_payloads()
 
     def on_fetch_request(self, peer: str, message: FetchDeadLetter) -> None:
         """Respond to a peer's request with the payload, or with empty bytes if it is missing."""

@@ -26,7 +26,7 @@ EXPECTED_PER_STEP: Final = 1024
 
 
 @dataclass(eq=False)
-class DeadLetterReconciler:
+class PayloadConsistencyChecker:
     """Background check of stored dead-letter payloads against the replicated state.
 
     It deletes orphaned payloads, and reports missing or corrupt ones to `on_missing`.
@@ -41,16 +41,16 @@ class DeadLetterReconciler:
         self._numbers: list[int] = []
         self.is_done = self._is_scrubbing = False
 
-    def restart(self) -> None:
+    def restart_comparison_with_ledger(self) -> None:
         """Restart the comparison of stored payloads with the replicated dead-letter list."""
         self._generation += 1
         # Sorting a million numbers takes 10 ms, negligible next to restoring the ledger.
         self._numbers = sorted(self._ledger.dead_letters)
         self._cursor = 0
         self.is_done = not self._numbers
-        self._list_stored_payload_hashes(0)
+        self._start_comparing_next_page(0)
 
-    def _list_stored_payload_hashes(self, after: DeadLetterNumber) -> None:
+    def _start_comparing_next_page(self, after: DeadLetterNumber) -> None:
         self._store.list_hashes(
             after,
             STORED_PER_STEP,
@@ -76,7 +76,7 @@ class DeadLetterReconciler:
         if upto is None:
             self._numbers, self.is_done = [], True
         else:
-            self._list_stored_payload_hashes(upto)
+            self._start_comparing_next_page(upto)
 
     def _delete_orphans_and_report_missing(
         self,
@@ -98,11 +98,11 @@ class DeadLetterReconciler:
         if orphaned:
             store.queue_payload_writes_and_deletes((), orphaned)
 
-    def verify_next_stored_payloads(self) -> None:
+    def scrub_a_few_payloads(self) -> None:
         """Verify the next few payloads in rotation, unless the previous call is still in flight."""
         if not self._is_scrubbing and self._ledger.dead_letters:
             self._is_scrubbing = True
-            self._store.verify_next_payload_hashes(self._last_scrubbed, self._on_payloads_verified)
+            self._store.find_corrupt_payloads(self._last_scrubbed, self._on_payloads_verified)
 
     def _on_payloads_verified(
         self, last_checked: DeadLetterNumber, corrupt_numbers: list[DeadLetterNumber]

@@ -286,7 +286,7 @@ class DeadLetterStore:
             "list dead letters", partial(self._backend.list_hashes, after, limit), listed
         )
 
-    def verify_next_payload_hashes(
+    def find_corrupt_payloads(
         self,
         after_number: DeadLetterNumber,
         on_checked: Callable[[LastChecked, CorruptNumbers], object],

@@ -190,13 +190,13 @@ class Appender:
             for number in segment_numbers:
                 self._filesystem.remove(f"{self._directory}/{segment_name(number)}")
 
-    def try_overwrite(self, overwrite: SegmentOverwrite) -> Succeeded:
+    def overwrite_segment_bytes(self, overwrite: SegmentOverwrite) -> Succeeded:
         """Overwrite log bytes on disk, for repair or erasure; return whether they read back intact.
 
         It also returns False if the file is gone or the bytes do not fit. An I/O error is fatal.
         """
         with self._treat_io_errors_as_fatal("overwrite a log record"):
-            return overwrite.try_write(self._filesystem, self._directory)
+            return overwrite.apply_to_segment_file(self._filesystem, self._directory)
 
     def close(self) -> None:
         self.next_segment.close()

@@ -19,7 +19,7 @@ from crowd.storage.journal.format import (
 from crowd.storage.journal.index_file import load_index, read_index_header
 from crowd.storage.journal.metadata_file import JournalMetadata, read_metadata
 from crowd.storage.journal.recovery import iter_valid_batches, list_segments, recover
-from crowd.storage.journal.scrub import Scrubber, ScrubFindings
+from crowd.storage.journal.scrub import ChunkCorruptionReport, Scrubber
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def dump_journal(directory: str, filesystem: FileSystem | None = None) -> Iterat
             yield from _describe_segment(
                 filesystem, directory, number, is_last=number == numbers[-1]
             )
-        yield from _describe_recovery_result(filesystem, directory, metadata)
+        yield from _lines_on_startup_outcome(filesystem, directory, metadata)
     except CorruptDataError as error:
         yield f"damaged: {error}"
     except OSError as error:
@@ -79,7 +79,7 @@ def _describe_segment(
 
 
 def _describe_corruptions(scrubber: Scrubber, summary: SegmentSummary) -> Iterator[str]:
-    result = ScrubFindings()
+    result = ChunkCorruptionReport()
     with closing(scrubber):
         while not result.is_segment_finished:
             result = scrubber.scrub_next_chunk(summary.header, summary)
@@ -109,7 +109,7 @@ def _describe_batch(batch: VerifiedBatch) -> str:
     )
 
 
-def _describe_recovery_result(
+def _lines_on_startup_outcome(
     filesystem: FileSystem, directory: str, metadata: JournalMetadata
 ) -> Iterator[str]:
     found = recover(filesystem, directory, metadata)

@@ -18,7 +18,7 @@ ENTRY_OVERHEAD_BYTES: Final = 200
 
 
 @dataclass(eq=False)
-class LazyLogSlice:
+class LogEntryRangeView:
     """A lazy slice of the log. It reflects later changes, so use it immediately.
 
     It takes constant memory even for a million entries (pysyncobj defect L10).
@@ -36,11 +36,11 @@ class LazyLogSlice:
     @overload
     def __getitem__(self, offset: int) -> Entry: ...
     @overload
-    def __getitem__(self, offset: slice) -> LazyLogSlice: ...
-    def __getitem__(self, offset: int | slice) -> Entry | LazyLogSlice:
+    def __getitem__(self, offset: slice) -> LogEntryRangeView: ...
+    def __getitem__(self, offset: int | slice) -> Entry | LogEntryRangeView:
         if isinstance(offset, slice):
             assert offset.step in (None, 1), "a step is not supported"
-            return LazyLogSlice(self._read_entry, self._indices[offset])
+            return LogEntryRangeView(self._read_entry, self._indices[offset])
         if not -len(self) <= offset < len(self):
             raise IndexError(f"offset {offset} is outside a slice of {len(self)} entries")
         return self._read_entry(self._indices[offset])
@@ -108,7 +108,7 @@ class EntryStore:
         if self.cached:
             self._uncache(slice(max(0, first_kept - self.cached[0][1])))
 
-    def evict(self, durable_index: int) -> None:
+    def trim_cache_to_size_limit(self, durable_index: int) -> None:
         """Evict the oldest durable entries if the cache exceeds its limit.
 
         The cache shrinks to seven eighths of the limit, so that shifting the list (10 µs for 40,000

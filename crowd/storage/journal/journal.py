@@ -21,7 +21,7 @@ from twisted.logger import Logger
 
 from crowd.model.errors import FatalError, NoSpaceError, StorageFailedError
 from crowd.model.histogram import LatencyHistogram
-from crowd.storage.journal.entry_store import ENTRY_OVERHEAD_BYTES, EntryStore, LazyLogSlice
+from crowd.storage.journal.entry_store import ENTRY_OVERHEAD_BYTES, EntryStore, LogEntryRangeView
 from crowd.storage.journal.format import COMMAND_BYTES_MAX, LogWriteBatch
 from crowd.storage.journal.hard_state import HardState
 from crowd.storage.journal.maintenance import SegmentMaintenance
@@ -159,8 +159,8 @@ class Journal:
     @overload
     def __getitem__(self, offset: int) -> Entry: ...
     @overload
-    def __getitem__(self, offset: slice) -> LazyLogSlice: ...
-    def __getitem__(self, offset: int | slice) -> Entry | LazyLogSlice:
+    def __getitem__(self, offset: slice) -> LogEntryRangeView: ...
+    def __getitem__(self, offset: int | slice) -> Entry | LogEntryRangeView:
         """Return the entry at an offset from the first entry, or a lazy view for a slice.
 
         Raises IndexError if the offset is out of range, and the same errors as `entry`. `[-1]` and
@@ -171,7 +171,9 @@ class Journal:
         if offset == 0 and self._first_entry is not None:
             return self._first_entry
         if isinstance(offset, slice):
-            return LazyLogSlice(self.entry, range(self.first_index, self.last_index + 1))[offset]
+            return LogEntryRangeView(self.entry, range(self.first_index, self.last_index + 1))[
+                offset
+            ]
         size = len(self)
         if not -size <= offset < size:
             raise IndexError(f"offset {offset} is outside a log of {size} entries")
@@ -234,9 +236,9 @@ class Journal:
             or size_bytes > COMMAND_BYTES_MAX
             or self._cleared
         ):
-            self._validate_nonsequential_append(size_bytes, idx, term)
+            self._reject_append_or_restart_log(size_bytes, idx, term)
         if term != self.last_term or idx == self.first_index:
-            self._terms.add(idx, term)
+            self._terms.record_entry_term(idx, term)
             self.last_term = term
         entry = (command, idx, term)
         self.last_index = idx
@@ -384,7 +386,7 @@ class Journal:
         if not self._checking_files:
             self._checking_files = True
             self._submit_writer_job(
-                self._appender.check_files_exist, self._on_file_existence_checked
+                self._appender.check_files_exist, self._on_log_files_found_present
             )
 
     def flush(self) -> None:
@@ -455,7 +457,7 @@ class Journal:
             f"entry {index} is outside the log ({self.first_index}..{self.last_index})"
         )
 
-    def _validate_nonsequential_append(self, command_bytes: int, index: int, term: int) -> None:
+    def _reject_append_or_restart_log(self, command_bytes: int, index: int, term: int) -> None:
         if command_bytes > COMMAND_BYTES_MAX:
             raise ValueError(
                 f"found a command of {command_bytes:,} bytes; expected at most {COMMAND_BYTES_MAX:,}"
@@ -515,7 +517,7 @@ class Journal:
             self.durable_index = max(before, min(batch.entries[-1][1], self._flight_limit))
         self._confirmed = batch.truncation is None and not batch.entries
         self._written_commit_index = batch.commit_index
-        self._entry_store.evict(self.durable_index)
+        self._entry_store.trim_cache_to_size_limit(self.durable_index)
         self.flush()  # first, so that the next write overlaps with the engine's callback
         if result.needs_preallocation:
             self._start_preallocation(self._appender.zero_fill_next_segment)
@@ -524,7 +526,7 @@ class Journal:
         if self.durable_index > before:
             self.on_durable()
 
-    def _on_file_existence_checked(self) -> None:
+    def _on_log_files_found_present(self) -> None:
         self._checking_files = False
         self._reopen_recreated_segment_files()
 

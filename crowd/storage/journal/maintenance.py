@@ -18,7 +18,7 @@ from crowd.storage.journal.filesystem import remove_if_exists
 from crowd.storage.journal.format import encode_record
 from crowd.storage.journal.index_file import index_file_name, write_index
 from crowd.storage.journal.rewrite import SegmentOverwrite
-from crowd.storage.journal.scrub import CorruptRange, Scrubber, ScrubFindings
+from crowd.storage.journal.scrub import ChunkCorruptionReport, CorruptRange, Scrubber
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -149,7 +149,7 @@ class SegmentMaintenance:
         self,
         segment: Segment,
         on_scrubbed: Callable[[ScrubResult], object],
-        result: ScrubFindings | BaseException,
+        result: ChunkCorruptionReport | BaseException,
     ) -> None:
         self._scrubbing = False
         if self._closed:
@@ -160,7 +160,7 @@ class SegmentMaintenance:
         if result.is_segment_finished:
             self._scrub_number = segment.number + 1
         corrupt_ranges = tuple(
-            self._clamp_corruption_to_live_entries(segment, corruption)
+            self._exclude_truncated_entries(segment, corruption)
             for corruption in result.corrupt_ranges
         )
         if segment not in self._segment_table.segments:
@@ -192,7 +192,7 @@ class SegmentMaintenance:
         if not result.header_repairs:
             on_scrubbed(report)
 
-    def _clamp_corruption_to_live_entries(
+    def _exclude_truncated_entries(
         self, segment: Segment, corruption: CorruptRange
     ) -> CorruptRange:
         """Restrict a corrupt range to the entries that were not truncated from the log."""
@@ -251,7 +251,7 @@ class SegmentMaintenance:
                 )
             on_done(result)
 
-        self._writer.submit(partial(self._appender.try_overwrite, overwrite), written)
+        self._writer.submit(partial(self._appender.overwrite_segment_bytes, overwrite), written)
 
     def stop(self) -> None:
         """Start no more index file writes or checksum scans, and report no more scans or repairs."""

@@ -34,7 +34,7 @@ from crowd.storage.journal.metadata_file import (
     open_metadata,
 )
 from crowd.storage.journal.recovery import RecoveredJournal, recover
-from crowd.storage.journal.rewrite import replay_redo_file
+from crowd.storage.journal.rewrite import finish_interrupted_erasure
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
         raise DataDirectoryError(f"{directory}: cannot use the data directory: {error}") from error
     try:
         metadata_file = _open_or_create_metadata(filesystem, directory, cluster, node, random_bytes)
-        if name := replay_redo_file(filesystem, directory):
+        if name := finish_interrupted_erasure(filesystem, directory):
             _log.info(
                 "{directory}: completed an interrupted erasure in {name}",
                 directory=directory,
@@ -113,7 +113,7 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
             segment_bytes, monotonic_s, random_bytes,
         )  # fmt: skip
         if found.tail.batch == 1:
-            _write_first_entry(found, appender)
+            _initialize_empty_log(found, appender)
         # The previous run's preallocated file was deleted along with the other temporary files.
         appender.reserve_next_segment()
     except OSError as error:
@@ -216,7 +216,7 @@ def _repair_segment_header(
     )
 
 
-def _write_first_entry(recovered: RecoveredJournal, appender: Appender) -> None:
+def _initialize_empty_log(recovered: RecoveredJournal, appender: Appender) -> None:
     """Write the first entry of a new log, or of a log whose creation was interrupted."""
     if not recovered.segment_table.segments:
         appender.zero_fill_next_segment(completely=True)  # no request is waiting yet
@@ -224,5 +224,5 @@ def _write_first_entry(recovered: RecoveredJournal, appender: Appender) -> None:
     appended = appender.append(batch)
     recovered.segment_table.add_batch(batch, appended)
     recovered.last_start = appended.start
-    recovered.terms.add(1, 0)
+    recovered.terms.record_entry_term(1, 0)
     recovered.confirmed = False

@@ -95,7 +95,7 @@ class PreallocatedSegment:
         # bad header always means corruption and never a crash.
         file.sync()
         self._filesystem.rename(self._path, path)
-        self._forget_file()
+        self._reset_for_next_segment()
         return file
 
     def close(self) -> None:
@@ -116,13 +116,13 @@ class PreallocatedSegment:
             self._delete_file()
         self._is_disk_full = True
 
-    def _forget_file(self) -> None:
+    def _reset_for_next_segment(self) -> None:
         self._file, self._zeroed_bytes = None, 0
         self._is_disk_full = self.has_disk_space = False
 
     def _delete_file(self) -> None:
         file = self._file
-        self._forget_file()
+        self._reset_for_next_segment()
         if file is not None:
             file.close()
             self._filesystem.remove(self._path)

@@ -97,7 +97,7 @@ class RecoveredJournal(msgspec.Struct):
         segment = Segment(header, None if has_index_file else summary)
         self.segment_table.add_segment(segment)
         if summary.reset:
-            self.segment_table.reset(summary.base)
+            self.segment_table.discard_all_entries(summary.base)
             terms.truncate_above(-1)
         elif summary.base < header.next_index:
             self.segment_table.truncate_above(summary.base - 1)
@@ -106,7 +106,7 @@ class RecoveredJournal(msgspec.Struct):
             if term < terms.last_term:
                 problem = f"log entry {first} of term {term} is out of order"
                 raise self.corruption_error(path, problem)
-            terms.add(first, term)
+            terms.record_entry_term(first, term)
         segment.count, segment.used_bytes = summary.count, summary.used_bytes
         self.tail = AppendPosition(
             header.number,
@@ -234,7 +234,7 @@ class SegmentScan:
             self._offset = self.last_start = batch.start
             self._add_batch_to_summary(batch)
             self._offset = batch.end
-        torn_bytes = _torn_tail_bytes(file, summary)
+        torn_bytes = _torn_write_size_unless_corrupt(file, summary)
         if torn_bytes is None:
             raise self._corruption_error("checksum mismatch in the middle of the log")
         if torn_bytes and not is_last_segment:
@@ -301,7 +301,7 @@ def iter_valid_batches(file: File, segment_header: SegmentHeader) -> Iterator[Ve
         start += end
 
 
-def _torn_tail_bytes(file: File, valid_part: SegmentSummary) -> int | None:
+def _torn_write_size_unless_corrupt(file: File, valid_part: SegmentSummary) -> int | None:
     """Return the size of the incomplete write after a segment's last valid batch.
 
     Returns 0 if only zeros follow. Returns None if the header of a later batch follows, which

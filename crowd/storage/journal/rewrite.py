@@ -67,23 +67,25 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
     has_replica: bool = False
     uses_redo: bool = False
 
-    def try_write(self, filesystem: BadSectorTolerantFileSystem, directory: str) -> Succeeded:
+    def apply_to_segment_file(
+        self, filesystem: BadSectorTolerantFileSystem, directory: str
+    ) -> Succeeded:
         """Overwrite the bytes in the segment, sync, and return whether they read back correctly."""
         try:
             file = filesystem.open(f"{directory}/{self.name}")
         except FileNotFoundError:
             return False  # the segment was deleted in the meantime
         with closing(file):
-            if not self._fits_before_next_record(file):
+            if not self._data_ends_at_record_boundary(file):
                 return False
             # Proceed even without space for the redo file: the erased data may fill the disk.
-            uses_redo = self.uses_redo and self._try_save_redo_file(filesystem, directory)
-            succeeded = self._try_write_and_read_back(file)
+            uses_redo = self.uses_redo and self._save_copy_for_crash_recovery(filesystem, directory)
+            succeeded = self._write_data_and_verify(file)
             if uses_redo and succeeded:
                 filesystem.remove(f"{directory}/{REDO_FILE_NAME}")
             return succeeded
 
-    def _fits_before_next_record(self, file: BadSectorTolerantFile) -> bool:
+    def _data_ends_at_record_boundary(self, file: BadSectorTolerantFile) -> bool:
         """Return whether the new bytes end where a record or batch header begins.
 
         The record may be that of a truncated entry. A gap of the size of a batch header is accepted
@@ -101,7 +103,7 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         size_bytes = min(declared_record_size(head[:RECORD_HEADER_BYTES]), gap_bytes)
         return verify_record(file.read(size_bytes, end), self.salt, 0) is not None
 
-    def _try_write_and_read_back(self, file: BadSectorTolerantFile) -> Succeeded:
+    def _write_data_and_verify(self, file: BadSectorTolerantFile) -> Succeeded:
         file.drop_page_cache()  # the page cache may hide corruption on disk
         if file.read(len(self.data), self.start) == self.data:
             return True
@@ -118,7 +120,7 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         file.drop_page_cache()
         return file.read(len(self.data), self.start) == self.data
 
-    def _try_save_redo_file(
+    def _save_copy_for_crash_recovery(
         self, filesystem: BadSectorTolerantFileSystem, directory: str
     ) -> Succeeded:
         """Durably save this overwrite, to be replayed after a crash; False if the disk is full."""
@@ -138,7 +140,7 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         return True
 
 
-def replay_redo_file(
+def finish_interrupted_erasure(
     filesystem: BadSectorTolerantFileSystem, directory: str
 ) -> SegmentFileName | None:
     """At startup, finish an erasure in a log segment that a crash may have left half written.

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 CHUNK_BYTES: Final = 512 << 10
 """Size of one read. Verifying it takes about 4 ms, competing with the reactor for the GIL."""
-_MissingBytes = int
+_BytesStillToRead = int
 
 
 class CorruptRange(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class CorruptRange(msgspec.Struct, frozen=True):
     last_index: int
 
 
-class ScrubFindings(msgspec.Struct):
+class ChunkCorruptionReport(msgspec.Struct):
     """The corruption found in one chunk of a log segment, and writes that repair its headers."""
 
     read_bytes: int = 0
@@ -72,17 +72,17 @@ class Scrubber:
 
     def scrub_next_chunk(
         self, header: SegmentHeader, summary: SegmentSummary | None
-    ) -> ScrubFindings:
+    ) -> ChunkCorruptionReport:
         """Verify the next chunk of a segment, or its first if the last call was for another.
 
         Without a `summary`, it is loaded from the index file. A segment that no longer exists is
         reported as finished and intact. Raises OSError.
         """
-        findings = ScrubFindings()
+        findings = ChunkCorruptionReport()
         if self._cursor is None or self._cursor.header != header:
             self.close()
             with suppress(FileNotFoundError):
-                self._open_cursor(header, summary, findings)
+                self._open_segment_for_scrubbing(header, summary, findings)
         if self._cursor is None:
             findings.is_segment_finished = True
             return findings
@@ -101,8 +101,8 @@ class Scrubber:
             self._cursor.file.close()
             self._cursor = None
 
-    def _open_cursor(
-        self, header: SegmentHeader, summary: SegmentSummary | None, findings: ScrubFindings
+    def _open_segment_for_scrubbing(
+        self, header: SegmentHeader, summary: SegmentSummary | None, findings: ChunkCorruptionReport
     ) -> None:
         path = f"{self._directory}/{segment_name(header.number)}"
         file = self._filesystem.open(path)
@@ -115,7 +115,7 @@ class Scrubber:
                 file.close()
 
     def _load_or_rebuild_index(
-        self, header: SegmentHeader, findings: ScrubFindings
+        self, header: SegmentHeader, findings: ChunkCorruptionReport
     ) -> SegmentSummary | None:
         summary = load_index(self._filesystem, self._directory, header, uncached=True)
         if summary is not None:
@@ -156,7 +156,7 @@ class _ScrubCursor:
         self._are_records_intact = True
         self._checked_header = False
 
-    def scrub_next_chunk(self, findings: ScrubFindings) -> None:
+    def scrub_next_chunk(self, findings: ChunkCorruptionReport) -> None:
         used_bytes = self._summary.used_bytes
         if not self._checked_header:
             self._check_segment_header(findings)
@@ -172,22 +172,22 @@ class _ScrubCursor:
                 data = self._read_zero_padded(start, len(data) + missing_bytes)
         findings.read_bytes += len(data)
         if self._offset >= used_bytes:
-            self._finish_rebuilding_headers(used_bytes, self._summary.end_batch, findings)
+            self._report_batch_header_repairs(used_bytes, self._summary.end_batch, findings)
             findings.is_segment_finished = True
 
     def _read_zero_padded(self, start: int, size_bytes: int) -> bytes:
         # Pad a truncated file with zeros, which never decode as a record or header.
         return self.file.read(size_bytes, start).ljust(size_bytes, b"\0")
 
-    def _check_segment_header(self, findings: ScrubFindings) -> None:
+    def _check_segment_header(self, findings: ChunkCorruptionReport) -> None:
         self._checked_header = True
         data = encode_segment_header(self.header)
         if self.file.read(len(data), 0) != data:
             findings.header_repairs.append(self._build_header_repair_write(0, data))
 
     def _verify_header_or_record(
-        self, chunk: bytes, chunk_offset: int, findings: ScrubFindings
-    ) -> _MissingBytes:
+        self, chunk: bytes, chunk_offset: int, findings: ChunkCorruptionReport
+    ) -> _BytesStillToRead:
         """Verify the batch header or record at the cursor, and add any corruption to `findings`.
 
         `chunk` was read at `chunk_offset` in the file. If it ends too early, nothing is verified
@@ -202,7 +202,7 @@ class _ScrubCursor:
                 return missing
             header = decode_batch_header(chunk, self._salt, here)
             if header is not None and self._is_expected_batch_header(header, at):
-                self._finish_rebuilding_headers(at, header.number, findings)
+                self._report_batch_header_repairs(at, header.number, findings)
                 self._offset += BATCH_HEADER_BYTES
                 self._batch = header.number + 1
                 self._body_end = self._offset + header.body_bytes
@@ -221,8 +221,8 @@ class _ScrubCursor:
         return header.number == self._batch
 
     def _verify_record(
-        self, chunk: bytes, chunk_offset: int, findings: ScrubFindings
-    ) -> _MissingBytes:
+        self, chunk: bytes, chunk_offset: int, findings: ChunkCorruptionReport
+    ) -> _BytesStillToRead:
         at = self._offset
         here = at - chunk_offset
         slot = bisect_left(self._offsets, at)
@@ -251,13 +251,13 @@ class _ScrubCursor:
             and self._could_hold_only_batch_headers(limit - at)
         ):
             # The gap is exactly the size of empty batches, so assume another corrupt header.
-            self._rebuild_batch_header(at)
+            self._reconstruct_corrupt_batch_header(at)
             self._skip_corrupt_batch_header(at)
             return 0
         self._are_records_intact = False
         index = self._summary.base + slot
         last = index if known else index - 1
-        findings.corrupt_ranges.append(CorruptRange(self._describe_offset(at), index, last))
+        findings.corrupt_ranges.append(CorruptRange(self._format_path_and_offset(at), index, last))
         self._offset = self._next_offset_after_corruption(chunk, chunk_offset, limit)
         return 0
 
@@ -283,7 +283,7 @@ class _ScrubCursor:
         self._body_end = None
         self._offset = offset + BATCH_HEADER_BYTES
 
-    def _rebuild_batch_header(self, batch_end_offset: int) -> None:
+    def _reconstruct_corrupt_batch_header(self, batch_end_offset: int) -> None:
         """Reconstruct a corrupt batch header from the size and number of the records after it."""
         body_bytes = batch_end_offset - self._corrupt_batch_start - BATCH_HEADER_BYTES
         if body_bytes < 0:  # too short to have been a batch
@@ -295,8 +295,8 @@ class _ScrubCursor:
             self._build_header_repair_write(self._corrupt_batch_start, data)
         )
 
-    def _finish_rebuilding_headers(
-        self, batch_end_offset: int, next_batch_number: int, findings: ScrubFindings
+    def _report_batch_header_repairs(
+        self, batch_end_offset: int, next_batch_number: int, findings: ChunkCorruptionReport
     ) -> None:
         """End a run of batches with corrupt headers, and add the rebuilt headers to `findings`.
 
@@ -305,13 +305,15 @@ class _ScrubCursor:
         """
         if self._body_end is not None:
             return
-        self._rebuild_batch_header(batch_end_offset)
+        self._reconstruct_corrupt_batch_header(batch_end_offset)
         if self._are_records_intact and self._batch == next_batch_number:
             findings.header_repairs += self._rebuilt_headers
         else:
             first = self._summary.base
             findings.corrupt_ranges.append(
-                CorruptRange(self._describe_offset(self._corrupt_batch_start), first, first - 1)
+                CorruptRange(
+                    self._format_path_and_offset(self._corrupt_batch_start), first, first - 1
+                )
             )
         self._rebuilt_headers = []
 
@@ -319,5 +321,5 @@ class _ScrubCursor:
         name = segment_name(self.header.number)
         return SegmentOverwrite(name, self._salt, start, data, start + len(data))
 
-    def _describe_offset(self, offset: int) -> str:
+    def _format_path_and_offset(self, offset: int) -> str:
         return f"{self._path}, offset {offset}"

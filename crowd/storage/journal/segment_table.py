@@ -71,7 +71,7 @@ class SegmentTable:
             self.add_segment(Segment(header, SegmentSummary(header)))
         if truncation := batch.truncation:
             if truncation.kind is RecordKind.RESET:
-                self.reset(truncation.index)
+                self.discard_all_entries(truncation.index)
             else:
                 self.truncate_above(truncation.index)
         segment = self.segments[-1]
@@ -80,15 +80,15 @@ class SegmentTable:
         assert segment.summary is not None, "the last segment has no index file"
         segment.summary.add_batch(batch, appended.start, appended.end, appended.offsets)
 
-    def truncate_above(self, last_kept: int) -> None:
+    def truncate_above(self, last_kept_index: int) -> None:
         for segment in reversed(self.segments):
-            if segment.base <= last_kept + 1:
-                segment.count = min(segment.count, last_kept + 1 - segment.base)
+            if segment.base <= last_kept_index + 1:
+                segment.count = min(segment.count, last_kept_index + 1 - segment.base)
                 return
             # An emptied segment stays in the table. Move its base to keep the bases sorted.
-            segment.base, segment.count = last_kept + 1, 0
+            segment.base, segment.count = last_kept_index + 1, 0
 
-    def reset(self, next_index: int) -> None:
+    def discard_all_entries(self, next_index: int) -> None:
         """Record in memory that no segment file has live entries; the log restarts at `next_index`."""
         for segment in self.segments:
             segment.base, segment.count = next_index, 0
@@ -120,12 +120,12 @@ class RunLengthEncodedTerms:
         """The last entry's term; 0 if there is no entry."""
         return self.runs[-1][1] if self.runs else 0
 
-    def add(self, index: int, term: int) -> None:
+    def record_entry_term(self, index: int, term: int) -> None:
         if not self.runs or self.runs[-1][1] != term:
             self.runs.append((index, term))
 
-    def truncate_above(self, last_kept: int) -> None:
-        del self.runs[bisect_right(self.runs, last_kept, key=_FIRST_INDEX) :]
+    def truncate_above(self, last_kept_index: int) -> None:
+        del self.runs[bisect_right(self.runs, last_kept_index, key=_FIRST_INDEX) :]
 
     def drop_below(self, index: int) -> None:
         del self.runs[: max(0, bisect_right(self.runs, index, key=_FIRST_INDEX) - 1)]
@@ -176,7 +176,7 @@ class SegmentSummary:
             self.count += len(entries)
             # Terms never decrease, so equal terms at both ends mean a single run.
             for _, index, term in entries[:1] if entries[0][2] == entries[-1][2] else entries:
-                self.terms.add(index, term)
+                self.terms.record_entry_term(index, term)
         self.end_batch += 1
         self.used_bytes = end_offset
         self.commit_index = max(self.commit_index, batch.commit_index)

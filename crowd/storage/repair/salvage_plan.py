@@ -137,11 +137,11 @@ class LogSalvage:
         planner = _SalvagePlanner(self._metadata, self._checkpoints, first_index, sessions)
         self._changed.clear()
         for segment in self._iter_segments("applying"):
-            changed = planner.replay_and_repair_segment(segment)
+            changed = planner.replace_corrupt_entries(segment)
             if segment.is_corrupt or changed != segment:
                 self._changed[segment.header.number] = changed
         count = len(changed.entries)
-        planner.append_commands_to_erase_lost_messages()  # to the last segment's entries
+        planner.cancel_delivery_of_lost_messages()  # to the last segment's entries
         if len(changed.entries) > count:
             self._changed[segment.header.number] = changed
         return planner.losses
@@ -197,7 +197,7 @@ class _SalvagePlanner:
         self._session = SessionId(0)  # session for re-accepted messages
         self._number = self._kept_position = 0
 
-    def replay_and_repair_segment(self, segment: SalvagedSegment) -> SalvagedSegment:
+    def replace_corrupt_entries(self, segment: SalvagedSegment) -> SalvagedSegment:
         """Apply a log segment to the in-memory state, and return it as it should be rewritten.
 
         Corrupt entries become no-ops, tombstones or the start of a new cluster. Raises CrowdError
@@ -211,20 +211,20 @@ class _SalvagePlanner:
             if command == LOST_COMMAND:
                 self._lost.add(index)
             if self._session:
-                self._reappend_with_new_message_ids(command)
+                self._append_command_after_renumbering(command)
             elif index <= self._base_index:  # covered by the base checkpoint, so never applied
                 self._entries.append((command or NOOP_COMMAND, index, self._term))
                 if command == LOST_COMMAND:
-                    self._tombstones.update(self._message_positions(index))
+                    self._tombstones.update(self._positions_of_messages_in_entry(index))
             elif command != LOST_COMMAND:
                 self._append_and_apply_to_ledger(command)
             elif index <= self._newest_index:
                 self._replace_lost_entry(index)
             else:
-                self._switch_to_new_message_ids(index)
+                self._continue_log_as_new_cluster(index)
         return msgspec.structs.replace(segment, header=header, entries=self._entries)
 
-    def append_commands_to_erase_lost_messages(self) -> None:
+    def cancel_delivery_of_lost_messages(self) -> None:
         """Report the lost messages, and end the log with commands that stop their delivery."""
         ledger = self._ledger
         last_compacted = Position(
@@ -238,7 +238,7 @@ class _SalvagePlanner:
                 # Record it so that a joining node reaches the same state from the log.
                 ranges = (Position(1), each.watermark), *each.settled
                 self._append_command(MarkMessagesDelivered(each.id, ranges[:RANGES_MAX]))
-        lost_copies = self._find_lost_relocated_messages(last_compacted)
+        lost_copies = self._find_messages_with_lost_copies(last_compacted)
         tombstones = (
             position
             for position in map(Position, self._tombstones)
@@ -283,7 +283,7 @@ class _SalvagePlanner:
                 MarkMessagesDelivered(consumer, tuple(ranges[start : start + RANGES_MAX]))
             )
 
-    def _find_lost_relocated_messages(self, last_compacted: Position) -> list[Position]:
+    def _find_messages_with_lost_copies(self, last_compacted: Position) -> list[Position]:
         """Return the undelivered messages that were lost with a corrupt entry that held their copies.
 
         Undelivered messages are copied to the end of the log, so that compaction can delete the
@@ -335,7 +335,7 @@ class _SalvagePlanner:
             REGULAR + encode_entry_timestamp(self._ledger.log_time_us) + encode_command(command)
         )
 
-    def _message_positions(self, log_index: int) -> range:
+    def _positions_of_messages_in_entry(self, log_index: int) -> range:
         """Return the positions of an entry's messages, according to the newest checkpoint."""
         position_from = self._newest.position_index.first_position_at_or_after
         return range(position_from(Index(log_index), 0), position_from(Index(log_index + 1), 0))
@@ -345,10 +345,10 @@ class _SalvagePlanner:
 
         Each message in it becomes a tombstone of the same size, which is never delivered.
         """
-        positions = self._message_positions(index)
+        positions = self._positions_of_messages_in_entry(index)
         free = self._ledger.sessions.next_session_and_proposal_number(self._metadata.node)
         if index in self._sessions:
-            self._append_open_session_command()
+            self._register_node_as_proposer()
         elif positions and free is not None:
             routes = tuple(self._newest.locate_message(Position(each)).route for each in positions)
             bytes_after = self._newest.position_index.bytes_after
@@ -360,10 +360,10 @@ class _SalvagePlanner:
             self._append_and_apply_to_ledger(NOOP_COMMAND)
             self.losses.other_entries += 1
 
-    def _append_open_session_command(self) -> None:
+    def _register_node_as_proposer(self) -> None:
         self._append_command(OpenProposalSession(self._metadata.node, secrets.token_bytes(16)))
 
-    def _switch_to_new_message_ids(self, corrupt_log_index: int) -> None:
+    def _continue_log_as_new_cluster(self, corrupt_log_index: int) -> None:
         """Continue the log as that of a new cluster, so that later messages get unused ids.
 
         This is needed if it is unknown how many ids the corrupt entry at `corrupt_log_index` used.
@@ -381,10 +381,10 @@ class _SalvagePlanner:
         self._append_command(
             BootstrapFromExistingLog(ledger.cluster, secrets.token_hex(4), founder)
         )
-        self._append_open_session_command()
+        self._register_node_as_proposer()
         self._session = SessionId(ledger.applied_index)
 
-    def _reappend_with_new_message_ids(self, command: bytes) -> None:
+    def _append_command_after_renumbering(self, command: bytes) -> None:
         """Append a command that followed a lost entry with an unknown number of messages.
 
         Later messages are numbered differently now, so references to them are removed, or the whole

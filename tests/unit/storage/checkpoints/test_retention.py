@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from crowd.storage.checkpoints.retention import (
     checkpoints_to_delete,
-    choose_compaction_checkpoint,
+    choose_next_log_start,
 )
 
 
@@ -29,7 +29,7 @@ class Kept:
         self.settle()
 
     def settle(self) -> None:
-        moved = choose_compaction_checkpoint(self.indices, self.base, self.released)
+        moved = choose_next_log_start(self.indices, self.base, self.released)
         self.base = self.base if moved is None else moved
         gone = checkpoints_to_delete(self.indices, self.base)
         self.indices = [index for index in self.indices if index not in gone]

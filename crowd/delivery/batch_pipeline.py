@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.filter_scanner import BlockedByFilterError
+from crowd.delivery.filter_scanner import UndeliverableByFilterError
 from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
 from crowd.delivery.pipeline import DeliveryPipeline
 from crowd.delivery.scheduling.batch_scheduler import BatchScheduler
@@ -71,23 +71,23 @@ class BatchPipeline(DeliveryPipeline):
         for retry in islice(scheduler.pop_batch_candidates(now_s), READ_MESSAGES_MAX):
             found_any = True
             position = retry.position
-            if self._was_finished_while_queued(position, is_retry=retry.attempts > 0):
+            if self._no_longer_needs_delivery(position, is_retry=retry.attempts > 0):
                 scheduler.mark_in_flight_alone(retry, now_s)
                 scheduler.cancel_attempt(position)
                 continue
-            stored = self._reader.read_encoded_message(position)
+            stored = self._reader.read_encoded_unless_corrupt(position)
             if stored is None:
                 scheduler.mark_in_flight_alone(retry, now_s)
                 scheduler.postpone(position, now_s + REPAIR_WAIT_S)
                 continue
             try:
                 message = self._decode_for_sending(position, stored)
-            except (MalformedMessageError, BlockedByFilterError) as error:
+            except (MalformedMessageError, UndeliverableByFilterError) as error:
                 self.stats.counts.attempts += 1
                 scheduler.mark_in_flight_alone(retry, now_s)
                 self._fail_as_undeliverable(position, error)
                 break  # finding that out may have taken a whole time slice
-            read_bytes += self._reader.decoding_cost_bytes(position, stored)
+            read_bytes += self._reader.bytes_processed_to_decode(position, stored)
             messages[position] = message
             scheduler.add_to_batch(
                 retry, max(len(message.body), len(stored) // STORED_SIZE_DIVISOR), now_s
@@ -142,7 +142,7 @@ class BatchPipeline(DeliveryPipeline):
         self._deps.memory.release(self, size_bytes)
         if self._closed:
             late = dict(zip(positions, results, strict=True))
-            self._record_deliveries_after_close(
+            self._propose_late_successful_attempts(
                 late, {positions[each] for each in waiting_client_offsets}
             )
             return
@@ -160,7 +160,7 @@ class BatchPipeline(DeliveryPipeline):
             stats.record_ages_at_delivery(delivered_us, now_s)
         stats.count_batch(results, outcomes, len(dead), now_s)
         if dead or delivered_us:
-            self._reporter.schedule_proposal(now_s)
+            self._reporter.schedule_proposal_of_results(now_s)
         if not scheduler.settings.idempotent:
             self._reporter.propose_outcomes_soon(now_s)
         for offset in waiting_client_offsets:

@@ -21,7 +21,7 @@ equals a burst, so the worst-case delay is the same.
 """
 
 
-class MemoryBudget:
+class InFlightMemoryBudget:
     """Limit on the bytes of all messages in flight to consumers (`limits.delivery_memory`).
 
     Half of the limit is first come, first served. The other half is divided equally, so slow

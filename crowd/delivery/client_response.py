@@ -61,7 +61,7 @@ def has_response_for_client(result: AttemptResult) -> bool:
     return bool(result.headers_and_body or result.unavailable_reason)
 
 
-def report_from_attempt(state: FinalState, result: AttemptResult) -> DeliveryReport:
+def client_result_from_attempt(state: FinalState, result: AttemptResult) -> DeliveryReport:
     if not isinstance(result, ConsumerResponse):
         if outcome_of(result) is Outcome.UNKNOWN:
             return build_504_response_timed_out(state, result)

@@ -20,7 +20,7 @@ from crowd.delivery.scheduling.pending_queue import DEAD_LETTERS_MAX, READ_MAX
 from crowd.delivery.scheduling.retry_state import dead_letter_number, dead_letter_position
 
 if TYPE_CHECKING:
-    from crowd.delivery.interfaces import RaftLeader
+    from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
     from crowd.ledger.dead_letters import DeadLetterEntry
@@ -46,7 +46,7 @@ in request order; the others are retried after `PAYLOAD_WAIT_S`.
 class DeadLetterLoader:
     def __init__(
         self, consumer: ConsumerId, scheduler: DeliveryScheduler, ledger: LedgerQueries,
-        leadership: RaftLeader, reader: MessageReader, clock: Clock,
+        leadership: RaftLeaderOperations, reader: MessageReader, clock: Clock,
     ) -> None:  # fmt: skip
         self._consumer = consumer
         self._scheduler = scheduler
@@ -69,7 +69,7 @@ class DeadLetterLoader:
         self._recheck_count = 0  # how many of them may have arrived
         self._awaited_number, self._awaited_until_s = 0, -math.inf
 
-    def block_ordering_keys_of_dead_letters(self) -> None:
+    def hold_messages_behind_dead_letters(self) -> None:
         """Hold back later messages that have the same ordering key as an existing dead letter.
 
         Call it again while `has_unread_keys` is true, as it is while a payload is missing.
@@ -145,7 +145,7 @@ class DeadLetterLoader:
                 letter, key = self._ledger.dead_letters.get(number), None
                 if letter is not None and stored is not None:
                     key = self._reader.ordering_key(letter.position, stored)
-                    read_bytes += self._reader.decoding_cost_bytes(letter.position, stored)
+                    read_bytes += self._reader.bytes_processed_to_decode(letter.position, stored)
             queue.set_next_dead_letter_key(key)
             if read_bytes > READ_BYTES_MAX:
                 break

@@ -19,8 +19,8 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from crowd.delivery.batch_pipeline import BatchPipeline
-from crowd.delivery.budgets import MemoryBudget, ReactorTimeBudget
-from crowd.delivery.message_reader import LogEntryMessageCache, MessageViewCache
+from crowd.delivery.budgets import InFlightMemoryBudget, ReactorTimeBudget
+from crowd.delivery.message_reader import LogEntryMessageCache, ParsedMessageCache
 from crowd.delivery.pipeline import DeliveryPipeline, PipelineDependencies
 from crowd.delivery.response_waiters import ResponseWaiters
 from crowd.delivery.scheduling.attempt_history import AttemptHistory
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.interfaces import RaftLeader, SenderFactory
+    from crowd.delivery.interfaces import RaftLeaderOperations, SenderFactory
     from crowd.delivery.scheduling.retry_state import SavedSchedulerState
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock, Timer
@@ -120,7 +120,7 @@ class Dispatcher(Service):
         clock: Clock,
         rng: random.Random,
         ledger: LedgerQueries,
-        leadership: RaftLeader,
+        leadership: RaftLeaderOperations,
         senders: SenderFactory,
         has_waiting_producers: Callable[[], bool],
         on_fatal: Callable[[FatalError], None],
@@ -143,12 +143,12 @@ class Dispatcher(Service):
         entries = LogEntryMessageCache(leadership.reader.read_messages)
         self.awaited = ResponseWaiters()
         self.attempts = AttemptHistory()
-        self.memory = MemoryBudget()
-        self.awaited.should_end_wait = self._should_ack_client_early
+        self.memory = InFlightMemoryBudget()
+        self.awaited.should_ack_early = self._should_ack_client_early
         self._deps = PipelineDependencies(
             clock, rng, ledger, leadership, entries, senders, self.awaited, self.attempts,
             self.memory, self._request_dispatch_run, self._is_dispatch_run_due,
-            self._stop_on_fatal_error, MessageViewCache(ledger),
+            self._stop_on_fatal_error, ParsedMessageCache(ledger),
         )  # fmt: skip
         self._pipelines: dict[ConsumerId, DeliveryPipeline] = {}
         self._is_leader = False
@@ -237,7 +237,7 @@ class Dispatcher(Service):
 
     def _should_ack_client_early(self, consumer: ConsumerId, position: Position) -> bool:
         pipeline = self._pipelines.get(consumer)
-        return pipeline is not None and pipeline.should_end_wait_early(position)
+        return pipeline is not None and pipeline.should_ack_client_early(position)
 
     def _close_pipelines(self, *, abort: bool) -> None:
         for pipeline in self._pipelines.values():

@@ -7,7 +7,7 @@ pending message.
 
 Invariant: the queue gets a message only after the scanner has passed it, so a filtered message
 never takes an attempt, a share of the rate limit or an ordering key. A message whose body is
-unreadable is passed, and `require_message_passes_filter` then turns it into a dead letter.
+unreadable is passed, and `raise_if_filter_blocks_delivery` then turns it into a dead letter.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from crowd.model.message import Position, make_waiting_client_header
 from crowd.model.selector import MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
-    from crowd.delivery.interfaces import RaftLeader
+    from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.response_waiters import ResponseWaiters
     from crowd.ledger.queries import LedgerQueries
@@ -39,14 +39,14 @@ SETTLED_RANGES_MAX: Final = 500_000
 """Gaps in a backlog (8 MB per checkpoint) at which the filter stops scanning ahead of delivery."""
 
 
-class BlockedByFilterError(Exception):
+class UndeliverableByFilterError(Exception):
     """A consumer's filter cannot read a message's body, or excludes a replayed dead letter."""
 
 
 class BacklogFilterScanner:
     def __init__(
         self, consumer: ConsumerId, message_filter: MessageFilter, ledger: LedgerQueries,
-        leadership: RaftLeader, reader: MessageReader, waiters: ResponseWaiters, start_s: float,
+        leadership: RaftLeaderOperations, reader: MessageReader, waiters: ResponseWaiters, start_s: float,
     ) -> None:  # fmt: skip
         self._consumer = consumer
         self._filter = message_filter
@@ -65,7 +65,7 @@ class BacklogFilterScanner:
         self._proposed: deque[list[Position]] = deque()
         self._uncommitted: set[Position] = set()  # both of the above
 
-    def exclude_messages(self, now_s: float) -> list[Position]:
+    def drop_filtered_out_messages(self, now_s: float) -> list[Position]:
         """Filter the next messages and return those excluded. Proposes them to Raft in batches."""
         while self._proposed and self._are_all_removed_from_backlog(self._proposed[0]):
             self._uncommitted.difference_update(self._proposed.popleft())
@@ -86,7 +86,7 @@ class BacklogFilterScanner:
         return excluded
 
     def next_poll_s(self) -> float | None:
-        """Return when to call `exclude_messages` again; None to wait for a new Raft log entry."""
+        """Return when to call `drop_filtered_out_messages` again; None to wait for a new Raft log entry."""
         dues = [self._scan_from_s] if self._has_messages_to_filter_now else []
         return min(
             [*dues, self._propose_at_s] if self._may_propose_filtered_out else dues, default=None
@@ -120,7 +120,7 @@ class BacklogFilterScanner:
             self._propose_at_s = now_s + SETTLE_EVERY_S
         excluded, read_bytes = [], 0
         for position in pending:
-            stored = self._reader.read_encoded_message(position)
+            stored = self._reader.read_encoded_unless_corrupt(position)
             if stored is None:
                 self._scan_from_s = now_s + REPAIR_WAIT_S
                 break
@@ -137,7 +137,7 @@ class BacklogFilterScanner:
                         self._consumer, position, result, now_s
                     )
                     self._propose_at_s = now_s
-            read_bytes += self._reader.decoding_cost_bytes(position, stored)
+            read_bytes += self._reader.bytes_processed_to_decode(position, stored)
             if read_bytes > READ_BYTES_MAX:
                 break
         self._has_more = self._cursor < self._ledger.last_position
@@ -152,7 +152,7 @@ class BacklogFilterScanner:
             self._last_unreadable = position
             return False
 
-    def positions_passing_filter(self, after: Position, limit: int) -> list[Position]:
+    def next_positions_passing_filter(self, after: Position, limit: int) -> list[Position]:
         """Return up to `limit` pending positions above `after` that have passed the filter."""
         after = self._queued_through = max(after, self._queued_through)
         while after < self._cursor:
@@ -163,7 +163,7 @@ class BacklogFilterScanner:
             after = self._queued_through = min([self._cursor, *found[-1:]])
         return []
 
-    def require_message_passes_filter(
+    def raise_if_filter_blocks_delivery(
         self, position: Position, message: Message, *, is_dead_letter: bool
     ) -> None:
         """Raise BlockedByFilterError if the filter cannot read the body, or excludes a dead letter.
@@ -174,6 +174,6 @@ class BacklogFilterScanner:
             try:
                 reason = self._filter.describe_exclusion(MessageView.from_message(message))
             except UnreadableBodyError as error:
-                raise BlockedByFilterError(f"the filter {error}") from None
+                raise UndeliverableByFilterError(f"the filter {error}") from None
             if reason:
-                raise BlockedByFilterError(f"the filter excludes it: {reason}"[:1_000])
+                raise UndeliverableByFilterError(f"the filter excludes it: {reason}"[:1_000])

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.storage.dead_letters.payloads import DeadLetterPayloads
 
 
-class RaftLeader(Protocol):
+class RaftLeaderOperations(Protocol):
     """Raft operations that delivery needs on the leader: proposals, log reads and the lease."""
 
     @property

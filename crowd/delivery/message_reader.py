@@ -20,7 +20,7 @@ from crowd.model.selector import MessageView, MessageWithParseCache, route_regex
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from crowd.delivery.interfaces import RaftLeader
+    from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.scheduling.order import OrderingRule
     from crowd.ledger.position_index import MessageSpanInLogEntry
     from crowd.ledger.queries import LedgerQueries
@@ -86,7 +86,7 @@ class LogEntryMessageCache:
         self._bytes = 0
 
 
-class MessageViewCache:
+class ParsedMessageCache:
     """Cache of messages with parsed bodies. FIFO, because consumers read the log in order.
 
     Invariant: the decoded bodies of all views, including those of messages in flight, take at most
@@ -158,7 +158,7 @@ class MessageReader:
     def __init__(
         self,
         ledger: LedgerQueries,
-        leadership: RaftLeader,
+        leadership: RaftLeaderOperations,
         cache: LogEntryMessageCache,
         order: OrderingRule,
     ) -> None:
@@ -167,7 +167,7 @@ class MessageReader:
         self._cache = cache
         self._order = order
         self._run: MessageSpanInLogEntry | None = None  # log location of the last message read
-        self.views: MessageViewCache | None = None
+        self.views: ParsedMessageCache | None = None
         """The shared cache of parsed bodies, if the consumer `inspects_message_content`."""
 
     def decode(self, position: Position, encoded: bytes) -> Message:
@@ -176,12 +176,12 @@ class MessageReader:
             decode_message(encoded) if self.views is None else self.views.decode(position, encoded)
         )
 
-    def decoding_cost_bytes(self, position: Position, encoded: bytes) -> int:
+    def bytes_processed_to_decode(self, position: Position, encoded: bytes) -> int:
         """Return how much a message just decoded counts against the `READ_BYTES_MAX` work limit."""
         body_bytes = 0 if self.views is None else self.views.decoded_body_size_bytes(position)
         return len(encoded) + body_bytes // 4
 
-    def read_encoded_message(self, position: Position) -> bytes | None:
+    def read_encoded_unless_corrupt(self, position: Position) -> bytes | None:
         """Return an encoded message. If its entry is corrupt, request a repair and return None."""
         run = self._run
         is_stale = run is None or run.index <= self._ledger.released_index  # it may be relocated
@@ -193,15 +193,15 @@ class MessageReader:
             self._leadership.on_corrupt_entry(error)
             return None
 
-    def read_payload(self, position: Position) -> bytes | None:
+    def read_message_or_dead_letter(self, position: Position) -> bytes | None:
         """Return an encoded message or dead letter (negative position), or None if unavailable."""
         if position > 0:
-            return self.read_encoded_message(position)
+            return self.read_encoded_unless_corrupt(position)
         return self._leadership.letters.get_or_load_payload(dead_letter_number(position))
 
     def read_message(self, position: Position) -> Message | None:
         """Return a decoded message, or None if it is corrupt or malformed."""
-        encoded = self.read_encoded_message(position)
+        encoded = self.read_encoded_unless_corrupt(position)
         try:
             return None if encoded is None else self.decode(position, encoded)
         except MalformedMessageError:
@@ -221,11 +221,11 @@ class MessageReader:
         keys: list[bytes | None] = []
         read_bytes = 0
         for position in positions:
-            encoded = self.read_encoded_message(position)
+            encoded = self.read_encoded_unless_corrupt(position)
             if encoded is None:
                 return keys, True
             keys.append(self.ordering_key(position, encoded))
-            read_bytes += self.decoding_cost_bytes(position, encoded)
+            read_bytes += self.bytes_processed_to_decode(position, encoded)
             if read_bytes > READ_BYTES_MAX:
                 break
         return keys, False

@@ -20,12 +20,12 @@ from crowd.config.options import BODY_CONVERSION, REPLAY_TEXT, message_filter_of
 from crowd.config.replays import is_replay
 from crowd.delivery.client_response import consumer_gets_unmodified_request, has_response_for_client
 from crowd.delivery.dead_letter_loader import DeadLetterLoader
-from crowd.delivery.filter_scanner import BacklogFilterScanner, BlockedByFilterError
+from crowd.delivery.filter_scanner import BacklogFilterScanner, UndeliverableByFilterError
 from crowd.delivery.formats.conversion import convert_body
 from crowd.delivery.health import ConsumerHealth
 from crowd.delivery.message_reader import REPAIR_WAIT_S, MessageReader, inspects_message_content
-from crowd.delivery.progress_reporter import ProgressReporter, restore_retry_state
-from crowd.delivery.replay_barrier import BARRIER_POLL_S, ReplayOrderingBarrier
+from crowd.delivery.progress_reporter import DeliveryResultProposer, restore_retry_state
+from crowd.delivery.replay_barrier import BARRIER_POLL_S, SameKeyReplayBarrier
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, ReplayTextFilter
 from crowd.delivery.response_passthrough import GATE_POLL_S, ResponseRelay
 from crowd.delivery.scheduling.order import OrderingRule
@@ -53,9 +53,9 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.budgets import MemoryBudget
-    from crowd.delivery.interfaces import MessageSender, RaftLeader, SenderFactory
-    from crowd.delivery.message_reader import LogEntryMessageCache, MessageViewCache
+    from crowd.delivery.budgets import InFlightMemoryBudget
+    from crowd.delivery.interfaces import MessageSender, RaftLeaderOperations, SenderFactory
+    from crowd.delivery.message_reader import LogEntryMessageCache, ParsedMessageCache
     from crowd.delivery.response_waiters import FinalState, ResponseWaiters
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.outcome import AttemptResult
@@ -82,21 +82,21 @@ class PipelineDependencies(NamedTuple):
     clock: Clock
     rng: random.Random
     ledger: LedgerQueries
-    leadership: RaftLeader
+    leadership: RaftLeaderOperations
     entries: LogEntryMessageCache
     senders: SenderFactory
     waiters: ResponseWaiters
     history: AttemptHistory
-    memory: MemoryBudget
+    memory: InFlightMemoryBudget
     request_run: Callable[..., None]
     """Schedules the dispatcher's next run, optionally within a number of seconds."""
     is_run_due: Callable[[float], bool]
     """Whether a run is already scheduled for the given time or earlier."""
     on_fatal: Callable[[FatalError], None]
-    views: MessageViewCache
+    views: ParsedMessageCache
 
 
-class _SentMessage(msgspec.Struct, gc=False):
+class _InFlightMessage(msgspec.Struct, gc=False):
     """The circumstances of one message's attempt, needed to handle its result."""
 
     position: Position
@@ -170,21 +170,21 @@ class DeliveryPipeline:
         self.health = ConsumerHealth(
             definition.name, scheduler, self.stats, is_replay=self.is_replay
         )
-        self._reporter = ProgressReporter(
+        self._reporter = DeliveryResultProposer(
             consumer, scheduler, ledger, leadership, reader, deps.history
         )
         self._passthrough = ResponseRelay(consumer, scheduler, deps.waiters, ledger, clock, reader)
         text = REPLAY_TEXT.value_in(definition)  # fixed for a replay's lifetime
         self._replay_filter = (
-            None if text is None else ReplayTextFilter(text, reader.read_encoded_message)
+            None if text is None else ReplayTextFilter(text, reader.read_encoded_unless_corrupt)
         )
-        self._barrier: ReplayOrderingBarrier | None = None
+        self._barrier: SameKeyReplayBarrier | None = None
         if settings.order.is_ordered and not self.is_replay:
             key_reader = reader if settings.order.key_depends_on_content else None
-            self._barrier = ReplayOrderingBarrier(definition.name, ledger, key_reader)
+            self._barrier = SameKeyReplayBarrier(definition.name, ledger, key_reader)
             scheduler.queue.replay_blocking_key = self._barrier.replay_blocking_key
         self.dead_letters = DeadLetterLoader(consumer, scheduler, ledger, leadership, reader, clock)
-        self._use_definition(definition)
+        self._apply_consumer_definition(definition)
 
     def _still_needs_delivery(self, retry: RetryState) -> bool:
         ledger, number = self._deps.ledger, dead_letter_number(retry.position)
@@ -210,16 +210,16 @@ class DeliveryPipeline:
         """Apply a changed definition. Attempts in flight keep the old settings."""
         self.scheduler.reconfigure(_scheduler_settings(definition))
         self.needs_poll = True
-        self._use_definition(definition)
+        self._apply_consumer_definition(definition)
 
-    def _use_definition(self, definition: ConsumerDefinition) -> None:
+    def _apply_consumer_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition
         self._conversion = BODY_CONVERSION.value_in(definition)
         self._reader.views = self._deps.views if inspects_message_content(definition) else None
         self._reporter.dead_bytes_max = definition.dead.bytes_max
-        self._replace_sender()
+        self._recreate_sender_from_definition()
 
-    def _replace_sender(self) -> None:
+    def _recreate_sender_from_definition(self) -> None:
         if self._sender is not None:
             self._sender.close()
         name, rate = self.definition.name, self.definition.rate or ""
@@ -275,63 +275,67 @@ class DeliveryPipeline:
         if state.skipped_positions is not self._skipped:
             self._skipped = state.skipped_positions
             scheduler.drop_skipped_messages(self._skipped)
-        self._deps.waiters.notify_committed(self.consumer, ledger, now_s)
-        self._passthrough.end_waits_that_would_time_out(now_s)
+        self._deps.waiters.notify_waiters_of_committed(self.consumer, ledger, now_s)
+        self._passthrough.respond_to_clients_before_timeout(now_s)
         if self._barrier is not None:
-            self._barrier.index_replayed_ordering_keys()
+            self._barrier.read_ordering_keys_of_replays()
             queue.requeue_messages_blocked_by_replay()
         if self.dead_letters.has_unread_keys and now_s >= self._load_from_s:
-            self.dead_letters.block_ordering_keys_of_dead_letters()
+            self.dead_letters.hold_messages_behind_dead_letters()
             if self.dead_letters.has_unread_keys:
                 reason = "the ordering keys of the consumer's dead letters have not been loaded yet"
                 self._postpone_first_attempt(reason, now_s)
         self.dead_letters.poll(now_s)
         if self._filter is not None:
-            queue.drop_previous_leader_retries(self._filter.exclude_messages(now_s))
+            queue.drop_previous_leader_retries(self._filter.drop_filtered_out_messages(now_s))
         if now_s < self._load_from_s or self.dead_letters.has_unread_keys:
             return
         count = scheduler.message_count_to_load()
         if count > 0 and self._replay_filter is not None:
-            self._load_messages_matching_filter(self._replay_filter, now_s)
+            self._queue_messages_containing_text(self._replay_filter, now_s)
         elif count > 0:
             pending = self._pending_positions(queue.cursor, count)
-            self._load_messages(self._cut_at_first_rejectable_write(pending, now_s), now_s)
+            self._queue_messages_in_scheduler(
+                self._positions_not_awaiting_upstream(pending, now_s), now_s
+            )
             self._has_more = bool(pending) and queue.cursor < ledger.last_position
             if not pending:
-                self._passthrough.on_consumer_caught_up()
+                self._passthrough.on_no_more_messages_to_load()
         if not count and queue.cursor < ledger.last_position:
             self._has_more = True  # load them as soon as the scheduler has capacity
 
     def _pending_positions(self, after: Position, limit: int) -> list[Position]:
         if self._filter is not None:
-            return self._filter.positions_passing_filter(after, limit)
+            return self._filter.next_positions_passing_filter(after, limit)
         return self._deps.ledger.pending_positions(self.consumer, after, limit)
 
-    def _cut_at_first_rejectable_write(
+    def _positions_not_awaiting_upstream(
         self, pending: Sequence[Position], now_s: float
     ) -> Sequence[Position]:
         """Return `pending` up to the first write that another consumer may reject to its client."""
-        count = self._passthrough.count_deliverable_messages(pending, now_s)
+        count = self._passthrough.count_not_awaiting_upstream(pending, now_s)
         if count == len(pending):
             return pending
         self._load_from_s = now_s + GATE_POLL_S
         return pending[:count]
 
-    def _load_messages_matching_filter(self, text_filter: ReplayTextFilter, now_s: float) -> None:
+    def _queue_messages_containing_text(self, text_filter: ReplayTextFilter, now_s: float) -> None:
         """Queue the replayed messages that contain the search text, and mark the others as done."""
         if self.scheduler.paused:
             return
         cursor = self.scheduler.queue.cursor
         pending = self._pending_positions(cursor, SCAN_MESSAGES_MAX)
-        scanned, unmatched = text_filter.scan(self._cut_at_first_rejectable_write(pending, now_s))
+        scanned, unmatched = text_filter.search_bodies(
+            self._positions_not_awaiting_upstream(pending, now_s)
+        )
         delay_s = REPAIR_WAIT_S if text_filter.hit_corrupt_entry else SCAN_EVERY_S
         self._load_from_s = now_s + delay_s
-        self._load_messages(scanned, now_s, unmatched)
+        self._queue_messages_in_scheduler(scanned, now_s, unmatched)
         if unmatched:
-            self._reporter.schedule_proposal(now_s)
+            self._reporter.schedule_proposal_of_results(now_s)
         self._has_more = bool(pending)
 
-    def _load_messages(
+    def _queue_messages_in_scheduler(
         self, pending: Sequence[Position], now_s: float, filtered_out: Sequence[Position] = ()
     ) -> None:
         """Queue as many of `pending` as can be read at once; `filtered_out` ones are not sent."""
@@ -345,8 +349,8 @@ class DeliveryPipeline:
 
     def report_progress(self, now_s: float, *, force: bool = False) -> None:
         """Propose delivery outcomes and retry state to Raft if due, or if `force`."""
-        self._reporter.propose_due_progress(now_s, force=force)
-        self.stats.burst.end_burst_if_quiet(now_s)
+        self._reporter.propose_delivery_results_if_due(now_s, force=force)
+        self.stats.burst.reset_if_window_has_passed(now_s)
         self.stats.activity.sample_throughput(now_s, self.stats.counts.delivered)
         self.health.log_changes(now_s)
 
@@ -362,7 +366,7 @@ class DeliveryPipeline:
             self.dead_letters.scan_due_s,
             self.dead_letters.keys_due_s,
             deps.waiters.next_poll_s(self.consumer),
-            self.stats.burst.quiet_at_s(),
+            self.stats.burst.ends_at_s(),
             self._passthrough.next_poll_s(),
         ]
         if self._filter is not None:
@@ -401,7 +405,7 @@ class DeliveryPipeline:
             replay = letter.state == "replay"
             self._send_attempt(attempt, sender, stored, letter.position, is_replay=replay)
 
-    def _was_finished_while_queued(self, position: Position, *, is_retry: bool) -> bool:
+    def _no_longer_needs_delivery(self, position: Position, *, is_retry: bool) -> bool:
         """Return whether a queued message was since skipped, rejected or otherwise finished."""
         scheduler, ledger = self.scheduler, self._deps.ledger
         has_waited = is_retry or scheduler.settings.order.is_ordered
@@ -416,16 +420,16 @@ class DeliveryPipeline:
         self, attempt: ScheduledAttempt, sender: MessageSender, now_s: float
     ) -> None:
         scheduler, position = self.scheduler, attempt.position
-        if self._was_finished_while_queued(position, is_retry=attempt.number > 1):
+        if self._no_longer_needs_delivery(position, is_retry=attempt.number > 1):
             scheduler.cancel_attempt(position)
             return
-        stored = self._reader.read_encoded_message(position)
+        stored = self._reader.read_encoded_unless_corrupt(position)
         if stored is None:
             scheduler.postpone(position, now_s + REPAIR_WAIT_S)
             return
         # With several ordering keys, one message's delay says nothing about the others.
         if attempt.number == 1 and not scheduler.settings.order.key_depends_on_content:
-            self._passthrough.detect_delivery_lag(position)
+            self._passthrough.update_is_lagging_at_first_attempt(position)
         self._send_attempt(attempt, sender, stored, position)
 
     def _decode_for_sending(
@@ -434,7 +438,7 @@ class DeliveryPipeline:
         """Return the message to send, or raise MalformedMessageError or BlockedByFilterError."""
         message = self._reader.decode(position, stored)
         if self._filter is not None:
-            self._filter.require_message_passes_filter(
+            self._filter.raise_if_filter_blocks_delivery(
                 position, message, is_dead_letter=is_dead_letter
             )
         if self._conversion == "original":
@@ -443,7 +447,7 @@ class DeliveryPipeline:
 
     def _fail_as_undeliverable(self, position: Position, error: Exception) -> None:
         failure = AttemptFailure(FailureKind.UNDELIVERABLE, str(error))
-        self._on_attempt_result(failure, _SentMessage(position))
+        self._on_attempt_result(failure, _InFlightMessage(position))
 
     def _send_attempt(
         self, attempt: ScheduledAttempt, sender: MessageSender, encoded: bytes, position: Position,
@@ -457,11 +461,13 @@ class DeliveryPipeline:
             message = self._decode_for_sending(
                 position, encoded, is_dead_letter=attempt.position < 0
             )
-        except (MalformedMessageError, BlockedByFilterError) as error:
+        except (MalformedMessageError, UndeliverableByFilterError) as error:
             self._fail_as_undeliverable(attempt.position, error)
             return
         size = len(encoded) + (0 if self._conversion == "original" else len(message.body))
-        sent = _SentMessage(attempt.position, size, None, 0 if is_replay else message.received_us)
+        sent = _InFlightMessage(
+            attempt.position, size, None, 0 if is_replay else message.received_us
+        )
         sent.safe_to_resend = self.scheduler.settings.idempotent or (
             message.method in _IDEMPOTENT_METHODS
             and consumer_gets_unmodified_request(self.definition)
@@ -475,7 +481,7 @@ class DeliveryPipeline:
             sent.had_waiter = is_first or deps.waiters.is_waiting(self.consumer, position)
             sent.relays_response = self._passthrough.is_response_relay_requested(message.headers)
             if sent.relays_response and not sent.safe_to_resend:
-                self._passthrough.record_non_idempotent_send(position)
+                self._passthrough.send_504_if_client_times_out(position)
             on_slow_body = partial(self._on_slow_response_body, position)
         metadata = DeliveryMetadata(
             deps.ledger.ids.id_for_position(position), position, attempt.number, is_replay,
@@ -486,13 +492,13 @@ class DeliveryPipeline:
         sent.started_s = deps.clock.seconds()
         deferred.addCallbacks(self._on_sender_result, self._on_handler_error, (sent,))
 
-    def _on_sender_result(self, result: AttemptResult, sent: _SentMessage) -> None:
+    def _on_sender_result(self, result: AttemptResult, sent: _InFlightMessage) -> None:
         """Release an attempt's memory and handle its result; cheaper than a chain of callbacks."""
         try:
             self._deps.memory.release(self, sent.size_bytes)
             delayed = None
             if sent.relays_response:
-                delayed = self._passthrough.wait_for_client_to_register(result, sent.position)
+                delayed = self._passthrough.delay_rejection_for_client(result, sent.position)
             if delayed is None:
                 self._on_attempt_result(result, sent)
             else:
@@ -506,11 +512,11 @@ class DeliveryPipeline:
     ) -> Deferred[AttemptResult]:
         return sender.attempt(message, metadata)
 
-    def _on_attempt_result(self, result: AttemptResult, sent: _SentMessage) -> None:
+    def _on_attempt_result(self, result: AttemptResult, sent: _InFlightMessage) -> None:
         """Pass an attempt's result to the scheduler, the statistics and any waiting client."""
         position, relays, awaited = sent.position, sent.relays_response, sent.had_waiter
         if self._closed:
-            self._record_deliveries_after_close(
+            self._propose_late_successful_attempts(
                 {position: result}, {position} if awaited or relays else ()
             )
             return
@@ -522,14 +528,14 @@ class DeliveryPipeline:
         else:
             awaited = awaited or deps.waiters.is_waiting(self.consumer, position)
         key = scheduler.queue.key_of(position) if position > 0 else None
-        is_returned = relays and passthrough.client_has_time_for_response(position)
+        is_returned = relays and passthrough.client_deadline_allows_response(position)
         is_returned = is_returned and has_response_for_client(result)
         overrides = scheduler.settings.overrides
         is_rejected = sent.asks_to_wait and is_write_rejected_by_consumer(result, overrides)
         is_rejected = is_rejected and (
             is_returned if relays else passthrough.client_may_receive_response(position)
         )
-        is_logged = is_rejected and self._reporter.try_enable_rejections()
+        is_logged = is_rejected and self._reporter.ensure_log_can_store_rejections()
         # A rejection that the log format cannot record becomes a dead letter instead.
         is_response_relayed = is_returned and (is_logged or not is_rejected)
         learns_outcome = is_returned or (awaited and not relays)
@@ -544,11 +550,11 @@ class DeliveryPipeline:
         )
         self.stats.count_result(result, outcome, now_s, is_dead_lettered=is_dead)
         if key is not None:
-            passthrough.set_ordering_key_failing(key, is_failing=not (is_delivered or is_dead))
+            passthrough.record_head_of_line_result(key, is_failing=not (is_delivered or is_dead))
         if is_delivered or is_dead:
-            self._reporter.schedule_proposal(now_s)
+            self._reporter.schedule_proposal_of_results(now_s)
             if is_logged:
-                self._reporter.add_rejection(position, is_dead_letter=is_dead)
+                self._reporter.queue_upstream_rejection(position, is_dead_letter=is_dead)
         if scheduler.breaker.delivered != self._seen_successes:
             self._seen_successes = scheduler.breaker.delivered
             passthrough.bypass.record_success(was_breaker_open=was_open)
@@ -557,14 +563,14 @@ class DeliveryPipeline:
         ):
             passthrough.record_failure(position, result, outcome)
         if sent.asks_to_wait:
-            passthrough.record_attempt_end(position)
+            passthrough.clear_client_timeout_error(position)
         if not sent.safe_to_resend:
             self._reporter.propose_outcomes_soon(now_s)  # until then a new leader would repeat it
         if awaited and (is_delivered or is_dead):
             state: FinalState = "dead" if is_dead else "rejected" if is_logged else "delivered"
             self._notify_client(state, position, result, now_s, relays_response=relays)
         elif awaited and relays:
-            deps.waiters.notify_waiters_response_delayed(self.consumer, position, now_s)
+            deps.waiters.ack_waiters_without_response(self.consumer, position, now_s)
         self._request_poll_after_result(now_s, is_delivered=is_delivered)
 
     def _request_poll_after_result(self, now_s: float, *, is_delivered: bool) -> None:
@@ -582,15 +588,15 @@ class DeliveryPipeline:
 
     # --- Waiting clients ---
 
-    def should_end_wait_early(self, position: Position) -> bool:
+    def should_ack_client_early(self, position: Position) -> bool:
         """Return whether to confirm storage to a waiting client now: the consumer will be late."""
-        should_end_wait = self._passthrough.should_end_wait_early(position)
+        should_ack_early = self._passthrough.should_ack_client_early(position)
         if self.scheduler.bypass_queue:
             self._request_poll()
-        return should_end_wait
+        return should_ack_early
 
     def _on_slow_response_body(self, position: Position) -> None:
-        self._passthrough.record_slow_response_body(position)
+        self._passthrough.send_502_if_client_times_out(position)
         self._request_poll()
 
     def _notify_client(
@@ -600,12 +606,12 @@ class DeliveryPipeline:
         """Report a message's final state to a waiting client, after its commit if necessary."""
         waiters = self._deps.waiters
         if state == "dead" or relays_response:
-            report = self._passthrough.build_client_report(state, result)
+            report = self._passthrough.result_for_waiting_client(state, result)
             waiters.notify_waiters_after_commit(self.consumer, position, report, now_s)
             self._reporter.propose_outcomes_soon(now_s)
         else:
-            report = self._passthrough.build_client_report("delivered", result)
-            waiters.notify_waiters_now(self.consumer, position, report, now_s)
+            report = self._passthrough.result_for_waiting_client("delivered", result)
+            waiters.notify_waiters_without_commit(self.consumer, position, report, now_s)
 
     # --- Shutdown ---
 
@@ -618,7 +624,7 @@ class DeliveryPipeline:
         if not self.scheduler.settings.idempotent:
             for sender in self._recent_senders:
                 sender.abort()
-            self._replace_sender()  # an aborted sender fails every later attempt
+            self._recreate_sender_from_definition()  # an aborted sender fails every later attempt
         self.report_progress(now_s, force=True)
 
     def close_for_replacement(self) -> SavedSchedulerState:
@@ -629,12 +635,12 @@ class DeliveryPipeline:
         self.close()
         return self.scheduler.export_state(now_s)
 
-    def _record_deliveries_after_close(
-        self, results: Mapping[Position, AttemptResult], with_waiters: Container[Position]
+    def _propose_late_successful_attempts(
+        self, results: Mapping[Position, AttemptResult], with_waiting_clients: Container[Position]
     ) -> None:
         """Record in the Raft log the attempts that succeeded after this pipeline was replaced.
 
-        `with_waiters` has the messages whose clients were waiting when the attempts started.
+        `with_waiting_clients` has the messages whose clients were waiting when the attempts started.
         """
         deps, now_s = self._deps, self._deps.clock.seconds()
         delivered = []
@@ -642,8 +648,10 @@ class DeliveryPipeline:
             if outcome_of(result, self.scheduler.settings.overrides) is Outcome.DELIVERED:
                 delivered.append(position)
                 self.stats.record_attempt(position, result, Outcome.DELIVERED, now_s)
-                if position in with_waiters or deps.waiters.is_waiting(self.consumer, position):
-                    report = self._passthrough.build_client_report("delivered", result)
+                if position in with_waiting_clients or deps.waiters.is_waiting(
+                    self.consumer, position
+                ):
+                    report = self._passthrough.result_for_waiting_client("delivered", result)
                     deps.waiters.notify_waiters_after_commit(self.consumer, position, report, now_s)
         if messages := sorted(position for position in delivered if position > 0):
             deps.leadership.propose(

@@ -37,7 +37,7 @@ from crowd.model.message import ConsumerId
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.delivery.interfaces import RaftLeader
+    from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.retry_state import PendingDeadLetter
@@ -85,13 +85,13 @@ class _DeadLetterProposal:
         self.since_s = now_s
 
 
-class ProgressReporter:
+class DeliveryResultProposer:
     def __init__(
         self,
         consumer: ConsumerId,
         scheduler: DeliveryScheduler,
         ledger: LedgerQueries,
-        leadership: RaftLeader,
+        leadership: RaftLeaderOperations,
         reader: MessageReader,
         history: AttemptHistory,
     ) -> None:
@@ -113,7 +113,7 @@ class ProgressReporter:
         self._proposals: list[_DeadLetterProposal] = []
         self.dead_bytes_max = 0
 
-    def schedule_proposal(self, now_s: float) -> None:
+    def schedule_proposal_of_results(self, now_s: float) -> None:
         self._due_s = min(self._due_s, now_s + SETTLE_EVERY_S)
 
     def propose_outcomes_soon(self, now_s: float) -> None:
@@ -122,15 +122,15 @@ class ProgressReporter:
         Under load this is group commit: one entry has the outcomes from during the previous commit.
         """
         self._is_urgent = True
-        self.schedule_proposal(now_s)
+        self.schedule_proposal_of_results(now_s)
 
     @property
-    def _should_skip_batching_delay(self) -> bool:
+    def _should_propose_immediately(self) -> bool:
         is_idle = not self._uncommitted.proposals_in_flight
-        return self._is_urgent and is_idle and not self._rejections_await_upgrade
+        return self._is_urgent and is_idle and not self._awaits_log_format_upgrade
 
     def next_proposal_s(self) -> float | None:
-        if self._should_skip_batching_delay:
+        if self._should_propose_immediately:
             return -math.inf
         due_s = self._due_s
         if self._scheduler.overflow.unrepeatable:
@@ -143,27 +143,27 @@ class ProgressReporter:
             due_s = min(due_s, self._save_s)
         return None if due_s == math.inf else due_s
 
-    def propose_due_progress(self, now_s: float, *, force: bool = False) -> None:
+    def propose_delivery_results_if_due(self, now_s: float, *, force: bool = False) -> None:
         """Propose deliveries, dead letters and retry state to Raft if due, or if `force`."""
         scheduler = self._scheduler
         scheduler.park_retries_blocking_compaction(now_s, PARKED_MAX)
         if self._proposals:
-            self._recheck_dead_letter_proposals(now_s)
+            self._retry_stale_dead_letter_proposals(now_s)
         if scheduler.overflow.unrepeatable and now_s >= self._overflow_retry_s:
             self._overflow_retry_s = now_s + OVERFLOW_RETRY_S
             scheduler.overflow.retry_dead_lettering()
         if self._uncommitted.dead:
-            self.schedule_proposal(now_s)
+            self.schedule_proposal_of_results(now_s)
         if self._due_s < math.inf:
-            due = force or self._due_s <= now_s or self._should_skip_batching_delay
+            due = force or self._due_s <= now_s or self._should_propose_immediately
             if due or len(self._uncommitted.delivered) + len(self._uncommitted.dead) >= SETTLE_AT:
-                is_complete = self._try_propose_all_outcomes(now_s)
+                is_complete = self._try_propose_all_delivery_results(now_s)
                 self._due_s = math.inf if is_complete else now_s + SETTLE_EVERY_S
         if scheduler.revision != self._saved_revision and (force or self._save_s <= now_s):
             self._propose_retry_state(now_s)
 
-    def _try_propose_all_outcomes(self, now_s: float) -> bool:
-        if self._rejections_await_upgrade:
+    def _try_propose_all_delivery_results(self, now_s: float) -> bool:
+        if self._awaits_log_format_upgrade:
             return False
         self._is_urgent = False
         # A rejection must precede the entry that settles its message, but follow its dead letter.
@@ -173,7 +173,7 @@ class ProgressReporter:
         done = (
             self._try_propose_all_deliveries(),
             self._try_propose_all_dead_letters(now_s),
-            self._try_propose_all_redeliveries(now_s),
+            self._try_remove_delivered_dead_letters(now_s),
         )
         unproposed = {dead.position for dead in self._uncommitted.dead}
         proposed = [each for each in self._rejected_dead if each not in unproposed]
@@ -190,7 +190,7 @@ class ProgressReporter:
             results.on_deliveries_proposed()
         return not results.delivered
 
-    def _try_propose_all_redeliveries(self, now_s: float) -> bool:
+    def _try_remove_delivered_dead_letters(self, now_s: float) -> bool:
         """Propose the removal of dead letters that were delivered; return whether none is left."""
         redelivered = self._uncommitted.redelivered[:DEAD_LETTER_BATCH_MAX]
         if not redelivered:
@@ -203,7 +203,7 @@ class ProgressReporter:
 
     # --- Rejected writes ---
 
-    def try_enable_rejections(self) -> bool:
+    def ensure_log_can_store_rejections(self) -> bool:
         """Return whether the Raft log can record rejected writes; propose an upgrade if needed.
 
         It cannot while its format is too old and a member is disconnected or runs an older version.
@@ -214,12 +214,12 @@ class ProgressReporter:
             self._is_upgrading = self._leadership.propose(UpgradeLogFormat(REJECT_SINCE))
         return self._is_upgrading
 
-    def add_rejection(self, position: Position, *, is_dead_letter: bool) -> None:
-        """Queue a write that the consumer rejected, once `try_enable_rejections` has succeeded."""
+    def queue_upstream_rejection(self, position: Position, *, is_dead_letter: bool) -> None:
+        """Queue a write that the consumer rejected, once `ensure_log_can_store_rejections` has succeeded."""
         (self._rejected_dead if is_dead_letter else self._rejected).append(position)
 
     @property
-    def _rejections_await_upgrade(self) -> bool:
+    def _awaits_log_format_upgrade(self) -> bool:
         """Whether rejected writes await a newer log format. No other outcome may overtake them."""
         return bool(self._rejected or self._rejected_dead) and self._ledger.format < REJECT_SINCE
 
@@ -253,7 +253,7 @@ class ProgressReporter:
             if not payloads:
                 return False
             ordered = tuple(sorted(payloads, key=lambda payload: payload.position))
-            owner = self._original_consumer(results.dead[0])
+            owner = self._consumer_before_replay(results.dead[0])
             target = ConsumerId(0) if owner == self._consumer else self._consumer
             if not self._leadership.propose(CreateDeadLetters(owner, ordered, target)):
                 return False
@@ -266,13 +266,13 @@ class ProgressReporter:
         letter = self._ledger.dead_letters.get(letter_number)
         return letter is not None and letter.target == self._consumer
 
-    def _original_consumer(self, dead: PendingDeadLetter) -> ConsumerId:
+    def _consumer_before_replay(self, dead: PendingDeadLetter) -> ConsumerId:
         """Return the message's original consumer: a dead letter may be replayed to another."""
         if dead.position > 0:
             return self._consumer
         return self._ledger.dead_letters[dead_letter_number(dead.position)].consumer
 
-    def _recheck_dead_letter_proposals(self, now_s: float) -> None:
+    def _retry_stale_dead_letter_proposals(self, now_s: float) -> None:
         """Forget the dead-letter proposals that took effect, and retry one that timed out."""
         is_unapplied = self._uncommitted.is_being_dead_lettered
         self._proposals = [each for each in self._proposals if is_unapplied(each.last_position)]
@@ -300,7 +300,7 @@ class ProgressReporter:
             is_letter = dead.position < 0
             if payloads and is_letter:
                 break  # proposed alone: it may belong to another consumer
-            stored = self._reader.read_payload(dead.position)
+            stored = self._reader.read_message_or_dead_letter(dead.position)
             if stored is None:
                 break
             entry_bytes += len(stored) + len(dead.error_text.encode())
@@ -333,8 +333,10 @@ class ProgressReporter:
     def _dead_letter_payload(
         self, dead: PendingDeadLetter, stored: bytes, now_s: float
     ) -> DeadLetterPayload:
-        first_us = _to_log_time_us(dead.retry.first_s, now_s, self._leadership.log_time_us())
-        last_us = _to_log_time_us(dead.last_s, now_s, self._leadership.log_time_us())
+        first_us = _monotonic_s_to_log_time_us(
+            dead.retry.first_s, now_s, self._leadership.log_time_us()
+        )
+        last_us = _monotonic_s_to_log_time_us(dead.last_s, now_s, self._leadership.log_time_us())
         state: Literal["dead", "parked"] = "parked" if dead.reason == "window" else "dead"
         position = dead.position
         if position < 0:
@@ -355,8 +357,8 @@ class ProgressReporter:
                 if (letter := self._ledger.dead_letters.get(number)) is None:
                     continue
                 position = letter.position
-            first_us = _to_log_time_us(retry.first_s, now_s, log_us)
-            due_us = _to_log_time_us(retry.due_s, now_s, log_us)
+            first_us = _monotonic_s_to_log_time_us(retry.first_s, now_s, log_us)
+            due_us = _monotonic_s_to_log_time_us(retry.due_s, now_s, log_us)
             start_us = round(retry.age_clock_start_s * 1e6)
             stored = StoredRetryState(
                 position, number, retry.attempts, first_us, due_us, retry.uncounted, start_us
@@ -371,7 +373,7 @@ class ProgressReporter:
         self._save_s = now_s + SAVE_STATE_EVERY_S
 
 
-def _to_log_time_us(at_s: float, now_s: float, log_time_us: int) -> int:
+def _monotonic_s_to_log_time_us(at_s: float, now_s: float, log_time_us: int) -> int:
     return max(0, log_time_us + round((at_s - now_s) * 1e6))
 
 

@@ -41,7 +41,7 @@ class _ReplayPositionsByKey(msgspec.Struct):
     count: int = 0
 
 
-class ReplayOrderingBarrier:
+class SameKeyReplayBarrier:
     """Holds back the new messages of consumer `name` while a replay has older ones of their key.
 
     `reader` extracts ordering keys; it is None if all messages have the same key.
@@ -54,9 +54,9 @@ class ReplayOrderingBarrier:
         self._replays: dict[ConsumerId, _ReplayPositionsByKey] = {}
         self._seen = (0, 0)  # the number of consumers and the newest id
         self.is_reading = False
-        """Whether `index_replayed_ordering_keys` has more messages to read right away."""
+        """Whether `read_ordering_keys_of_replays` has more messages to read right away."""
 
-    def index_replayed_ordering_keys(self) -> None:
+    def read_ordering_keys_of_replays(self) -> None:
         """Detect replays that started or ended, and read more of their messages' ordering keys."""
         consumers = self._ledger.consumers
         seen = len(consumers), next(reversed(consumers.keys()))  # type: ignore[call-overload]  # a dict

@@ -38,7 +38,9 @@ class ReplayTextFilter:
         self._search: Generator[int, None, bool] | None = None
         self.hit_corrupt_entry = False
 
-    def scan(self, positions: Sequence[Position]) -> tuple[Sequence[Position], list[Position]]:
+    def search_bodies(
+        self, positions: Sequence[Position]
+    ) -> tuple[Sequence[Position], list[Position]]:
         """Search up to `SCAN_BYTES_MAX`; return the messages searched, and those with no match."""
         budget_bytes, self.hit_corrupt_entry = SCAN_BYTES_MAX, False
         unmatched: list[Position] = []

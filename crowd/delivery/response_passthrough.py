@@ -31,7 +31,7 @@ from crowd.delivery.client_response import (
     NO_MEMORY,
     build_502_response_unavailable,
     build_504_response_timed_out,
-    report_from_attempt,
+    client_result_from_attempt,
 )
 from crowd.delivery.scheduling.breaker_bypass import BreakerBypassPolicy
 from crowd.delivery.scheduling.outcome import (
@@ -120,7 +120,7 @@ class ResponseRelay:
         """Return whether a message's last headers ask to relay this consumer's response."""
         return headers[-2:] == self._marks
 
-    def end_waits_that_would_time_out(self, now_s: float) -> None:
+    def respond_to_clients_before_timeout(self, now_s: float) -> None:
         """Stop clients from waiting for a consumer that cannot respond in time, as in an outage."""
         if now_s >= self._sampled_s + REGISTER_WAIT_S:
             self._older_positions.append(self._old_through)
@@ -135,11 +135,11 @@ class ResponseRelay:
         batch, self._to_recheck = self._to_recheck[:RECHECK_MAX], self._to_recheck[RECHECK_MAX:]
         waiters, consumer = self._waiters, self._consumer
         for position in batch:
-            if waiters.is_waiting(consumer, position) and self.should_end_wait_early(position):
-                waiters.notify_waiters_response_delayed(consumer, position, now_s)
+            if waiters.is_waiting(consumer, position) and self.should_ack_client_early(position):
+                waiters.ack_waiters_without_response(consumer, position, now_s)
         for position, error in self._at_deadline.items():
             is_waiting = waiters.is_waiting(consumer, position)
-            if is_waiting and not self.client_has_time_for_response(position):
+            if is_waiting and not self.client_deadline_allows_response(position):
                 waiters.end_waits(consumer, position, error)
 
     def next_poll_s(self) -> float | None:
@@ -149,17 +149,17 @@ class ResponseRelay:
 
     # --- Progress of delivery ---
 
-    def detect_delivery_lag(self, position: Position) -> None:
+    def update_is_lagging_at_first_attempt(self, position: Position) -> None:
         """Note that delivery lags if a message's first attempt is `LAG_FACTOR` seconds late."""
         self._is_behind = position <= self._older_positions[0]
 
-    def on_consumer_caught_up(self) -> None:
+    def on_no_more_messages_to_load(self) -> None:
         self._is_behind = False
         scheduler = self._scheduler
         if not (scheduler.breaker.is_open or scheduler.queue.is_catching_up_after_outage):
             self.bypass.end_outage_backlog()
 
-    def set_ordering_key_failing(self, key: bytes, *, is_failing: bool) -> None:
+    def record_head_of_line_result(self, key: bytes, *, is_failing: bool) -> None:
         if not is_failing:
             self._failing_keys.discard(key)
         elif key not in self._failing_keys:
@@ -170,24 +170,26 @@ class ResponseRelay:
         """Record a failed attempt for the policy on which clients bypass the circuit breaker."""
         message = self._reader.read_message(position)
         if message is not None:
-            self.bypass.record_failure(_client_id(message), result, outcome, self._clock.seconds())
+            self.bypass.record_failure(
+                _credentials_hash_or_address(message), result, outcome, self._clock.seconds()
+            )
             if self._scheduler.breaker.is_open and self._scheduler.bypass_queue:
                 self._needs_recheck = True
 
-    def record_non_idempotent_send(self, position: Position) -> None:
+    def send_504_if_client_times_out(self, position: Position) -> None:
         """Record a request that cannot be resent: its client gets 504 if it times out waiting."""
         self._at_deadline[position] = build_504_response_timed_out("unknown")
 
-    def record_slow_response_body(self, position: Position) -> None:
+    def send_502_if_client_times_out(self, position: Position) -> None:
         """Record a 2xx with an unfinished body: its client gets 502 if it times out waiting."""
         self._at_deadline[position] = build_502_response_unavailable("unknown", INCOMPLETE)
 
-    def record_attempt_end(self, position: Position) -> None:
+    def clear_client_timeout_error(self, position: Position) -> None:
         self._at_deadline.pop(position, None)
 
     # --- Writes that another consumer may reject ---
 
-    def count_deliverable_messages(self, pending: Sequence[Position], now_s: float) -> int:
+    def count_not_awaiting_upstream(self, pending: Sequence[Position], now_s: float) -> int:
         """Return how many of `pending` precede the first that another consumer may still reject."""
         if len(self._ledger.consumers) > 1:
             for count, position in enumerate(pending):
@@ -195,22 +197,26 @@ class ResponseRelay:
                 may_wait = is_recent or (
                     self._waiters.waiter_count and self._waiters.has_waiter_for(position)
                 )
-                if may_wait and self._may_be_rejected(position, now_s, is_recent=is_recent):
+                if may_wait and self._may_upstream_still_reject(
+                    position, now_s, is_recent=is_recent
+                ):
                     return count
         return len(pending)
 
-    def _may_be_rejected(self, position: Position, now_s: float, *, is_recent: bool) -> bool:
+    def _may_upstream_still_reject(
+        self, position: Position, now_s: float, *, is_recent: bool
+    ) -> bool:
         api = self._consumer_that_responds_to_client(position)
         if api is None or api == self._consumer or api not in self._ledger.consumers:
             return False
         if self._ledger.is_done_with_message(api, position):
             return False
-        may_register = is_recent and not self._waiters.is_client_response_decided(api, position)
+        may_register = is_recent and not self._waiters.has_final_result_for_client(api, position)
         return may_register or self._waiters.is_waiting(api, position, now_s)
 
     def _consumer_that_responds_to_client(self, position: Position) -> ConsumerId | None:
         """Return the consumer whose HTTP response is relayed to this message's client, if any."""
-        stored = self._reader.read_encoded_message(position)
+        stored = self._reader.read_encoded_unless_corrupt(position)
         if stored is None or stored.find(_MARK, 0, _HEAD_BYTES_MAX) < 0:
             return None  # nearly always, and without decoding
         try:
@@ -221,7 +227,7 @@ class ResponseRelay:
 
     # --- One client ---
 
-    def should_end_wait_early(self, position: Position) -> bool:
+    def should_ack_client_early(self, position: Position) -> bool:
         """Return whether to confirm storage to a waiting client now: the consumer will be late.
 
         If the request may instead bypass the circuit breaker, it is queued to do so. A client that
@@ -242,7 +248,9 @@ class ResponseRelay:
             and scheduler.settings.order.key_of(message) in self._failing_keys
         )
         if not (is_key_failing or scheduler.paused) and self.bypass.may_bypass_breaker(
-            _client_id(message), self._clock.seconds(), is_breaker_open=scheduler.breaker.is_open
+            _credentials_hash_or_address(message),
+            self._clock.seconds(),
+            is_breaker_open=scheduler.breaker.is_open,
         ):
             scheduler.bypass_queue.append(position)
             return False
@@ -252,22 +260,22 @@ class ResponseRelay:
         """Return whether a client waits for this response, or may not have registered yet."""
         return position > self._old_through or self._waiters.is_waiting(self._consumer, position)
 
-    def client_has_time_for_response(self, position: Position) -> bool:
+    def client_deadline_allows_response(self, position: Position) -> bool:
         """Return whether a message's client will wait at least `REMAINING_WAIT_MIN_S` longer."""
         until_s = self._clock.seconds() + REMAINING_WAIT_MIN_S
         return self._waiters.is_waiting(self._consumer, position, until_s)
 
     def client_may_receive_response(self, position: Position) -> bool:
         """Return whether a client has time left for a response, or may not have registered yet."""
-        return position > self._old_through or self.client_has_time_for_response(position)
+        return position > self._old_through or self.client_deadline_allows_response(position)
 
-    def build_client_report(self, state: FinalState, result: AttemptResult) -> DeliveryReport:
+    def result_for_waiting_client(self, state: FinalState, result: AttemptResult) -> DeliveryReport:
         """Return what a waiting client gets for an attempt that left its message in `state`."""
-        response = report_from_attempt(state, result)
+        response = client_result_from_attempt(state, result)
         has_capacity = self._waiters.has_capacity_for(response)
         return response if has_capacity else build_502_response_unavailable(state, NO_MEMORY)
 
-    def wait_for_client_to_register(
+    def delay_rejection_for_client(
         self, result: AttemptResult, position: Position
     ) -> Deferred[AttemptResult] | None:
         """If `result` rejects a write, fire with it once it is known whether a client is waiting.
@@ -280,10 +288,10 @@ class ResponseRelay:
         if not is_final or outcome_of(result, overrides) is Outcome.DELIVERED:
             return None
         deferred: Deferred[AttemptResult] = Deferred()
-        self._fire_when_client_registers(deferred, result, position, self._clock.seconds())
+        self._poll_until_waiting_client_is_known(deferred, result, position, self._clock.seconds())
         return deferred
 
-    def _fire_when_client_registers(
+    def _poll_until_waiting_client_is_known(
         self,
         deferred: Deferred[AttemptResult],
         result: AttemptResult,
@@ -292,14 +300,14 @@ class ResponseRelay:
     ) -> None:
         waiters, consumer, clock = self._waiters, self._consumer, self._clock
         is_over = position <= self._old_through or clock.seconds() >= since_s + REGISTER_WAIT_S
-        is_over = is_over or waiters.is_client_response_decided(consumer, position)
+        is_over = is_over or waiters.has_final_result_for_client(consumer, position)
         if is_over or waiters.is_waiting(consumer, position):
             deferred.callback(result)
         else:
-            retry = self._fire_when_client_registers
+            retry = self._poll_until_waiting_client_is_known
             clock.callLater(REGISTER_POLL_S, retry, deferred, result, position, since_s)
 
 
-def _client_id(message: Message) -> bytes:
+def _credentials_hash_or_address(message: Message) -> bytes:
     """Return a hash of the request's credentials or, if it has none, the client's address."""
     return hash_client_credentials(message.headers, with_cookies=True) or message.client

@@ -93,7 +93,7 @@ class _CachedResponse(msgspec.Struct, gc=False):
     until_s: float
     result: DeliveryReport
     size_bytes: int
-    is_confirmed: bool  # if False, the ledger must confirm it first
+    is_safe_to_report: bool  # if False, the ledger must confirm it first
 
     def try_confirm_with_committed_state(self, committed_state: FinalState | None) -> bool:
         """Mark the result as final if it agrees with the ledger's state; return whether it does.
@@ -108,7 +108,7 @@ class _CachedResponse(msgspec.Struct, gc=False):
         agrees = committed_state == self.result.state or (
             committed_state == "settled" and self.result.state in {"delivered", "filtered"}
         )
-        self.is_confirmed |= agrees
+        self.is_safe_to_report |= agrees
         return agrees
 
 
@@ -130,7 +130,7 @@ class ResponseWaiters:
         self._cache_bytes = 0
         self._pinned: OrderedDict[tuple[ConsumerId, Position], _CachedResponse] = OrderedDict()
         self._pinned_bytes = 0
-        self.should_end_wait: Callable[[ConsumerId, Position], bool] = lambda *_: False
+        self.should_ack_early: Callable[[ConsumerId, Position], bool] = lambda *_: False
         """Returns whether a new waiter is notified at once that the response is delayed."""
 
     @property
@@ -148,10 +148,10 @@ class ResponseWaiters:
         """Return whether a client waits for any consumer's response to this message."""
         return any(position in table.waiters for table in self._by_consumer.values())
 
-    def is_client_response_decided(self, consumer: ConsumerId, position: Position) -> bool:
+    def has_final_result_for_client(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether a client's result is decided: a response, or that it will be late."""
         cached = self._cached_result(consumer, position)
-        return cached is not None and cached.is_confirmed
+        return cached is not None and cached.is_safe_to_report
 
     def is_waiting(
         self, consumer: ConsumerId, position: Position, until_at_least_s: float = 0.0
@@ -185,7 +185,7 @@ class ResponseWaiters:
         if cached is not None and cached.result is UNKNOWN and committed_state is not None:
             cached = None  # the message has ended since
         if cached is not None and (
-            cached.is_confirmed or cached.try_confirm_with_committed_state(committed_state)
+            cached.is_safe_to_report or cached.try_confirm_with_committed_state(committed_state)
         ):
             self._make_response_evictable(consumer, position)
             callback(cached.result)
@@ -193,10 +193,10 @@ class ResponseWaiters:
         if committed_state is not None:
             callback(DeliveryReport(committed_state))
             return
-        should_end_wait = cached is None and self.should_end_wait(consumer, position)
-        if should_end_wait:
-            self.notify_waiters_response_delayed(consumer, position, now_s)
-        if should_end_wait or self._is_full_after_dropping_expired(now_s):
+        should_ack_early = cached is None and self.should_ack_early(consumer, position)
+        if should_ack_early:
+            self.ack_waiters_without_response(consumer, position, now_s)
+        if should_ack_early or self._is_full_after_dropping_expired(now_s):
             callback(UNKNOWN)
             return
         waiters = self._by_consumer[consumer].waiters.setdefault(position, {})
@@ -217,21 +217,21 @@ class ResponseWaiters:
 
     # --- Calls from pipelines ---
 
-    def notify_waiters_now(
+    def notify_waiters_without_commit(
         self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float
     ) -> None:
         """Notify the message's waiters, and cache the response for later ones."""
-        self._cache_result(consumer, position, result, now_s, is_confirmed=True)
+        self._cache_result(consumer, position, result, now_s, is_safe_to_report=True)
         self.end_waits(consumer, position, result)
 
-    def notify_waiters_response_delayed(
+    def ack_waiters_without_response(
         self, consumer: ConsumerId, position: Position, now_s: float
     ) -> None:
         """Tell current and later waiters to stop waiting, because the response will be late."""
         table = self._by_consumer.get(consumer)
         if table is not None and position in table.uncommitted:
             return  # the API has responded, and the outcome is being committed
-        self._cache_result(consumer, position, UNKNOWN, now_s, is_confirmed=True)
+        self._cache_result(consumer, position, UNKNOWN, now_s, is_safe_to_report=True)
         self.end_waits(consumer, position, UNKNOWN)
         self._make_response_evictable(consumer, position)
 
@@ -248,10 +248,12 @@ class ResponseWaiters:
         self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float
     ) -> None:  # fmt: skip
         """Cache a response, to be reported once the message's outcome is committed."""
-        self._cache_result(consumer, position, result, now_s, is_confirmed=False)
+        self._cache_result(consumer, position, result, now_s, is_safe_to_report=False)
         self._by_consumer[consumer].uncommitted.add(position)
 
-    def notify_committed(self, consumer: ConsumerId, ledger: LedgerQueries, now_s: float) -> None:
+    def notify_waiters_of_committed(
+        self, consumer: ConsumerId, ledger: LedgerQueries, now_s: float
+    ) -> None:
         """Notify the clients that wait for messages whose final state is now committed.
 
         Results that await commit are checked on every call, and all other waiters every
@@ -278,7 +280,7 @@ class ResponseWaiters:
                 self.end_waits(consumer, position, result)
 
     def next_poll_s(self, consumer: ConsumerId) -> float | None:
-        """Return when to call `notify_committed` again; None to wait for a new Raft log entry."""
+        """Return when to call `notify_waiters_of_committed` again; None to wait for a new Raft log entry."""
         table = self._by_consumer.get(consumer)
         return table.poll_s if table is not None and table.is_poll_deferred else None
 
@@ -318,15 +320,15 @@ class ResponseWaiters:
 
     def _cache_result(
         self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float,
-        *, is_confirmed: bool,
+        *, is_safe_to_report: bool,
     ) -> None:  # fmt: skip
-        """Cache a response. Unless `is_confirmed`, it is used only once the ledger agrees."""
+        """Cache a response. Unless `is_safe_to_report`, it is used only once the ledger agrees."""
         self._evict_expired(now_s)
         self._make_response_evictable(consumer, position)
         before = self._cache.pop((consumer, position), None)
         if before is not None:
             self._cache_bytes -= before.size_bytes
-        entry = _CachedResponse(now_s + CACHE_TTL_S, result, result.size_bytes, is_confirmed)
+        entry = _CachedResponse(now_s + CACHE_TTL_S, result, result.size_bytes, is_safe_to_report)
         self._pinned[consumer, position] = entry
         self._pinned_bytes += entry.size_bytes
         if len(self._pinned) > WAITERS_MAX:
@@ -346,7 +348,9 @@ class ResponseWaiters:
     def _evict_expired(self, now_s: float) -> None:
         while self._pinned:
             key, oldest = next(iter(self._pinned.items()))
-            if now_s < oldest.until_s - (CACHE_TTL_S - PINNED_S if oldest.is_confirmed else 0.0):
+            if now_s < oldest.until_s - (
+                CACHE_TTL_S - PINNED_S if oldest.is_safe_to_report else 0.0
+            ):
                 break
             self._make_response_evictable(*key)
         while self._cache and next(iter(self._cache.values())).until_s <= now_s:

@@ -56,11 +56,11 @@ class DeadLetterSpikeDetector:
         elif len(self._times_s) == BURST_MIN and self._times_s[0] >= now_s - BURST_WINDOW_S:
             self.count, self.since_s = max(count, BURST_MIN), self._times_s[0]
 
-    def quiet_at_s(self) -> float | None:
+    def ends_at_s(self) -> float | None:
         """Return when the burst ends unless another dead letter follows; None outside a burst."""
         return self._times_s[-1] + BURST_WINDOW_S if self.count else None
 
-    def end_burst_if_quiet(self, now_s: float) -> None:
+    def reset_if_window_has_passed(self, now_s: float) -> None:
         if self.count and now_s >= self._times_s[-1] + BURST_WINDOW_S:
             self.count = 0
             self._times_s.clear()

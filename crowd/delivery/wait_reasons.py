@@ -33,7 +33,7 @@ class WaitReason(msgspec.Struct, frozen=True):
     next_s: float | None = None
 
 
-class PendingMessageHistory(NamedTuple):
+class MessageWithAttempts(NamedTuple):
     queue_position: Position
     """Equals `position`, or is the negative position of the message's dead letter."""
     position: Position
@@ -43,7 +43,7 @@ class PendingMessageHistory(NamedTuple):
 def explain_why_pending(
     pipeline: DeliveryPipeline,
     consumer: Consumer,
-    message: PendingMessageHistory,
+    message: MessageWithAttempts,
     message_ids: MessageIdCodec,
     now_s: float,
 ) -> WaitReason:
@@ -71,7 +71,7 @@ def _open_breaker_wait_reason(pipeline: DeliveryPipeline, now_s: float) -> WaitR
 
 
 def _message_specific_wait_reason(
-    pipeline: DeliveryPipeline, message: PendingMessageHistory, ids: MessageIdCodec, now_s: float
+    pipeline: DeliveryPipeline, message: MessageWithAttempts, ids: MessageIdCodec, now_s: float
 ) -> WaitReason | None:
     """Return why this message is pending, if the cause is the message or its ordering key."""
     scheduler, name = pipeline.scheduler, pipeline.definition.name
@@ -98,7 +98,7 @@ def _message_specific_wait_reason(
     return WaitReason("key", why, f"Resolve the blocking message first: see `crowd why {head_id}`")
 
 
-def _retry_wait_reason(name: str, message: PendingMessageHistory, retry_in_s: float) -> WaitReason:
+def _retry_wait_reason(name: str, message: MessageWithAttempts, retry_in_s: float) -> WaitReason:
     if not message.attempts:
         why = f"delivery to {name} failed under a previous leader"
         return WaitReason("fails", why, FAILING[1].format(name=name), retry_in_s)

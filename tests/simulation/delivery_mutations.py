@@ -440,7 +440,7 @@ DELIVERY = (
         also=(
             (
                 "crowd/delivery/pipeline.py",
-                "        if self._was_finished_while_queued(position, is_retry=attempt.number > 1):\n",
+                "        if self._no_longer_needs_delivery(position, is_retry=attempt.number > 1):\n",
                 "        if False:\n",
             ),
         ),
@@ -721,7 +721,7 @@ DELIVERY = (
     Mutation(
         "batch a settled message", "a message is checked for being settled before it is read",
         "crowd/delivery/batch_pipeline.py",
-        "if self._was_finished_while_queued(position, is_retry=retry.attempts > 0):",
+        "if self._no_longer_needs_delivery(position, is_retry=retry.attempts > 0):",
         "if retry.attempts and self._deps.ledger.is_done_with_message(self.consumer, position):",
         test=OF_BATCHES + "test_message_settled_before_batching_is_not_read",
     ),
@@ -750,15 +750,15 @@ DELIVERY = (
         "report a dead letter before its commit",
         "a waiting client gets the result dead only once the ledger has the letter",
         "crowd/delivery/response_waiters.py",
-        "        self._cache_result(consumer, position, result, now_s, is_confirmed=False)\n",
-        "        self._cache_result(consumer, position, result, now_s, is_confirmed=False)\n        self.end_waits(consumer, position, result)\n",
+        "        self._cache_result(consumer, position, result, now_s, is_safe_to_report=False)\n",
+        "        self._cache_result(consumer, position, result, now_s, is_safe_to_report=False)\n        self.end_waits(consumer, position, result)\n",
         profile="waiting",
     ),
     Mutation(
         "treat cached results as confirmed",
         "a late query also gets only results that the ledger confirms",
         "crowd/delivery/response_waiters.py",
-        "now_s, is_confirmed=False)\n", "now_s, is_confirmed=True)\n",
+        "now_s, is_safe_to_report=False)\n", "now_s, is_safe_to_report=True)\n",
         profile="waiting",
     ),
     Mutation(

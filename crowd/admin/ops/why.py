@@ -23,7 +23,7 @@ from crowd.delivery.scheduling.outcome import (
     to_printable_line,
 )
 from crowd.delivery.scheduling.retry_state import dead_letter_position
-from crowd.delivery.wait_reasons import PendingMessageHistory, WaitReason, explain_why_pending
+from crowd.delivery.wait_reasons import MessageWithAttempts, WaitReason, explain_why_pending
 from crowd.ledger.message_status import WORST_FIRST, PerConsumerStatus, consumer_status_of
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
 from crowd.model.message import decode_message
@@ -211,7 +211,7 @@ class MessageDeliveryExplainer:
         if reason is not None and letter is not None and self._was_unsafe_to_retry(letter):
             reason = _explain_retry_was_unsafe(status.name, letter)
         if reason is None:
-            queried = PendingMessageHistory(position, position, attempts)
+            queried = MessageWithAttempts(position, position, attempts)
             if letter is not None:
                 queried = queried._replace(queue_position=dead_letter_position(letter.number))
             reason = self._explain_why_pending(
@@ -240,7 +240,7 @@ class MessageDeliveryExplainer:
         return letter.status >= 500 or (letter.reason == "attempts" and not letter.status)
 
     def _explain_why_pending(
-        self, consumer: ConsumerId, queried: PendingMessageHistory
+        self, consumer: ConsumerId, queried: MessageWithAttempts
     ) -> WaitReason:
         engine, ledger = self.engine, self.engine.ledger
         known = ledger.consumers[consumer]

@@ -34,7 +34,7 @@ from crowd.delivery.destinations.sender import (
     STOPPED,
     DestinationCredentials,
     InFlightRecords,
-    RecordSender,
+    QueueOrTableSender,
     error_to_failure,
 )
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
@@ -374,7 +374,7 @@ class _BrokerChannel:
         batch.set_result(index, rejection)
 
 
-class AMQPSender(RecordSender):
+class AMQPSender(QueueOrTableSender):
     def _init_destination_client(self, definition: ConsumerDefinition) -> None:
         egress_filter = EgressFilter(definition.reach)
         self.brokers: list[_BrokerEndpoint] = []  # in failover order

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pika.connection import Parameters
     from twisted.python.failure import Failure
 
-    from crowd.delivery.destinations.sender import RecordSender
+    from crowd.delivery.destinations.sender import QueueOrTableSender
 
 # Errors are reported to the caller, so pika need not log them too.
 logging.getLogger("pika").setLevel(logging.CRITICAL + 1)
@@ -32,7 +32,7 @@ class AMQPConnection(Connection):
     """A pika connection that is also a Twisted protocol."""
 
     def __init__(
-        self, sender: RecordSender, parameters: Parameters,
+        self, sender: QueueOrTableSender, parameters: Parameters,
         on_open: Callable[[Any], None], on_close: Callable[[Any, BaseException], None],
     ) -> None:  # fmt: skip
         """Create an unconnected client. It calls `on_open` after login, and `on_close` once."""

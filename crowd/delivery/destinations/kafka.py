@@ -30,7 +30,7 @@ from crowd.delivery.destinations.sender import (
     FENCED,
     STOPPED,
     DestinationCredentials,
-    RecordSender,
+    QueueOrTableSender,
     error_to_failure,
 )
 from crowd.delivery.oauth2 import AccessToken, TokenSource
@@ -113,7 +113,7 @@ def librdkafka_settings(definition: ConsumerDefinition, login: _Login) -> dict[s
     return {name: value for name, value in settings.items() if value is not None}
 
 
-class KafkaSender(RecordSender):
+class KafkaSender(QueueOrTableSender):
     def _init_destination_client(self, definition: ConsumerDefinition) -> None:
         self._topic = TOPIC.value_in(definition) or ""
         self._brokers = parse_brokers(definition.url)

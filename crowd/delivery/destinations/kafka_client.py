@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.destinations.sender import RecordSender
+    from crowd.delivery.destinations.sender import QueueOrTableSender
     from crowd.delivery.scheduling.outcome import AttemptResult
 
 POLL_S: Final = 0.1
@@ -87,7 +87,7 @@ class KafkaClient:
     """A librdkafka producer for one topic. It closes after an error that affects all records."""
 
     def __init__(
-        self, sender: RecordSender, topic: str, settings: dict[str, Any],
+        self, sender: QueueOrTableSender, topic: str, settings: dict[str, Any],
         egress_denial_reason: Callable[[], str | None],
     ) -> None:  # fmt: skip
         """Start a thread that creates a producer with librdkafka's `settings`, and then polls it.

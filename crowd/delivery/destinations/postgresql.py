@@ -18,7 +18,7 @@ from crowd.delivery.destinations.sender import (
     FENCED,
     STOPPED,
     DestinationCredentials,
-    RecordSender,
+    QueueOrTableSender,
 )
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
@@ -40,7 +40,7 @@ _DEFAULT_LOGIN: Final = ("crowd", "")
 """Login used without `auth`, for servers with trust or certificate authentication."""
 
 
-class PostgreSQLSender(RecordSender):
+class PostgreSQLSender(QueueOrTableSender):
     """Sender that inserts messages into one PostgreSQL table.
 
     A batch is one transaction, so a row that the server rejects fails all its messages.

@@ -43,7 +43,7 @@ def error_to_failure(error: AttemptFailedError | SecretUnreadableError) -> Attem
     return AttemptFailure(FailureKind(error.kind), error.detail)
 
 
-class RecordSender(ABC):
+class QueueOrTableSender(ABC):
     """Base of each `crowd.delivery.interfaces.MessageSender` that writes to a queue or table."""
 
     def __init__(

@@ -22,7 +22,7 @@ from twisted.internet.defer import Deferred, gatherResults
 from crowd.config.destinations.sqs import SESSION_TOKEN, parse_sqs_queue, uses_credential_chain
 from crowd.delivery.destinations.aws_credentials import ConfiguredAWSKey, CredentialChain
 from crowd.delivery.destinations.record import combine_repeated_headers, header_value_as_utf8
-from crowd.delivery.destinations.sender import RecordSender, error_to_failure
+from crowd.delivery.destinations.sender import QueueOrTableSender, error_to_failure
 from crowd.delivery.http_sender import make_pool
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.buffered_exchange import BufferedExchange
@@ -180,7 +180,7 @@ def classify_error(status: int, code: str, reason: str) -> AttemptFailure:
     return AttemptFailure(kind, ": ".join(filter(None, (name, first_line))))
 
 
-class SQSSender(RecordSender):
+class SQSSender(QueueOrTableSender):
     def _init_destination_client(self, definition: ConsumerDefinition) -> None:
         self._queue = parse_sqs_queue(definition)
         destination = parse_destination(self._queue.endpoint, None)

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from crowd.config.replays import build_replay_consumer
-from crowd.delivery.message_reader import MessageViewCache
+from crowd.delivery.message_reader import ParsedMessageCache
 from crowd.ledger import Ledger
 from crowd.ledger.backlog import cluster_backlog
 from crowd.ledger.consumers import FILTERED_RANGES_MAX
@@ -219,7 +219,7 @@ def test_path_variables_work_in_filters_and_ordering_keys():
     targets = (b"/shops/eu-1/a", b"/shops/us-1/a", b"/shops/eu-1/b", b"/shops/eu-2/a")
     stage.accept(*(stored(b"", target) for target in targets), route=3)
     assert stage.positions() == [1, 4]
-    outlived = MessageViewCache(stage.ledger).decode(99, stored(b"", targets[0]))
+    outlived = ParsedMessageCache(stage.ledger).decode(99, stored(b"", targets[0]))
     assert outlived.view.select_text(MessageFieldSelector.parse("path:shop")) == "eu-1"
 
 
@@ -231,7 +231,7 @@ def test_consumers_share_one_decoding_of_a_body():
 
 
 def test_decoded_bodies_of_messages_in_flight_stay_within_the_limit():
-    cache = MessageViewCache(Cluster().ledger, bytes_max=1 << 20)
+    cache = ParsedMessageCache(Cluster().ledger, bytes_max=1 << 20)
     bomb = stored(gzip.compress(bytes(300_000)), headers=((b"Content-Encoding", b"gzip"),))
     views = [cache.decode(position, bomb).view for position in range(1, 20)]
     for view in views * 2:

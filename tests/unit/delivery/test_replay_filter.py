@@ -243,13 +243,13 @@ def test_scan_per_iteration_is_limited_in_messages_and_bytes():
     turns = 0
     while 3 in positions:
         turns += 1
-        done, others = looked.scan(positions)
+        done, others = looked.search_bodies(positions)
         ended += others
         positions = positions[len(done) :]
     assert turns >= (1 << 20) // replay_filter.SCAN_BYTES_MAX
     assert read.count(3) == 1
     assert 3 not in ended
-    done, others = looked.scan(positions)
+    done, others = looked.search_bodies(positions)
     assert len(done) == len(others) == SCAN_MESSAGES_MAX
 
 

@@ -44,7 +44,7 @@ def ask(awaited, position=1, now_s=0.0, until_s=10.0, *, end=None, who="a", of=F
 
 
 def deliver(awaited, position=1, now_s=0.0, ending=DONE):
-    awaited.notify_waiters_now(FIRST, Position(position), ending, now_s)
+    awaited.notify_waiters_without_commit(FIRST, Position(position), ending, now_s)
 
 
 def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
@@ -336,7 +336,7 @@ def test_rejection_that_a_skip_overtakes_is_not_reported_as_final(registers):
         notified = ask(waiters, now_s=now_s, until_s=now_s + 10)
     waiters.notify_waiters_after_commit(FIRST, Position(1), DeliveryReport("rejected", 422), now_s)
     cluster.append(SkipMessages(FIRST, 1))
-    waiters.notify_committed(FIRST, cluster.ledger, now_s)
+    waiters.notify_waiters_of_committed(FIRST, cluster.ledger, now_s)
     if registers == "after the skip":
         notified = ask(waiters, now_s=now_s, until_s=now_s + 10, end="settled")
     [result] = notified

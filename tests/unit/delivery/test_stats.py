@@ -19,16 +19,16 @@ def test_occasional_dead_letters_are_not_a_burst():
     burst = DeadLetterSpikeDetector()
     for number in range(100):
         burst.record_dead_letters(1, 10.0 * number, "answered 422")
-    assert (burst.count, burst.quiet_at_s()) == (0, None)
+    assert (burst.count, burst.ends_at_s()) == (0, None)
 
 
 def test_burst_ends_a_minute_after_the_last_dead_letter():
     burst = DeadLetterSpikeDetector()
     burst.record_dead_letters(500, 5.0, "answered 422")
-    assert burst.quiet_at_s() == 5.0 + BURST_WINDOW_S
-    burst.end_burst_if_quiet(64.0)
+    assert burst.ends_at_s() == 5.0 + BURST_WINDOW_S
+    burst.reset_if_window_has_passed(64.0)
     assert burst.count == 500
-    burst.end_burst_if_quiet(65.0)
+    burst.reset_if_window_has_passed(65.0)
     assert burst.count == 0
     burst.record_dead_letters(9, 100.0, "answered 422")
     assert burst.count == 0, "the next burst starts from zero"

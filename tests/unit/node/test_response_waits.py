@@ -50,7 +50,7 @@ def wait(cluster, name, position, within_s=2.0, of=FIRST):
 
 
 def end(cluster, position, result=DONE):
-    cluster.awaited[cluster.leader].notify_waiters_now(
+    cluster.awaited[cluster.leader].notify_waiters_without_commit(
         FIRST, Position(position), result, cluster.clock.seconds()
     )
 

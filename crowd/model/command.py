@@ -140,7 +140,10 @@ class Member(CborStruct, frozen=True):
 
 
 class BootstrapCluster(CborStruct, frozen=True, tag=1):
-    """The first log command, which creates the cluster. ``tag`` prefixes every message id."""
+    """The first log command, which creates the cluster.
+
+    ``tag`` is the cluster's random id, with which all of its message ids start.
+    """
 
     cluster: Name
     tag: ClusterTag
@@ -149,10 +152,11 @@ class BootstrapCluster(CborStruct, frozen=True, tag=1):
 
 
 class OpenProposalSession(CborStruct, frozen=True, tag=2):
-    """Log command that opens a proposal session for a node and closes its older sessions.
+    """Log command that starts a node's sequence of numbered batches, and ends its older ones.
 
-    The session's id is this entry's index. ``nonce`` (16 random bytes) identifies duplicates of
-    this proposal.
+    As with Raft's client sessions, the numbers ensure that a resent batch is stored only once. The
+    session's id is this entry's index. ``nonce`` (16 random bytes) identifies duplicates of this
+    command.
     """
 
     node: Name
@@ -196,12 +200,13 @@ NO_FILE_HASH: Final = bytes(32)
 class ApplyConfig(CborStruct, frozen=True, tag=5):
     """Log command that applies the routes, consumers and limits of a node's configuration.
 
-    ``file_hash`` is the SHA-256 of these. `NO_FILE_HASH` marks an operator's request: the ledger
-    then keeps the hash of the last file from ``node``, so restarting that node with the same file
-    does not undo the request. ``keys`` sets the idempotency key limits, unless it is None.
+    - ``file_hash``: the SHA-256 of that configuration, or `NO_FILE_HASH` for an operator's request.
+      The ledger then keeps the hash of the last file from ``node``, so restarting that node with
+      the same file does not undo the request.
+    - ``keys``: the limits on idempotency keys, or None to leave them unchanged.
 
-    The command is encoded with the tag `CONFIG_WITH_OPTIONS_TAG` if any definition has options, or if
-    it has more routes than log format 1 allows.
+    The command is encoded with the tag `CONFIG_WITH_OPTIONS_TAG` if any definition has options, or
+    if it has more routes than log format 1 allows.
     """
 
     node: Name
@@ -329,8 +334,9 @@ class StoredRetryState(CborStruct, frozen=True):
     """Replicated retry state of a failed message: its attempts so far and its next due time.
 
     ``letter`` is a dead-letter number, or 0 for the log message at ``position``.
-    ``uncounted_attempts`` are exempt from the attempt limit. ``aged_us`` is the consumer's total
-    uptime at the first attempt, so that outages do not count towards the message's age.
+    ``uncounted_attempts`` are exempt from the attempt limit. ``aged_us`` is the reading of the
+    consumer's retry stopwatch at the first attempt. The stopwatch stops during outages, so they do
+    not count towards the retry time limit.
     """
 
     position: ValidPosition
@@ -346,8 +352,9 @@ class StoreRetryStates(CborStruct, frozen=True, tag=17):
     """Log command that replaces the replicated retry and circuit breaker state of a consumer.
 
     ``opened`` counts the breaker's consecutive open periods and is 0 while it is closed.
-    ``aged_us`` is the consumer's total uptime, the clock for the retry time limit. Other times are
-    log times. ``retry_states`` are sorted by position and dead-letter number.
+    ``aged_us`` is how long delivery has run, without pauses and outages: the stopwatch for the
+    retry time limit. Other times are in µs since 1970, on the clock that timestamps log entries.
+    ``retry_states`` are sorted by position and dead-letter number.
     """
 
     consumer: ValidConsumerId
@@ -396,11 +403,11 @@ class BootstrapFromExistingLog(CborStruct, frozen=True, tag=23):
 
 
 class RecordConsumerRejections(CborStruct, frozen=True, tag=24):
-    """Log command that records writes which ``consumer`` rejected while their clients waited.
+    """Log command that records requests which ``consumer`` rejected while their clients waited.
 
-    The writes, by ascending position, are excluded from replays, and their idempotency keys are
-    freed. They leave every consumer's backlog, unless ``as_letters`` says that they have been
-    stored as dead letters of ``consumer``.
+    The clients get that rejection, so the messages at ``positions`` (ascending) are excluded from
+    replays, and their idempotency keys are freed. They also leave every consumer's backlog, unless
+    ``as_letters`` says that they were stored as dead letters of ``consumer`` instead.
     """
 
     consumer: ValidConsumerId
@@ -411,9 +418,9 @@ class RecordConsumerRejections(CborStruct, frozen=True, tag=24):
 class BootstrapFromUncommittedLog(BootstrapFromExistingLog, frozen=True, tag=25):
     """Log command that starts a new cluster from a log whose tail may be uncommitted.
 
-    It requires log format 3. Only messages up to position ``through`` keep their message ids. The
-    previous cluster may have issued the later ids for other messages, so those messages get ids
-    with the new cluster's prefix, ``tag``.
+    Messages up to position ``through`` keep their ids. The old cluster may have issued the later
+    ids for other messages, so the remaining messages get the new cluster's id prefix, ``tag``.
+    Requires log format 3.
     """
 
     through: Amount = 0
@@ -482,9 +489,9 @@ Command: TypeAlias = (
 )
 _COMMANDS_BY_TAG: Final[dict[object, type[Command]]] = struct_classes_by_type_tag(Command)
 CONFIG_WITH_OPTIONS_TAG: Final = 21
-"""The type tag of a `ApplyConfig` that does not fit log format 1. Introduced in format 2."""
-_DEFINE: Final = 5
-_OPERATOR_REQUEST: Final = 20
+"""The type tag of an `ApplyConfig` that does not fit log format 1. Introduced in format 2."""
+_CONFIG_TAG: Final = 5
+_OPERATOR_TAG: Final = 20
 _TAG_MAX: Final = 27
 
 _STAMP_HEAD: Final = b"\x82\x1b"  # CBOR: array of two items, then an 8-byte unsigned integer
@@ -508,7 +515,10 @@ def _fits_log_format_version_1(config: ApplyConfig) -> bool:
 
 
 def _command_as_cbor_array(command: Command) -> list[Any]:
-    """Return a command's fields for CBOR; a configuration that needs format 2 gets another tag."""
+    """Return a command as a list of its type tag and its fields, ready for CBOR encoding.
+
+    A configuration that older nodes cannot read gets `CONFIG_WITH_OPTIONS_TAG`.
+    """
     fields = list(msgspec.to_builtins(command, builtin_types=(bytes,)))
     if isinstance(command, IdempotentOperatorCommand):
         fields[2] = _command_as_cbor_array(command.command)
@@ -520,14 +530,16 @@ def _command_as_cbor_array(command: Command) -> list[Any]:
     return fields
 
 
-def _map_config_tag_to_class_tag(fields: Any) -> Any:
-    """Give a decoded `ApplyConfig`, which has two type numbers, the one that its class declares."""
-    if fields[0] == CONFIG_WITH_OPTIONS_TAG:
-        return (_DEFINE, *fields[1:])
-    is_request = fields[0] == _OPERATOR_REQUEST and len(fields) == 3 and type(fields[2]) is tuple
-    if is_request and fields[2][:1] == (CONFIG_WITH_OPTIONS_TAG,):
-        return (*fields[:2], _map_config_tag_to_class_tag(fields[2]))
-    return fields
+def _map_config_tag_to_class_tag(cbor_array: Any) -> Any:
+    """Replace the type tag `CONFIG_WITH_OPTIONS_TAG` with the one that `ApplyConfig` declares."""
+    if cbor_array[0] == CONFIG_WITH_OPTIONS_TAG:
+        return (_CONFIG_TAG, *cbor_array[1:])
+    is_request = (
+        cbor_array[0] == _OPERATOR_TAG and len(cbor_array) == 3 and type(cbor_array[2]) is tuple
+    )
+    if is_request and cbor_array[2][:1] == (CONFIG_WITH_OPTIONS_TAG,):
+        return (*cbor_array[:2], _map_config_tag_to_class_tag(cbor_array[2]))
+    return cbor_array
 
 
 def decode_command(data: bytes) -> Command:
@@ -562,7 +574,7 @@ def decode_logged_command(data: bytes) -> Command:
             f"found a command of type {kind}, but this version of crowd supports types "
             f"1-{_TAG_MAX}; upgrade this node"
         )
-    if kind >= _OPERATOR_REQUEST:
+    if kind >= _OPERATOR_TAG:
         fields = _map_config_tag_to_class_tag(fields)
     try:
         # Look the class up by tag: msgspec re-analyses a union on every call, which takes 35 us.
@@ -631,19 +643,19 @@ def _require_ascending(values: Sequence[Any], noun: str) -> None:
 
 
 def encode_entry_timestamp(log_time_us: int) -> bytes:
-    """Return the prefix of a command in a log entry: the leader's log time (µs since 1970)."""
+    """Encode the leader's timestamp (µs since 1970), which precedes the command in a log entry."""
     return _STAMP_HEAD + log_time_us.to_bytes(8, "big")
 
 
-def split_timestamp_and_command(entry: bytes, start: int = 0) -> tuple[int, bytes]:
+def split_timestamp_and_command(entry: bytes, byte_offset: int = 0) -> tuple[int, bytes]:
     """Split ``entry[start:]`` into its log time (µs since 1970) and its encoded command.
 
     Raises MalformedCommandError if it is not a timestamp followed by a command.
     """
-    begin = start + _STAMP_BYTES
-    if len(entry) <= begin or not entry.startswith(_STAMP_HEAD, start):
+    begin = byte_offset + _STAMP_BYTES
+    if len(entry) <= begin or not entry.startswith(_STAMP_HEAD, byte_offset):
         raise MalformedCommandError("log entry does not consist of a timestamp and a command")
-    log_time_us = int.from_bytes(entry[start + len(_STAMP_HEAD) : begin], "big")
+    log_time_us = int.from_bytes(entry[byte_offset + len(_STAMP_HEAD) : begin], "big")
     if log_time_us > INTEGER_MAX:
         raise MalformedCommandError(f"log entry timestamp {log_time_us} is out of range")
     return log_time_us, entry[begin:]

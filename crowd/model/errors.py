@@ -146,7 +146,7 @@ class UnsupportedFormatError(FatalError):
 
 
 class StorageFailedError(FatalError):
-    """A write, fsync or read failed with unknown effects, so the process exits (invariant I8)."""
+    """A write, fsync or read failed. The files' state is unknown, so the process exits (I8)."""
 
 
 class CorruptDataError(FatalError):

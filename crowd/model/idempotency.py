@@ -92,12 +92,11 @@ class BulkRequestResult(msgspec.Struct, frozen=True, gc=False):
         return found
 
 
-def pack_idempotency_key(offset: int, digests: bytes, count: int = 1) -> PackedIdempotencyKeys:
-    """Encode the idempotency key of the `count` messages that start at `offset` in a batch.
-
-    `digests` is the hash of the key followed by the hash of its request.
-    """
-    return _SPAN_PREFIX.pack(offset, count) + digests
+def pack_idempotency_key(
+    batch_offset: int, key_and_request_digests: bytes, message_count: int = 1
+) -> PackedIdempotencyKeys:
+    """Encode the idempotency key that covers `message_count` consecutive messages of a batch."""
+    return _SPAN_PREFIX.pack(batch_offset, message_count) + key_and_request_digests
 
 
 def unpack_idempotency_keys(packed: PackedIdempotencyKeys) -> Iterator[IdempotencyKeyRecord]:
@@ -112,22 +111,26 @@ def are_valid_idempotency_keys(packed: PackedIdempotencyKeys, batch_size: int) -
     return _are_ranges_ascending_in_batch(spans, batch_size)
 
 
-def _are_ranges_ascending_in_batch(spans: list[tuple[int, int]], messages: int) -> bool:
-    """Return whether (offset, count) spans are non-empty, ascending, disjoint and in range."""
+def _are_ranges_ascending_in_batch(
+    offsets_and_counts: list[tuple[int, int]], batch_size: int
+) -> bool:
+    """Return whether ranges of messages are non-empty, ascending, disjoint and in the batch."""
     end = 0
-    for offset, count in spans:
+    for offset, count in offsets_and_counts:
         if offset < end or not count:
             return False
         end = offset + count
-    return end <= messages
+    return end <= batch_size
 
 
-def shift_keys_within_batch(packed: PackedIdempotencyKeys, by: int) -> PackedIdempotencyKeys:
-    if not by or not packed:
+def shift_keys_within_batch(
+    packed: PackedIdempotencyKeys, message_count: int
+) -> PackedIdempotencyKeys:
+    if not message_count or not packed:
         return packed
     return b"".join(
         [
-            pack_idempotency_key(offset + by, key + request, count)
+            pack_idempotency_key(offset + message_count, key + request, count)
             for offset, count, key, request in _KEY_RECORD.iter_unpack(packed)
         ]
     )
@@ -145,8 +148,8 @@ def drop_keys_of_first_messages(packed: PackedIdempotencyKeys, count: int) -> Pa
     )
 
 
-def pack_duplicate_message_ranges(spans: list[DuplicateMessageRange]) -> PackedDuplicateRanges:
-    return b"".join([_DUPLICATE_SPAN.pack(*span) for span in spans])
+def pack_duplicate_message_ranges(ranges: list[DuplicateMessageRange]) -> PackedDuplicateRanges:
+    return b"".join([_DUPLICATE_SPAN.pack(*span) for span in ranges])
 
 
 def unpack_duplicate_message_ranges(
@@ -166,7 +169,10 @@ def batch_offsets_of_duplicates(packed: PackedDuplicateRanges) -> list[int]:
 def are_valid_duplicate_ranges(
     packed: PackedDuplicateRanges, batch_size: int, last_position: int
 ) -> bool:
-    """Return whether a batch's list of duplicates is within it, and names existing originals."""
+    """Validate the encoded list of the messages that a batch omitted as duplicates.
+
+    Each must be one of its `batch_size` messages, with an original at or before `last_position`.
+    """
     if not packed or len(packed) % _DUPLICATE_SPAN.size:
         return False
     spans = list(_DUPLICATE_SPAN.iter_unpack(packed))

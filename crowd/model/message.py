@@ -192,10 +192,10 @@ def decode_message(stored: bytes) -> Message:
 
 
 def peek_headers_tail_and_time(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
-    """Return a stored message's last two headers, which show if a client waits, and its time.
+    """Return a stored message's last two headers and the time of its receipt, in µs since 1970.
 
-    Costs half as much as `decode_message` because it validates nothing else. Raises
-    MalformedMessageError.
+    crowd appends its internal headers last, such as the one for a waiting client. Costs half as
+    much as `decode_message` because it validates nothing else. Raises MalformedMessageError.
     """
     try:
         _, _, _, flat, _, received_us, _, _ = unpack(stored)
@@ -238,10 +238,10 @@ class PredecessorCluster(msgspec.Struct, frozen=True, gc=False, array_like=True)
 
 
 class MessageIdCodec(msgspec.Struct, frozen=True, array_like=True):
-    """Mapping between sequence numbers and message ids, which start with a cluster's random tag.
+    """Converts between message positions and ids, which start with a cluster's random ``tag``.
 
-    New messages use ``tag``. Those restored from the earlier clusters in ``origins`` keep their
-    ids.
+    If the cluster was restored from another one's data, the old messages keep their ids.
+    ``origins`` lists those earlier clusters.
     """
 
     tag: str = ""

@@ -11,7 +11,7 @@ other conditions leave the result open.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
@@ -106,7 +106,7 @@ class MessageFilter(msgspec.Struct, frozen=True):
 
     def excluding_conditions(
         self, view: MessageView
-    ) -> tuple[str, Sequence[FilterCondition]] | None:
+    ) -> tuple[Literal["only", "unless"], Sequence[FilterCondition]] | None:
         """Return ("only" or "unless", the conditions) that exclude a message; None if it passes.
 
         Raises UnreadableBodyError if the result depends on a value that cannot be read.

@@ -235,8 +235,10 @@ class MessageView:
         if self.on_decoded is not None:
             self.on_decoded(self, size_bytes)
 
-    def _add_fields_to_cache_size(self, fields: Fields, source: bytes) -> None:
-        self._add_to_cache_size(len(source) + _MEMBER_BYTES * sum(map(len, fields.values())))
+    def _add_fields_to_cache_size(self, fields: Fields, encoded_fields: bytes) -> None:
+        self._add_to_cache_size(
+            len(encoded_fields) + _MEMBER_BYTES * sum(map(len, fields.values()))
+        )
 
     def _content_type(self) -> bytes:
         for name, value in self.headers:
@@ -354,7 +356,10 @@ class MessageView:
 
 
 class MessageWithParseCache(Message, frozen=True, gc=False):
-    """A message with a cached view of its original request, which modified copies also keep."""
+    """A message with a cache (``view``) of the values parsed from the request as it was received.
+
+    A modified copy shares the cache, so selectors still see the original request.
+    """
 
     view: MessageView
 

@@ -42,16 +42,16 @@ def erase_messages(batch: _Batch, offsets: Collection[int]) -> _Batch:
 
 
 def erase_payloads_in_command(
-    command: CreateDeadLetters, is_erased: Callable[[int], bool]
+    command: CreateDeadLetters, is_position_erased: Callable[[int], bool]
 ) -> CreateDeadLetters:
-    """Return `command` with the message and error text overwritten for each erased position."""
+    """Return `command` with the body and error text of each erased message overwritten."""
     letters = tuple(
         msgspec.structs.replace(
             letter,
             detail="".join(_FILLER_BY_WIDTH[len(each.encode())] for each in letter.detail),
             message=bytes(len(letter.message)),
         )
-        if is_erased(letter.position)
+        if is_position_erased(letter.position)
         else letter
         for letter in command.letters
     )

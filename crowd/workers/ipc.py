@@ -32,21 +32,21 @@ if TYPE_CHECKING:
     from crowd.workers.wire import FromWorker, ToWorker
 
 
-class WorkerLinkListener(Protocol):
+class WorkerIpcListener(Protocol):
     """Receives the events of the link between a worker and the main process, in the reactor."""
 
     def on_frame(self, data: bytes) -> None:
         """Handle a frame. Raise MalformedFrameError if it is invalid, which closes the link."""
 
-    def on_link_writable(self) -> None:
+    def on_ipc_writable(self) -> None:
         """Resume sending: the link's write buffer was full and has drained."""
 
-    def on_link_lost(self, reason: str) -> None:
+    def on_ipc_closed(self, reason: str) -> None:
         """Handle the link's closure. Called once, as the last event."""
 
 
 @implementer(IPushProducer)
-class WorkerLink(TwistedProtocol):
+class WorkerIpcConnection(TwistedProtocol):
     """One end of the framed connection between the main process and a worker.
 
     `writable` is false while the other end is not keeping up.
@@ -55,7 +55,7 @@ class WorkerLink(TwistedProtocol):
     _log = Logger()
     transport: Any
 
-    def __init__(self, listener: WorkerLinkListener) -> None:
+    def __init__(self, listener: WorkerIpcListener) -> None:
         self.writable = True
         self.open = True
         self._listener = listener
@@ -80,14 +80,14 @@ class WorkerLink(TwistedProtocol):
                 self.transport.pauseProducing()
 
     def abort(self, reason: str) -> None:
-        """Abort the connection; `on_link_lost` follows in a later reactor iteration."""
+        """Abort the connection; `on_ipc_closed` follows in a later reactor iteration."""
         if self.open:
             self.open = self.writable = False
             self._close_reason = reason
             self.transport.abortConnection()
 
     def flush_and_close(self) -> None:
-        """Close the connection after flushing pending writes; `on_link_lost` follows."""
+        """Close the connection after flushing pending writes; `on_ipc_closed` follows."""
         if self.open:
             self.open = self.writable = False
             self._close_reason = "closed by this process"
@@ -114,7 +114,7 @@ class WorkerLink(TwistedProtocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.open = self.writable = False
-        self._listener.on_link_lost(self._close_reason or describe_failure(reason))
+        self._listener.on_ipc_closed(self._close_reason or describe_failure(reason))
 
     def pauseProducing(self) -> None:
         """Record that the write buffer is full (64 KiB)."""
@@ -123,7 +123,7 @@ class WorkerLink(TwistedProtocol):
     def resumeProducing(self) -> None:
         self.writable = self.open
         if self.open:
-            self._listener.on_link_writable()
+            self._listener.on_ipc_writable()
 
     def stopProducing(self) -> None:
         """Do nothing; `connectionLost` follows."""

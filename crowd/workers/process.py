@@ -25,7 +25,7 @@ from crowd.sockets.child_process import (
     child_environment,
     python_module_command,
 )
-from crowd.workers.ipc import WorkerLink
+from crowd.workers.ipc import WorkerIpcConnection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -63,7 +63,7 @@ def spawn_worker(
         reactor.spawnProcess(
             process, sys.executable, command, env=child_environment(), childFDs=fds
         )
-        worker.link = WorkerLink(worker)
+        worker.link = WorkerIpcConnection(worker)
         attach_protocol_to_socket(reactor, ours, worker.link)
     return process
 

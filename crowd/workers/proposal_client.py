@@ -53,13 +53,13 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
     from crowd.replica.proposal import AcceptResult
-    from crowd.workers.ipc import WorkerLink
+    from crowd.workers.ipc import WorkerIpcConnection
     from crowd.workers.wire import (
         BulkRequestStored,
         DuplicateMessage,
         MessagesRejected,
         ProposalError,
-        RoutesAndBackpressure,
+        RouteTableUpdate,
     )
 
 PROPOSAL_BYTES_MAX: Final = BATCH_BYTES_MAX
@@ -82,22 +82,22 @@ GRACE_S: Final = 0.5
 iteration can add about 100 ms.
 """
 
-_Waiter = Deferred[Any]
+_ResultDeferred = Deferred[Any]
 
 
-class _UnsentRequest(msgspec.Struct):
+class _QueuedProducerRequest(msgspec.Struct):
     """A producer's request that awaits sending to the main process.
 
-    ``bulk_count`` is the number of messages in a bulk request, otherwise 0.
+    ``bulk_message_count`` is the number of messages in a bulk request, otherwise 0.
     """
 
     route: RouteId
     encoded: bytes | Sequence[bytes]
     idempotency_keys: bytes
-    waiter: _Waiter
+    waiter: _ResultDeferred
     deadline_s: float
     size_bytes: int
-    bulk_count: int
+    bulk_message_count: int
 
 
 class _InFlightBatch(msgspec.Struct):
@@ -106,7 +106,7 @@ class _InFlightBatch(msgspec.Struct):
     Completed waiters become None; ``remaining`` counts the others.
     """
 
-    waiters: list[_Waiter | None]
+    waiters: list[_ResultDeferred | None]
     remaining: int
     size_bytes: int
     deadline_s: float
@@ -119,7 +119,11 @@ class ProposalClient:
     """
 
     def __init__(
-        self, clock: Clock, link: WorkerLink, acknowledge_within_s: float, worker_count: int = 1
+        self,
+        clock: Clock,
+        link: WorkerIpcConnection,
+        acknowledge_within_s: float,
+        worker_count: int = 1,
     ) -> None:
         self._bulk_bytes_max = GROUPS_BYTES_MAX // worker_count
         self._bulk_bytes = 0
@@ -134,7 +138,7 @@ class ProposalClient:
         self.refused_count = 0
         """Number of requests rejected locally, without contacting the main process."""
         self._exit_error: DrainingError | None = None
-        self._queue: deque[_UnsentRequest] = deque()
+        self._queue: deque[_QueuedProducerRequest] = deque()
         self._in_flight: dict[int, _InFlightBatch] = {}
         self._in_flight_bytes = 0
         self._last_batch_id = 0
@@ -196,13 +200,19 @@ class ProposalClient:
 
     def _enqueue(
         self, route: RouteId, encoded: bytes | Sequence[bytes], idempotency_keys: bytes,
-        size_bytes: int, bulk_count: int,
-    ) -> _Waiter:  # fmt: skip
-        accepted: _Waiter = Deferred()
+        size_bytes: int, bulk_message_count: int,
+    ) -> _ResultDeferred:  # fmt: skip
+        accepted: _ResultDeferred = Deferred()
         deadline_s = self._clock.seconds() + self._timeout_s
         self._queue.append(
-            _UnsentRequest(
-                route, encoded, idempotency_keys, accepted, deadline_s, size_bytes, bulk_count
+            _QueuedProducerRequest(
+                route,
+                encoded,
+                idempotency_keys,
+                accepted,
+                deadline_s,
+                size_bytes,
+                bulk_message_count,
             )
         )
         if self._deadline_timer is None:
@@ -217,7 +227,7 @@ class ProposalClient:
 
     # --- Frames from the main process ---
 
-    def on_routes_and_backpressure(self, state: RoutesAndBackpressure) -> None:
+    def apply_route_table_update(self, state: RouteTableUpdate) -> None:
         """Adopt the latest route ids and rejection errors. Raises MalformedFrameError."""
         refusal = None if state.refusal is None else error_from_wire(state.refusal)
         refusals: dict[RouteId, ProposalError] = {
@@ -236,7 +246,7 @@ class ProposalClient:
                 waiter.callback(position)
             position = Position(position + 1)
 
-    def on_duplicate(self, frame: DuplicateMessage) -> None:
+    def on_duplicate_message(self, frame: DuplicateMessage) -> None:
         self._complete_request(
             frame.batch_id, frame.request_index, DuplicateOfStoredMessage(frame.position)
         )
@@ -278,9 +288,9 @@ class ProposalClient:
         self._send_timer = None
         self.send_queued()
 
-    def _dequeue(self) -> _UnsentRequest:
+    def _dequeue(self) -> _QueuedProducerRequest:
         queued = self._queue.popleft()
-        if queued.bulk_count:
+        if queued.bulk_message_count:
             self._bulk_bytes -= queued.size_bytes
         return queued
 
@@ -291,20 +301,20 @@ class ProposalClient:
         messages: list[bytes] = []
         counts: list[int] = []
         keys: list[bytes] = []
-        waiters: list[_Waiter | None] = []
+        waiters: list[_ResultDeferred | None] = []
         size_bytes = 0
         while self._queue and len(messages) < PROPOSAL_MESSAGES_MAX:
             request = self._queue[0]
             if messages and (
                 size_bytes + request.size_bytes > PROPOSAL_BYTES_MAX
-                or len(messages) + request.bulk_count > PROPOSAL_MESSAGES_MAX
+                or len(messages) + request.bulk_message_count > PROPOSAL_MESSAGES_MAX
                 or request.deadline_s > first_s + SPREAD_S
             ):
                 break
             self._dequeue()
             size_bytes += request.size_bytes
             routes.append(request.route)
-            counts.append(request.bulk_count)
+            counts.append(request.bulk_message_count)
             keys.append(request.idempotency_keys)
             waiters.append(request.waiter)
             if isinstance(request.encoded, bytes):
@@ -323,8 +333,8 @@ class ProposalClient:
         )  # fmt: skip
 
     def _pop_request_deferreds(
-        self, batch_id: int, first_index: int, count: int
-    ) -> list[_Waiter | None]:
+        self, batch_id: int, first_request_index: int, count: int
+    ) -> list[_ResultDeferred | None]:
         """Remove and return the Deferreds of `count` consecutive requests of a batch in flight.
 
         A request that already has its result is represented by None.
@@ -332,8 +342,8 @@ class ProposalClient:
         batch = self._in_flight.get(batch_id)
         if batch is None:
             return []  # the whole batch was abandoned
-        waiters = batch.waiters[first_index : first_index + count]
-        batch.waiters[first_index : first_index + count] = [None] * len(waiters)
+        waiters = batch.waiters[first_request_index : first_request_index + count]
+        batch.waiters[first_request_index : first_request_index + count] = [None] * len(waiters)
         batch.remaining -= len(waiters) - waiters.count(None)
         if not batch.remaining:
             del self._in_flight[batch_id]

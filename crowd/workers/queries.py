@@ -26,8 +26,8 @@ from crowd.workers.wire import (
 
 if TYPE_CHECKING:
     from crowd.model.message import Position, RouteId
-    from crowd.workers.ipc import WorkerLink
-    from crowd.workers.wire import RoutesAndBackpressure
+    from crowd.workers.ipc import WorkerIpcConnection
+    from crowd.workers.wire import RouteTableUpdate
 
 QUERIES_MAX: Final = 4_096
 """Maximum outstanding status queries and waits together: four times a node's wait limit
@@ -38,7 +38,7 @@ QUERIES_MAX: Final = 4_096
 class DeliveryQueryClient:
     """A worker's client for asking the main process for message status and delivery results."""
 
-    def __init__(self, link: WorkerLink) -> None:
+    def __init__(self, link: WorkerIpcConnection) -> None:
         self.message_id_codec = MessageIdCodec()
         self._link = link
         self._last_query_id = 0
@@ -107,7 +107,7 @@ class DeliveryQueryClient:
 
     # --- Frames from the main process ---
 
-    def on_routes_and_backpressure(self, state: RoutesAndBackpressure) -> None:
+    def apply_route_table_update(self, state: RouteTableUpdate) -> None:
         self.message_id_codec = state.ids
         self._consumers = {
             route: ConsumerId(consumer) for _, route, consumer in state.routes if consumer

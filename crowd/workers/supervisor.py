@@ -20,7 +20,7 @@ from twisted.internet.protocol import Factory
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from crowd.http.server.listener import set_zero_listen_backlog
+from crowd.http.server.listener import stop_queueing_new_connections
 from crowd.model.backoff import exponential_delay_s
 from crowd.producers.ingress import (
     DRAIN_S,
@@ -32,7 +32,7 @@ from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.workers.wire import (
     DrainWorker,
     RenewTLSFiles,
-    RoutesAndBackpressure,
+    RouteTableUpdate,
     build_configure_frame,
     error_to_wire,
 )
@@ -114,7 +114,7 @@ class WorkerSupervisor(Service):
         *,
         spawn: Callable[[WorkerHandle, int, Sequence[int], Callable[[str], None]], WorkerProcess],
         services: MainProcessServices,
-        build_state: Callable[[Configuration], RoutesAndBackpressure],
+        build_state: Callable[[Configuration], RouteTableUpdate],
         node_id: bytes,
         tls: ProducerTLS | None = None,
     ) -> None:
@@ -239,7 +239,9 @@ class WorkerSupervisor(Service):
         for each in opening:
             each.addCallback(self._hold_port_without_accepting)
         all_listening = gatherResults(opening, consumeErrors=True)
-        all_listening.addCallbacks(self._start_workers, lambda first: first.value.subFailure)
+        all_listening.addCallbacks(
+            self._on_all_ports_listening, lambda first: first.value.subFailure
+        )
         all_listening.chainDeferred(self.listening)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
@@ -257,7 +259,7 @@ class WorkerSupervisor(Service):
         # The workers close their copies of the sockets after accepting the queued connections.
         ports, self._ports = self._ports, []
         for port in ports:
-            set_zero_listen_backlog(port)
+            stop_queueing_new_connections(port)
             await port.stopListening()
         kill_timer = self._clock.callLater(DRAIN_S + EXIT_GRACE_S, self._kill_remaining_workers)
         if any(slot.process for slot in self._slots):
@@ -275,7 +277,7 @@ class WorkerSupervisor(Service):
         self._ports.append(port)
         return port
 
-    def _start_workers(self, ports: list[Port]) -> list[Port]:
+    def _on_all_ports_listening(self, ports: list[Port]) -> list[Port]:
         """Start all workers once the ports are listening, and pass `ports` to the next callback."""
         for slot in self._slots:
             self._start_worker(slot)
@@ -354,17 +356,17 @@ def restart_delay_s(failures: int) -> float:
 
 
 def build_routes_and_backpressure(
-    engine: Engine, waits: WaitingClientRegistry, configuration: Configuration
-) -> RoutesAndBackpressure:
+    engine: Engine, waiting_clients: WaitingClientRegistry, configuration: Configuration
+) -> RouteTableUpdate:
     """Return the state that workers need: route ids, and the errors to reject requests with."""
     ledger, proposer = engine.ledger, engine.proposer
     routes = []
     for path in (route.path for route in configuration.routes):
         route_id = ledger.route_id(path)
         if route_id is not None:
-            routes.append((path, route_id, waits.consumer_to_wait_for(route_id) or 0))
+            routes.append((path, route_id, waiting_clients.consumer_to_wait_for(route_id) or 0))
     refusal = proposer.refusal
-    return RoutesAndBackpressure(
+    return RouteTableUpdate(
         ids=ledger.ids,
         log_format=ledger.format,
         routes=tuple(routes),

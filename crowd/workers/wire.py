@@ -171,7 +171,7 @@ class WireError(CborStruct, frozen=True):
     retry_after_s: Amount
 
 
-class RoutesAndBackpressure(CborStruct, frozen=True, tag=17):
+class RouteTableUpdate(CborStruct, frozen=True, tag=17):
     """Frame to a worker with the replicated state that it needs for requests, sent on each change.
 
     ``routes`` has each committed route's path and id, and the consumer whose responses are relayed
@@ -213,7 +213,8 @@ class DuplicateMessage(CborStruct, frozen=True, tag=21):
 class BulkRequestStored(CborStruct, frozen=True, tag=22):
     """Frame that reports to a worker that all messages of one of its bulk requests are durable.
 
-    ``first``, ``count`` and ``replayed`` are the fields of a `BulkRequestResult`.
+    It had ``count`` messages; the new ones have consecutive positions from ``first``. ``replayed``
+    has the offset, count and original position of each run of duplicates, which were not stored.
     """
 
     batch_id: Counted
@@ -272,7 +273,7 @@ FromWorker: TypeAlias = (
 ToWorker: TypeAlias = (
     ConfigureWorker
     | RenewTLSFiles
-    | RoutesAndBackpressure
+    | RouteTableUpdate
     | MessagesStored
     | DuplicateMessage
     | BulkRequestStored
@@ -346,13 +347,13 @@ def error_to_wire(error: BaseException) -> WireError:
     return WireError(ERRORS.index(OutcomeUnknownError), unknown, 1)
 
 
-def error_from_wire(refusal: WireError) -> ProposalError:
+def error_from_wire(error: WireError) -> ProposalError:
     """Convert a wire error to an exception; raise MalformedFrameError if its kind is unknown."""
-    if refusal.kind == KEY_REUSED:
-        return KeyReusedError(refusal.reason)
-    if refusal.kind >= len(ERRORS):
-        raise MalformedFrameError(f"frame contains unknown error type {refusal.kind}")
-    return ERRORS[refusal.kind](refusal.reason, retry_after_s=refusal.retry_after_s)
+    if error.kind == KEY_REUSED:
+        return KeyReusedError(error.reason)
+    if error.kind >= len(ERRORS):
+        raise MalformedFrameError(f"frame contains unknown error type {error.kind}")
+    return ERRORS[error.kind](error.reason, retry_after_s=error.retry_after_s)
 
 
 def build_configure_frame(

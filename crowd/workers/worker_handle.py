@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from crowd.producers.status_api import MessageStatusSource
     from crowd.producers.wait_for_response import DeliveryResultSource
     from crowd.replica.proposal import AcceptResult, ProducerRequest
-    from crowd.workers.ipc import WorkerLink
-    from crowd.workers.wire import MetricSamples, RoutesAndBackpressure, ToWorker
+    from crowd.workers.ipc import WorkerIpcConnection
+    from crowd.workers.wire import MetricSamples, RouteTableUpdate, ToWorker
 
 IN_FLIGHT_BYTES_MAX: Final = WINDOW_BYTES + FRAME_BYTES_MAX
 """Reading from a worker pauses above this many bytes in flight. A worker that respects its window
@@ -60,7 +60,8 @@ never reaches it.
 class MainProcessServices(NamedTuple):
     """The functions of the main process that serve a worker's requests.
 
-    ``accept_requests`` is `Proposer.accept_requests`.
+    They store a batch of producers' requests (``accept_requests``, which also gets the seconds that
+    the batch has waited), look up message status, and wait for consumers' responses.
     """
 
     accept_requests: Callable[[Iterable[ProducerRequest], float], None]
@@ -87,30 +88,30 @@ class _ProposalResultReceiver(msgspec.Struct, eq=False):
     request_index: int
 
     def callback(self, result: AcceptResult | Exception, /) -> None:
-        self.batch.worker.queue_result(self.batch, self.request_index, result)
+        self.batch.worker.queue_result_for_worker(self.batch, self.request_index, result)
 
     errback = callback
 
 
-class _UnsentResultFrame(msgspec.Struct):
+class _ConsecutiveRequestResults(msgspec.Struct):
     """A frame for a worker under construction: the results of `count` consecutive requests.
 
     Only requests with the same error, or with consecutive message positions, share a frame.
     """
 
     batch: _PendingWorkerBatch
-    first_index: int
+    first_request_index: int
     first_result: AcceptResult | Exception
     count: int = 1
 
-    def can_share_frame(self, next_result: AcceptResult | Exception) -> bool:
+    def can_append(self, next_result: AcceptResult | Exception) -> bool:
         first = self.first_result
         if isinstance(first, int):
             return first + self.count == next_result
         return first is next_result and isinstance(first, Exception)
 
-    def to_frame(self) -> ToWorker:
-        batch_id, index, result = self.batch.batch_id, self.first_index, self.first_result
+    def to_ipc_frame(self) -> ToWorker:
+        batch_id, index, result = self.batch.batch_id, self.first_request_index, self.first_result
         if isinstance(result, Exception):
             return MessagesRejected(batch_id, index, self.count, error_to_wire(result))
         if isinstance(result, DuplicateOfStoredMessage):
@@ -124,12 +125,12 @@ class _UnsentResultFrame(msgspec.Struct):
 class WorkerHandle:
     """The main process's end of the connection to one worker, which serves that worker's requests.
 
-    It implements `crowd.workers.ipc.WorkerLinkListener`. `samples` has the worker's latest metrics.
+    It implements `crowd.workers.ipc.WorkerIpcListener`. `samples` has the worker's latest metrics.
     `ready` becomes true when the first ones arrive.
     """
 
     def __init__(self, clock: Clock, services: MainProcessServices) -> None:
-        self.link: WorkerLink | None = None
+        self.link: WorkerIpcConnection | None = None
         self.in_flight = 0
         self.in_flight_bytes = 0
         self.samples: dict[str, float] = {}
@@ -138,8 +139,8 @@ class WorkerHandle:
         self.close_reason = ""
         self._clock = clock
         self._services = services
-        self._state: RoutesAndBackpressure | None = None
-        self._results: list[_UnsentResultFrame] = []
+        self._state: RouteTableUpdate | None = None
+        self._results: list[_ConsecutiveRequestResults] = []
         self._waits: dict[int, tuple[Position, ConsumerId, Deferred[Any]]] = {}
 
     @property
@@ -154,7 +155,7 @@ class WorkerHandle:
         if self.link is not None:
             self.link.write([frame])
 
-    def push_state(self, state: RoutesAndBackpressure) -> None:
+    def push_state(self, state: RouteTableUpdate) -> None:
         """Send the worker `state` if it has changed, unless the link is backed up."""
         if self.link is not None and self.link.writable and state != self._state:
             self._state = state
@@ -177,10 +178,10 @@ class WorkerHandle:
         else:
             self._store_worker_metrics(frame)
 
-    def on_link_writable(self) -> None:
-        """Do nothing: the next periodic push sends the state."""
+    def on_ipc_writable(self) -> None:
+        """Do nothing: a `RouteTableUpdate` that was held back is sent by the next `push_state`."""
 
-    def on_link_lost(self, reason: str) -> None:
+    def on_ipc_closed(self, reason: str) -> None:
         """Drop unsent results and stop waiting for deliveries: the worker's clients are gone."""
         self.ready = False
         self.close_reason = reason
@@ -210,7 +211,7 @@ class WorkerHandle:
             self.link.set_reading(False)
         self._services.accept_requests(submissions, proposal.waited_us / 1e6)
 
-    def queue_result(
+    def queue_result_for_worker(
         self, batch: _PendingWorkerBatch, request_index: int, result: AcceptResult | Exception
     ) -> None:
         """Queue the result of storing one request, to send to the worker with others."""
@@ -223,25 +224,25 @@ class WorkerHandle:
         results = self._results
         if results:
             last = results[-1]
-            is_next = last.batch is batch and last.first_index + last.count == request_index
-            if is_next and last.can_share_frame(result):
+            is_next = last.batch is batch and last.first_request_index + last.count == request_index
+            if is_next and last.can_append(result):
                 last.count += 1
                 return
         else:
             self._clock.callLater(0, self._send_results_to_worker)
-        results.append(_UnsentResultFrame(batch, request_index, result))
+        results.append(_ConsecutiveRequestResults(batch, request_index, result))
 
     def _send_results_to_worker(self) -> None:
         results, self._results = self._results, []
         if self.link is not None:
-            self.link.write([each.to_frame() for each in results])
+            self.link.write([each.to_ipc_frame() for each in results])
             if self.in_flight_bytes <= IN_FLIGHT_BYTES_MAX:
                 self.link.set_reading(True)
 
     # --- Queries ---
 
     def _respond_to_status_query(self, query: MessageStatusQuery) -> None:
-        def to_frame(status: MessageStatus | NotFoundReason) -> MessageStatusResponse:
+        def to_ipc_frame(status: MessageStatus | NotFoundReason) -> MessageStatusResponse:
             if isinstance(status, NotFoundReason):
                 return MessageStatusResponse(query.query_id, None, status.value, ())
             consumers = tuple((each.name, each.state, each.attempts) for each in status.consumers)
@@ -249,7 +250,7 @@ class WorkerHandle:
 
         # The lookup in the local ledger cannot fail.
         status = self._services.statuses.find_status(query.position)
-        status.addCallback(to_frame).addCallback(self.send_frame)
+        status.addCallback(to_ipc_frame).addCallback(self.send_frame)
 
     def _start_consumer_result_wait(self, wait: AwaitDeliveryResult) -> None:
         def respond(outcome: DeliveryReport | None) -> None:

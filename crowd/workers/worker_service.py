@@ -1,6 +1,6 @@
 """The service inside a worker: runs its ingress and handles frames from the main process.
 
-The ingress opens at the first `RoutesAndBackpressure` frame after `ConfigureWorker`. The worker
+The ingress opens at the first `RouteTableUpdate` frame after `ConfigureWorker`. The worker
 drains on request, and exits promptly if the main process is gone, because it could no longer store
 messages.
 """
@@ -17,7 +17,7 @@ from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError, MalformedFrameError
 from crowd.producers.ingress import InProcessIngress, RequestHandlerDependencies, utc_now
 from crowd.workers import wire
-from crowd.workers.ipc import WorkerLink
+from crowd.workers.ipc import WorkerIpcConnection
 from crowd.workers.proposal_client import ProposalClient
 from crowd.workers.queries import DeliveryQueryClient
 
@@ -36,7 +36,7 @@ EXIT_GRACE_S: Final = 1.0
 class WorkerService:
     """A worker's main service, which connects its HTTP server to the main process.
 
-    It implements `crowd.workers.ipc.WorkerLinkListener`. `endpoints` are the producer endpoints, in
+    It implements `crowd.workers.ipc.WorkerIpcListener`. `endpoints` are the producer endpoints, in
     the order of `node.http`. `on_done` is called once, when the worker can exit. `run_in_thread` is
     used for slow calls.
     """
@@ -52,7 +52,7 @@ class WorkerService:
     ) -> None:
         self._run_in_thread = run_in_thread
         self._reload_lock = DeferredLock()
-        self.link = WorkerLink(self)
+        self.link = WorkerIpcConnection(self)
         self._clock = clock
         self._endpoints = endpoints
         self._on_done = on_done
@@ -87,12 +87,12 @@ class WorkerService:
             )
         handler(frame)
 
-    def on_link_writable(self) -> None:
+    def on_ipc_writable(self) -> None:
         """Send the messages that were queued during backpressure."""
         if self._message_log is not None:
             self._message_log.send_queued()
 
-    def on_link_lost(self, reason: str) -> None:
+    def on_ipc_closed(self, reason: str) -> None:
         if self._message_log is not None:
             self._message_log.on_main_process_exit("the node's main process has exited")
         self._queries.on_main_process_exit("the node's main process has exited")
@@ -137,9 +137,9 @@ class WorkerService:
         )
         self._frame_handlers |= {
             wire.RenewTLSFiles: self._renew_tls_files,
-            wire.RoutesAndBackpressure: self._adopt_state_and_start_ingress,
+            wire.RouteTableUpdate: self._adopt_state_and_start_ingress,
             wire.MessagesStored: message_log.on_messages_stored,
-            wire.DuplicateMessage: message_log.on_duplicate,
+            wire.DuplicateMessage: message_log.on_duplicate_message,
             wire.BulkRequestStored: message_log.on_bulk_request_stored,
             wire.MessagesRejected: message_log.on_messages_rejected,
             wire.MessageStatusResponse: self._queries.on_status_response,
@@ -156,10 +156,10 @@ class WorkerService:
             process_count=frame.workers,
         )  # fmt: skip
 
-    def _adopt_state_and_start_ingress(self, state: wire.RoutesAndBackpressure) -> None:
+    def _adopt_state_and_start_ingress(self, state: wire.RouteTableUpdate) -> None:
         assert self._message_log is not None, "the configuration comes first"
-        self._queries.on_routes_and_backpressure(state)
-        self._message_log.on_routes_and_backpressure(state)
+        self._queries.apply_route_table_update(state)
+        self._message_log.apply_route_table_update(state)
         if self._is_open or self._is_exiting or self._ingress is None:
             return
         self._is_open = True
@@ -181,7 +181,7 @@ class WorkerService:
             self._send_metrics()
         if self.link.open:
             self._drained = True
-            self.link.flush_and_close()  # and `on_link_lost` follows
+            self.link.flush_and_close()  # and `on_ipc_closed` follows
         else:
             self._on_done()
 

@@ -1,4 +1,4 @@
-"""Statistics of `crowd load`: counts, latencies and pauses, and their formatting."""
+"""Statistics of `crowd load`: counts, latencies and the longest gap between successes."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ class LoadStats:
         self._begin_s = self._last_success_s = now_s
 
     def mark_end_of_sending(self, now_s: float) -> None:
-        """Mark the end of sending. Idle time after it does not count as a pause."""
+        """Record when sending stopped. Later idle time is not a gap between successes."""
         self._end_s = now_s
 
     def record_outcome(self, url_index: int, outcome: RequestOutcome) -> None:

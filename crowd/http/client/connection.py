@@ -253,7 +253,10 @@ class ClientConnection(DirectWriteProtocol):
             self.has_excess_data = True
 
     def restart_parser(self, first_input: bytes = b"") -> None:
-        """Parse from `first_input` on with a new parser: the old one failed or awaits a body."""
+        """Replace the response parser, and feed the new one `first_input`.
+
+        This is needed after a parse error, or when the parser expects a body that will not come.
+        """
         self._parser = httptools.HttpResponseParser(self)
         self._feed_parser(first_input)
 

@@ -55,7 +55,7 @@ class RequestBodySource(Protocol):
     def resume(self) -> None: ...
 
 
-def framing_or_upgrade_header_lines(source: RequestBodySource, *, is_websocket: bool) -> bytes:
+def build_hop_by_hop_header_lines(source: RequestBodySource, *, is_websocket: bool) -> bytes:
     """Return the header lines that request a WebSocket, or else frame the body from `source`."""
     if is_websocket:
         return b"Upgrade: websocket\r\nConnection: Upgrade\r\n"

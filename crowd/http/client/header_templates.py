@@ -24,7 +24,10 @@ OMITTED: Final = b"%.0b"
 
 
 class HeaderTemplateCache(dict[HeaderNames, _Template]):
-    """Cache of ``build(header names)``. Cleared when full, so junk names cannot stay forever."""
+    """Maps a list of header names to its serialization template, which `build` makes on a miss.
+
+    The cache is cleared when full, so junk names cannot stay forever.
+    """
 
     def __init__(self, build: Callable[[HeaderNames], _Template]) -> None:
         super().__init__()
@@ -39,6 +42,6 @@ class HeaderTemplateCache(dict[HeaderNames, _Template]):
         return template
 
 
-def header_line_format(name: bytes) -> bytes:
+def header_line_template(name: bytes) -> bytes:
     """Return a ``%`` template for the line ``name: value``, escaping any ``%`` in `name`."""
     return name.replace(b"%", b"%%") + b": %b\r\n"

@@ -1,7 +1,7 @@
 """Connection pool for one consumer or upstream: the IAgent under treq.
 
-It enforces connect, response and idle timeouts, and sends an `HTTPExchange`'s bytes unchanged (invariant I9;
-docs/internals/decisions/0007-treq-over-own-agent.md).
+It enforces connect, response and idle timeouts, and sends an `HTTPExchange`'s bytes unchanged
+(invariant I9; docs/internals/decisions/0007-treq-over-own-agent.md).
 
 NTLM and Negotiate authenticate the connection (RFC 4559, section 6), so any later request on it
 would run as that user. Such a request gets a dedicated connection, which is kept only after a 401,
@@ -127,7 +127,7 @@ class Pool:
         """
         exchange = bodyProducer
         if not isinstance(exchange, HTTPExchange):
-            raise TypeError(f"expected an Exchange, found {exchange!r}")
+            raise TypeError(f"expected an HTTPExchange, found {exchange!r}")
         deferred = exchange.deferred = Deferred(self._cancel_exchange)
         if self._closed:
             exchange.fail(AttemptFailedError(FailureKind.STOPPED, "the connection pool is closed"))

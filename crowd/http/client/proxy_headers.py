@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.header_templates import OMITTED, HeaderTemplateCache, header_line_format
-from crowd.http.client.request import build_forwarded_head
+from crowd.http.client.header_templates import OMITTED, HeaderTemplateCache, header_line_template
+from crowd.http.client.request import serialize_proxied_request_head
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
@@ -90,17 +90,17 @@ def decrement_max_forwards(headers: Iterable[Header]) -> tuple[Header, ...] | No
 def build_upstream_request_head(
     request: Message,
     destination: HTTPAddress,
-    crowd_through_nodes: Iterable[bytes],
+    visited_node_ids: Iterable[bytes],
     extra_lines: bytes = b"",
 ) -> HeadAndUsesConnectionAuth:
     """Return the head of a proxied request, and whether it carries NTLM or Negotiate.
 
-    `crowd_through_nodes` lists the nodes that it has passed, ending with this one.
+    `visited_node_ids` lists the nodes that it has passed, ending with this one.
     """
-    lines, uses_connection_auth = build_forwarded_head(
+    lines, uses_connection_auth = serialize_proxied_request_head(
         request, destination, always_content_length=False
     )
-    head = b"%b%b%b: %b\r\n\r\n" % (lines, extra_lines, THROUGH, b", ".join(crowd_through_nodes))
+    head = b"%b%b%b: %b\r\n\r\n" % (lines, extra_lines, THROUGH, b", ".join(visited_node_ids))
     return head, uses_connection_auth
 
 
@@ -157,10 +157,10 @@ def _build_response_header_template(
     lowered = [name.lower() for name in names]
     last = {name: index for index, name in enumerate(lowered) if name not in dropped_names}
     lines = [
-        OMITTED if name.lower() in dropped_names else header_line_format(name) for name in names
+        OMITTED if name.lower() in dropped_names else header_line_template(name) for name in names
     ]
     if b"via" not in last:
-        lines.append(header_line_format(b"Via"))
+        lines.append(header_line_template(b"Via"))
     return _ResponseHeaderTemplate(
         b"".join(lines),
         sum(map(len, names)) + len(b": \r\n") * len(names),

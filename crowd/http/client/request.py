@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from crowd.http.client.header_templates import OMITTED, HeaderTemplateCache, header_line_format
+from crowd.http.client.header_templates import OMITTED, HeaderTemplateCache, header_line_template
 from crowd.model.message import INTERNAL_HEADER_NAMES, VERSION_HEADER
 from crowd.model.units import format_timestamp
 
@@ -136,7 +136,7 @@ def build_request_head(
     message: Message, destination: HTTPAddress, metadata: DeliveryMetadata
 ) -> bytes:
     """Serialize the request head for one delivery attempt, including the blank line."""
-    lines, uses_connection_auth = build_forwarded_head(message, destination)
+    lines, uses_connection_auth = serialize_proxied_request_head(message, destination)
     if uses_connection_auth:
         lines += CONNECTION_CLOSE + b"\r\n"
     if metadata.replay:
@@ -173,12 +173,14 @@ def _build_request_header_template(names: HeaderNames) -> _RequestHeaderTemplate
     last = {name: index for index, name in enumerate(lowered)}
     length = lowered.index(b"content-length") if b"content-length" in last else None
     lines = [
-        OMITTED if lowered[index] in _SET_BY_CROWD and index != length else header_line_format(name)
+        OMITTED
+        if lowered[index] in _SET_BY_CROWD and index != length
+        else header_line_template(name)
         for index, name in enumerate(names)
     ]
     lists = [last.get(name.lower()) for name in _LIST_HEADERS]
     added = [
-        header_line_format(name) if index is None else OMITTED
+        header_line_template(name) if index is None else OMITTED
         for name, index in zip(_LIST_HEADERS, lists, strict=True)
     ]
     # These two are preserved: admission stores them only from trusted proxies, the outermost of
@@ -199,7 +201,7 @@ def _build_request_header_template(names: HeaderNames) -> _RequestHeaderTemplate
 _TEMPLATES: Final = HeaderTemplateCache(_build_request_header_template)
 
 
-def build_forwarded_head(
+def serialize_proxied_request_head(
     message: Message, destination: HTTPAddress, *, always_content_length: bool = True
 ) -> HeadAndUsesConnectionAuth:
     """Return the serialized request head, and whether it uses NTLM or Negotiate authentication.

@@ -51,7 +51,7 @@ RELOAD_CHECK_S: Final = 60.0
 FILE_BYTES_MAX: Final = 4 << 20
 """The CA bundle that browsers trust is about 250 KB."""
 
-_FileSignature = tuple[int, int, int]
+_FileStat = tuple[int, int, int]
 
 
 class _TLSFactory(TLSMemoryBIOFactory):
@@ -127,8 +127,10 @@ class ConsumerTLS:
             "tls.certificate": files.certificate,
             "tls.private_key": files.private_key,
         }
-        self._paths = {option: Path(path) for option, path in paths.items() if path is not None}
-        self._signatures: dict[str, _FileSignature] = {}
+        self._paths = {
+            option_name: Path(path) for option_name, path in paths.items() if path is not None
+        }
+        self._file_stats: dict[str, _FileStat] = {}
         self._connection_creator: Any = None
         self._checked_s = 0.0
 
@@ -143,11 +145,13 @@ class ConsumerTLS:
 
     def _reload_if_changed(self) -> None:
         """Reload changed certificate, key and CA files. On error, the old ones are not reused."""
-        signatures = {option: self._file_signature(option) for option in self._paths}
-        if self._connection_creator is not None and signatures == self._signatures:
+        file_stats = {
+            option_name: self._stat_configured_file(option_name) for option_name in self._paths
+        }
+        if self._connection_creator is not None and file_stats == self._file_stats:
             return
         self._connection_creator = None
-        self._signatures = signatures
+        self._file_stats = file_stats
         authorities = self._parse_pem_file("tls.authority", read_certificates)
         chain = self._parse_pem_file("tls.certificate", read_certificates)
         key = self._parse_pem_file("tls.private_key", read_private_key)
@@ -156,32 +160,32 @@ class ConsumerTLS:
             raise _tls_error(f"tls.private_key {path}: the key does not match tls.certificate")
         system_trust: Callable[[], Any] = platformTrust  # untyped in Twisted
         trust = {"authorities": authorities} if authorities else {"trustRoot": system_trust()}
-        with self._attribute_errors_to("tls.certificate"):
+        with self._wrap_file_errors("tls.certificate"):
             options = make_certificate_options(chain or (), key, **trust)
         self._connection_creator = _VerifyingConnectionCreator(self._host, options)
 
-    def _file_signature(self, option: str) -> _FileSignature:
-        with self._attribute_errors_to(option):
-            status = self._paths[option].stat()
+    def _stat_configured_file(self, option_name: str) -> _FileStat:
+        with self._wrap_file_errors(option_name):
+            status = self._paths[option_name].stat()
         return status.st_mtime_ns, status.st_ino, status.st_size
 
-    def _parse_pem_file(self, option: str, parse: Callable[[bytes], Any]) -> Any:
-        if option not in self._paths:
+    def _parse_pem_file(self, option_name: str, parse: Callable[[bytes], Any]) -> Any:
+        if option_name not in self._paths:
             return None
-        with self._attribute_errors_to(option), self._paths[option].open("rb") as file:
+        with self._wrap_file_errors(option_name), self._paths[option_name].open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
             if len(content) > FILE_BYTES_MAX:
                 raise ValueError(f"the file is larger than {FILE_BYTES_MAX:,} bytes")
             return parse(content)
 
     @contextmanager
-    def _attribute_errors_to(self, option: str) -> Iterator[None]:
+    def _wrap_file_errors(self, option_name: str) -> Iterator[None]:
         """Turn an error into an AttemptFailedError that names a configuration option's file."""
         try:
             yield
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
-            raise _tls_error(f"{option} {self._paths[option]}: {reason}") from None
+            raise _tls_error(f"{option_name} {self._paths[option_name]}: {reason}") from None
 
 
 def describe_tls_error(error: BaseException | None) -> str | None:

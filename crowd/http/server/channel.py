@@ -311,7 +311,7 @@ class HTTPChannel(DirectWriteProtocol):
             self, method, target, headers, fields, body, budget_bytes, keep_alive, is_http_10
         )
         if self._budget_bytes:
-            self._release_partial_body_memory(request)
+            self._release_body_read_reservation(request)
         self._timer.stage = self._awaits_continue = None
         queue = self._queue
         queue.append(request)
@@ -327,7 +327,7 @@ class HTTPChannel(DirectWriteProtocol):
         self._budget.remove_waiter(self)
         partial = self._parser.partial_request
         request = Request(self, partial.method, b"", [], ClassifiedHeaders([]), b"", 0, False)
-        self._release_partial_body_memory(request)
+        self._release_body_read_reservation(request)
         self._awaits_continue = None
         self._unparsed.clear()
         self._queue.append(request)
@@ -540,7 +540,7 @@ class HTTPChannel(DirectWriteProtocol):
             else:
                 self._pause_until_memory_is_free()
 
-    def _release_partial_body_memory(self, request: Request) -> None:
+    def _release_body_read_reservation(self, request: Request) -> None:
         """Release the memory reserved for reading a body, now that `request` accounts for it."""
         budget_bytes, self._budget_bytes = self._budget_bytes, 0
         self._budget.transfer_body_ownership(self, request)
@@ -621,7 +621,7 @@ class HTTPChannel(DirectWriteProtocol):
             for request in done:
                 self._on_response_sent(request)
         if queue and queue[0].stream is not None and not self._is_closing:
-            queue[0].stream.on_first_in_pipeline()
+            queue[0].stream.on_earlier_responses_sent()
 
     def _on_response_sent(self, request: Request) -> None:
         if not request.keep_alive:
@@ -657,7 +657,7 @@ class HTTPChannel(DirectWriteProtocol):
             if self._is_parsing:
                 self._server.schedule_flush(self)
             elif not self._is_closing and request.stream is not None:
-                request.stream.on_first_in_pipeline()
+                request.stream.on_earlier_responses_sent()
 
     def release_request_body(self, request: Request) -> None:
         request.body = b""

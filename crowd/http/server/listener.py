@@ -307,7 +307,7 @@ class ProducerListener(Service):
         ports, self._ports = self._ports, []
         if accept_queued:
             for port in ports:
-                set_zero_listen_backlog(port)
+                stop_queueing_new_connections(port)
             await deferLater(cast("Any", self._clock), ACCEPT_QUEUED_S)
         for port in ports:
             await port.stopListening()
@@ -335,7 +335,7 @@ class ProducerListener(Service):
         return port
 
 
-def set_zero_listen_backlog(listening_port: Any) -> None:
+def stop_queueing_new_connections(listening_port: Any) -> None:
     """Make the kernel ignore new handshakes, so that clients retry and find the port closed."""
     listening = getattr(listening_port, "socket", None)
     if listening is not None:

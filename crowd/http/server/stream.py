@@ -90,7 +90,7 @@ class ResponseStream:
         """
         self._start = start
         if self._channel.is_first_in_pipeline(self._request):
-            self.on_first_in_pipeline()
+            self.on_earlier_responses_sent()
 
     def send_head(self, head: ProxiedResponseHead, body: bytes | None = None) -> None:
         """Send the response head once all earlier responses have been sent.
@@ -169,7 +169,7 @@ class ResponseStream:
     def is_awaiting_head(self) -> bool:
         return self.phase is _AWAITING_HEAD
 
-    def on_first_in_pipeline(self) -> None:
+    def on_earlier_responses_sent(self) -> None:
         """Send the response head, if available, and ask the source for the body.
 
         The connection calls this once all earlier responses have been sent, and again when its

@@ -20,7 +20,7 @@ from crowd.config.policy import ANY_METHOD
 from crowd.http.client.duplex import (
     FullDuplexExchange,
     PassThroughExchange,
-    framing_or_upgrade_header_lines,
+    build_hop_by_hop_header_lines,
 )
 from crowd.http.client.failure import FailureKind
 from crowd.http.long_lived import (
@@ -194,7 +194,7 @@ class PassThroughRequest(ProxiedRequest):
             )
         headers = tuple(each for each in message.headers if each[0].lower() != b"content-length")
         message = msgspec.structs.replace(message, headers=headers)
-        hop = framing_or_upgrade_header_lines(self._upload, is_websocket=self._upgrades)
+        hop = build_hop_by_hop_header_lines(self._upload, is_websocket=self._upgrades)
         exchange = partial(FullDuplexExchange, source=self._upload, is_websocket=self._upgrades)
         return self._upstream.send_request(message, via_node_ids, client_connection, hop, exchange)
 

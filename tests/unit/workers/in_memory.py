@@ -6,9 +6,9 @@ from twisted.internet.task import Clock
 
 from crowd.config.loader import from_text
 from crowd.model.message import MessageIdCodec
-from crowd.workers.ipc import WorkerLink
+from crowd.workers.ipc import WorkerIpcConnection
 from crowd.workers.supervisor import WorkerSupervisor
-from crowd.workers.wire import RoutesAndBackpressure, error_to_wire
+from crowd.workers.wire import RouteTableUpdate, error_to_wire
 from crowd.workers.worker_handle import MainProcessServices
 from crowd.workers.worker_service import WorkerService
 from tests.unit.producers.conftest import FakeStatuses
@@ -37,7 +37,7 @@ class Process:
         self.pid = 1000 + len(node.processes)
         self.port, self.killed, self.has_exited = Port(), False, False
         self.service = WorkerService(node.clock, [self.port], lambda: self.end("exit status 0"))
-        worker.link = WorkerLink(worker)
+        worker.link = WorkerIpcConnection(worker)
         self.ours, self.theirs = join(node.clock, worker.link, self.service.link)
 
     def kill(self):
@@ -77,7 +77,7 @@ class Node:
     def state(self, configuration):
         routes = tuple((route.path, 1, 4) for route in configuration.routes)
         refusal = None if self.refusal is None else error_to_wire(self.refusal)
-        return RoutesAndBackpressure(MessageIdCodec("0123abcd"), routes, refusal, ())
+        return RouteTableUpdate(MessageIdCodec("0123abcd"), routes, refusal, ())
 
     def pass_s(self, seconds):
         pass_s(self.clock, seconds)

@@ -8,7 +8,7 @@ import errno
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.http.server.listener import set_zero_listen_backlog
+from crowd.http.server.listener import stop_queueing_new_connections
 from crowd.workers.port import ACCEPT_BACKOFF_S, ACCEPTS_MAX, InheritedSocketEndpoint
 
 
@@ -145,5 +145,5 @@ def test_paused_port_stays_paused_after_error_backoff(accepting):
 def test_stopping_port_does_not_shrink_shared_backlog(accepting):
     """The kernel's accept queue belongs to the socket, which all workers share."""
     _, listening, port = accepting
-    set_zero_listen_backlog(port)
+    stop_queueing_new_connections(port)
     assert listening.backlog == 128

@@ -34,7 +34,7 @@ from crowd.workers.wire import (
     MessagesRejected,
     MessagesStored,
     ProposeMessages,
-    RoutesAndBackpressure,
+    RouteTableUpdate,
     error_to_wire,
 )
 from tests.unit.workers.pair import pass_s
@@ -57,8 +57,8 @@ class Worker:
         self.set_engine_state()
 
     def set_engine_state(self, refusal=None, refusals=()):
-        self.message_log.on_routes_and_backpressure(
-            RoutesAndBackpressure(
+        self.message_log.apply_route_table_update(
+            RouteTableUpdate(
                 MessageIdCodec("0123abcd"), (("/leads", 1, 0), ("/x", 2, 7)), refusal, refusals
             )
         )
@@ -238,7 +238,7 @@ def test_i2_keyed_message_is_forwarded_while_engine_rejects(worker):
     assert [type(worker.post()[0]), type(worker.post_group(b"x")[0])] == [BacklogFullError] * 2
     worker.run_iteration()
     assert [proposal.messages for proposal in worker.link.proposals] == [(b"a", b"b", b"c", b"d")]
-    worker.message_log.on_duplicate(DuplicateMessage(1, 0, 3))
+    worker.message_log.on_duplicate_message(DuplicateMessage(1, 0, 3))
     worker.message_log.on_messages_rejected(MessagesRejected(1, 1, 1, full))
     worker.message_log.on_bulk_request_stored(BulkRequestStored(1, 2, 4, 2, ((0, 2, 4),)))
     assert (results[0], results[2]) == (
@@ -290,7 +290,7 @@ def test_known_key_returns_original_position(worker):
     worker.run_iteration()
     (proposal,) = worker.link.proposals
     assert (proposal.keys, proposal.counts) == ((b"k" * 32, b"", b"j" * 32), ())
-    worker.message_log.on_duplicate(DuplicateMessage(1, 0, 3))
+    worker.message_log.on_duplicate_message(DuplicateMessage(1, 0, 3))
     worker.message_log.on_messages_stored(MessagesStored(1, 1, 1, 9))
     worker.message_log.on_messages_rejected(
         MessagesRejected(1, 2, 1, error_to_wire(KeyReusedError("another request")))

@@ -17,7 +17,7 @@ from crowd.workers.wire import (
     DeliveryResultResponse,
     MessageStatusQuery,
     MessageStatusResponse,
-    RoutesAndBackpressure,
+    RouteTableUpdate,
     decode_from_worker,
 )
 
@@ -33,10 +33,8 @@ class Link:
 @pytest.fixture
 def client():
     asked = DeliveryQueryClient(Link())
-    asked.on_routes_and_backpressure(
-        RoutesAndBackpressure(
-            MessageIdCodec("0123abcd"), (("/leads", 1, 7), ("/x", 2, 0)), None, ()
-        )
+    asked.apply_route_table_update(
+        RouteTableUpdate(MessageIdCodec("0123abcd"), (("/leads", 1, 7), ("/x", 2, 0)), None, ())
     )
     return asked
 

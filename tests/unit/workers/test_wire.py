@@ -39,7 +39,7 @@ from crowd.workers.wire import (
     MetricSamples,
     ProposeMessages,
     RenewTLSFiles,
-    RoutesAndBackpressure,
+    RouteTableUpdate,
     WireError,
     build_configure_frame,
     decode_configuration,
@@ -70,8 +70,8 @@ TO = (
     ConfigureWorker(2, b"node", b"{}"),
     ConfigureWorker(1, b"node", b"{}", (("/a.pem", b"x"),)),
     RenewTLSFiles((("/a.pem", b"x"), ("/a.key", b"y"))),
-    RoutesAndBackpressure(MessageIdCodec(), (), None, ()),
-    RoutesAndBackpressure(
+    RouteTableUpdate(MessageIdCodec(), (), None, ()),
+    RouteTableUpdate(
         MessageIdCodec("0123abcd"),
         (("/leads", 1, 0), ("/<path:rest>", 2, 3)),
         REFUSAL,

@@ -15,7 +15,7 @@ from crowd.model.idempotency import (
 )
 from crowd.model.message import MessageIdCodec
 from crowd.model.struct import encode_value
-from crowd.workers.ipc import WorkerLink
+from crowd.workers.ipc import WorkerIpcConnection
 from crowd.workers.wire import (
     AwaitDeliveryResult,
     BulkRequestStored,
@@ -28,7 +28,7 @@ from crowd.workers.wire import (
     MessageStatusResponse,
     MetricSamples,
     ProposeMessages,
-    RoutesAndBackpressure,
+    RouteTableUpdate,
     decode_to_worker,
     error_to_wire,
 )
@@ -52,10 +52,10 @@ class FakeWorker:
     def on_frame(self, data):
         self.received.append(decode_to_worker(data))
 
-    def on_link_writable(self):
+    def on_ipc_writable(self):
         pass
 
-    def on_link_lost(self, why):
+    def on_ipc_closed(self, why):
         self.lost = why
 
 
@@ -65,8 +65,8 @@ class Harness:
         self.waits = Waits()
         engine = MainProcessServices(self.proposer.accept_requests, FakeStatuses(), self.waits)
         self.worker = WorkerHandle(self.clock, engine)
-        self.worker.link = WorkerLink(self.worker)
-        self.link = WorkerLink(self.peer)
+        self.worker.link = WorkerIpcConnection(self.worker)
+        self.link = WorkerIpcConnection(self.peer)
         self.ours, self.theirs = join(self.clock, self.worker.link, self.link)
 
     def send(self, *frames):
@@ -156,7 +156,7 @@ def test_i7_reading_pauses_while_worker_exceeds_window(harness):
 
 
 def test_state_is_sent_only_when_changed(harness):
-    state = RoutesAndBackpressure(MessageIdCodec("0123abcd"), (), None, ())
+    state = RouteTableUpdate(MessageIdCodec("0123abcd"), (), None, ())
     harness.worker.push_state(state)
     harness.worker.push_state(state)
     assert harness.received() == [state]
@@ -166,14 +166,14 @@ def test_i7_state_updates_are_not_queued_for_stalled_worker(harness):
     harness.theirs.pauseProducing()
     for number in range(1000):
         harness.worker.push_state(
-            RoutesAndBackpressure(
+            RouteTableUpdate(
                 MessageIdCodec("0123abcd"), (("/" + "x" * 1000, number + 1, 0),), None, ()
             )
         )
     assert harness.ours.written_bytes < BUFFER_BYTES_MAX + 2000
     harness.theirs.resumeProducing()
     harness.received()
-    last = RoutesAndBackpressure(MessageIdCodec("0123abcd"), (), None, ())
+    last = RouteTableUpdate(MessageIdCodec("0123abcd"), (), None, ())
     harness.worker.push_state(last)
     assert harness.received() == [last]
 

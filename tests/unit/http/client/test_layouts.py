@@ -7,7 +7,7 @@ import random
 from crowd.delivery.client_response import client_result_from_response
 from crowd.http.client.header_templates import NAMES_BYTES_MAX, TEMPLATES_MAX, HeaderTemplateCache
 from crowd.http.client.proxy_headers import build_proxied_response_head
-from crowd.http.client.request import build_forwarded_head, parse_destination
+from crowd.http.client.request import parse_destination, serialize_proxied_request_head
 from crowd.model.message import HTTP_1_0_MARK, Message
 
 ORDINARY = [b"Accept", b"X-A", b"100%b", b"%", b"Cookie", b"Date"]
@@ -81,7 +81,7 @@ def test_request_head_agrees_with_reference():
         expected = expected_request_headers(
             message, destination, always_content_length=always_content_length
         )
-        assert build_forwarded_head(
+        assert serialize_proxied_request_head(
             message, destination, always_content_length=always_content_length
         ) == (
             b"PUT /%d/%b HTTP/1.1\r\n" + b"".join(b"%b: %b\r\n" % header for header in expected),

@@ -368,7 +368,7 @@ class _BrokerChannel:
         batch, index = self._unconfirmed.pop(largest)
         rejection = AttemptFailure(FailureKind.REFUSED, reason)
         if "size" in reason:
-            self._sender.remember_oversized_body(sizes[largest], rejection)
+            self._sender.fail_fast_on_bodies_this_large(sizes[largest], rejection)
         others = "the broker closed the channel because it rejected a different message"
         self.close_now(AttemptFailure(FailureKind.BROKEN, others))
         batch.set_result(index, rejection)
@@ -404,7 +404,7 @@ class AMQPSender(QueueOrTableSender):
         self.brokers.remove(broker)
         self.brokers.append(broker)
 
-    def remember_oversized_body(self, size_bytes: int, failure: AttemptFailure) -> None:
+    def fail_fast_on_bodies_this_large(self, size_bytes: int, failure: AttemptFailure) -> None:
         """For a minute, fail bodies of at least `size_bytes` without sending them to the broker.
 
         Each retry would otherwise close the channel, and duplicate the other messages in flight.

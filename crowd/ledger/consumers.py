@@ -1,7 +1,7 @@
-"""Replicated delivery progress of one consumer: its watermark, settled ranges and backlog.
+"""Replicated delivery progress of one consumer: which of its messages are still pending.
 
-A message is *settled* once the consumer no longer needs it from the log: it was delivered,
-dead-lettered, filtered or skipped. Invariants:
+A message is *settled* once it is delivered, dead-lettered, filtered out or skipped. The *watermark*
+is the position before the oldest pending message, like a committed offset. Invariants:
 
 - Whether a message belongs to a consumer is fixed when it is accepted; a change of routes affects
   only later messages. The backlog is therefore the consumer's total minus what it has settled.
@@ -48,8 +48,8 @@ FILTERED_RANGES_MAX: Final = 4_096
 class FilteredOutMessages:
     """The number of messages that a consumer's filter excluded, and the most recent positions.
 
-    Invariant: every filtered position above `horizon` is in the set. A settled message at or below
-    the horizon may have been filtered, so it is never reported as delivered.
+    Invariant: only positions up to ``horizon`` have been forgotten. Any message there may have been
+    excluded, so none is reported as delivered.
     """
 
     def __init__(self) -> None:
@@ -72,9 +72,11 @@ class FilteredOutMessages:
         """Return the count and positions of filtered messages for a snapshot; empty if none."""
         return [[self.count, self.horizon, self._positions.to_bytes()]] if self.count else []
 
-    def restore(self, count: int, horizon: int, ranges: bytes, last_position: int) -> None:
-        self.count, self.horizon = count, horizon
-        self._positions = decode_ranges(ranges, "filtered positions")
+    def restore(
+        self, count: int, forgotten_through: int, positions: bytes, last_position: int
+    ) -> None:
+        self.count, self.horizon = count, forgotten_through
+        self._positions = decode_ranges(positions, "filtered positions")
         require_consistent_snapshot(
             self.horizon <= last_position,
             len(self._positions) <= FILTERED_RANGES_MAX,
@@ -94,9 +96,10 @@ class _RouteSubscription(msgspec.Struct, frozen=True, gc=False):
 class Consumer:
     """Replicated delivery progress of one consumer. Only the ledger may modify it.
 
-    The consumer receives the messages with sequence numbers above ``from_position``. None up to
-    ``watermark`` is pending. ``settled`` holds the later ones that are delivered, dead-lettered,
-    filtered out or skipped, and ``settled_count`` counts all such messages.
+    - ``from_position``: the consumer receives the messages after this position.
+    - ``watermark``: no message up to this position is pending.
+    - ``settled``: later positions that are delivered, dead-lettered, filtered out or skipped.
+    - ``settled_count``: the number of all its messages that are no longer pending.
     """
 
     def __init__(
@@ -159,18 +162,18 @@ class Consumer:
         """The routes that the consumer now receives, as one bit per route id."""
         return self._subscriptions[-1].route_mask
 
-    def subscribe(self, route_mask: int, after: Position) -> None:
-        """Receive the routes in `route_mask` for messages after position `after`."""
+    def subscribe(self, route_mask: int, after_position: Position) -> None:
+        """Change which routes the consumer receives, for the messages after `after_position`."""
         if route_mask == self.route_mask:
             return
-        ends = [following.after for following in self._subscriptions[1:]] + [after]
+        ends = [following.after for following in self._subscriptions[1:]] + [after_position]
         # Drop subscriptions that are empty or end at or below the watermark.
         self._subscriptions = [
             subscription
             for subscription, end in zip(self._subscriptions, ends, strict=True)
             if end > max(subscription.after, self.watermark)
         ]
-        self._subscriptions.append(_RouteSubscription(after, route_mask))
+        self._subscriptions.append(_RouteSubscription(after_position, route_mask))
 
     @property
     def position_of_last_route_change(self) -> Position:
@@ -180,7 +183,7 @@ class Consumer:
 
     @property
     def route_history_start_position(self) -> Position:
-        """Message position after which it is still known which routes the consumer received."""
+        """Message position up to which the consumer's former route lists have been forgotten."""
         return Position(self._subscriptions[0].after)
 
     @property
@@ -189,10 +192,11 @@ class Consumer:
 
     @property
     def skipped_positions(self) -> SkippedOrErasedMessages:
-        """The messages that needed no more delivery attempts as of the last skip or erasure.
+        """The messages that were no longer pending when one was last skipped or erased.
 
-        The dispatcher cancels their attempts whenever this is a new object. It is built on demand,
-        so applying an entry never copies anything, and its size does not grow with past erasures.
+        Whenever this is a new object, the dispatcher cancels their delivery attempts. It is built
+        on demand, so applying an entry never copies anything, and its size does not grow with past
+        erasures.
         """
         if self._skipped_positions is None:
             self._skipped_positions = SkippedOrErasedMessages(self.watermark, self.settled.copy())
@@ -210,9 +214,13 @@ class Consumer:
     def add_batch_to_backlog(
         self,
         count_and_bytes_by_route: Iterable[tuple[RouteId, int, int]],
-        previous_position: Position,
+        position_before: Position,
     ) -> None:
-        """Add the batch of messages that follows `previous_position` to the backlog."""
+        """Count a newly accepted batch of messages, which starts at `position_before` + 1.
+
+        Those on the consumer's routes become pending, or are skipped if its backlog is full and it
+        is configured to skip.
+        """
         route_mask, count = self._subscriptions[-1].route_mask, 0
         is_skipped = self._skips_when_full and self.is_backlog_full
         for route, messages, size in count_and_bytes_by_route:
@@ -220,20 +228,20 @@ class Consumer:
                 count += messages
                 self.backlog_bytes += size
         if not (count or is_skipped):  # return early: there may be hundreds of consumers
-            if self.watermark == previous_position:  # the backlog is empty
+            if self.watermark == position_before:  # the backlog is empty
                 self.watermark = self._index.last
             return
         self.total_count += count
         self.change_count += 1
-        if self.watermark == previous_position:
+        if self.watermark == position_before:
             self._advance_watermark_to_pending_message()
         if is_skipped:
-            self.skip_range(Position(previous_position + 1), self._index.last)
+            self.skip_range(Position(position_before + 1), self._index.last)
 
-    def skip_messages_through(self, through: Position) -> None:
-        """Skip all existing messages up to position `through`, at an operator's request."""
+    def skip_messages_through(self, position: Position) -> None:
+        """Skip all existing messages up to `position`, at an operator's request."""
         self._skipped_positions = None
-        self.skip_range(Position(1), through)
+        self.skip_range(Position(1), position)
 
     def skip_ranges(self, position_ranges: Iterable[tuple[int, int]]) -> None:
         """Drop the pending messages in these inclusive ranges, and count them as skipped.
@@ -257,16 +265,18 @@ class Consumer:
         self.remove_from_backlog([(first, last)])
         self.skipped += self.settled_count - before
 
-    def drop_filtered_out_messages(self, ranges: Sequence[tuple[Position, Position]]) -> None:
-        """Remove the inclusive position `ranges` from the backlog as excluded by the filter."""
-        for start, end in ranges:
+    def drop_filtered_out_messages(
+        self, position_ranges: Sequence[tuple[Position, Position]]
+    ) -> None:
+        """Remove the inclusive `position_ranges` from the backlog, as excluded by the filter."""
+        for start, end in position_ranges:
             first, last = max(start, self.watermark + 1), min(end, self._index.last)
             for a, b in self.settled.gaps(first, last) if first <= last else ():
                 count, _ = self._count_subscribed_messages_and_bytes(a, b)
                 if count:
                     self.filtered.count += count
                     self.filtered.add_range(a, b)
-        self.remove_from_backlog(ranges)
+        self.remove_from_backlog(position_ranges)
 
     def remove_from_backlog(self, position_ranges: Iterable[tuple[int, int]]) -> None:
         """Remove the messages in the inclusive `position_ranges` from the backlog.
@@ -287,11 +297,13 @@ class Consumer:
         self._advance_watermark_to_pending_message()
 
     def _start_of_non_pending_range_before(self, position: int) -> int:
-        """Return the position after the last pending message that precedes `position`."""
+        """Return the lowest position from which no message is pending until `position`."""
         if position - 1 in self.settled:  # fast path for the usual case
             return position
         below = max(self.watermark, self.settled.end_of_last_range_below(position - 1) or 0)
-        for subscription, until in reversed(self._subscriptions_between(below + 1, position - 1)):
+        for subscription, until in reversed(
+            self._routes_and_end_positions(below + 1, position - 1)
+        ):
             if subscription.route_mask == ALL_ROUTES:
                 return until + 1
             found = self._index.last_position_on_routes(
@@ -376,7 +388,9 @@ class Consumer:
         """Return whether a message of this consumer is delivered, dead, filtered out or skipped."""
         return position <= self.watermark or position in self.settled
 
-    def _subscriptions_between(self, first: int, last: int) -> list[tuple[_RouteSubscription, int]]:
+    def _routes_and_end_positions(
+        self, first: int, last: int
+    ) -> list[tuple[_RouteSubscription, int]]:
         """Return each set of routes in force for messages `first` to `last`, and where it ends."""
         if first > last:
             return []
@@ -391,7 +405,7 @@ class Consumer:
 
     def _subscribed_position_ranges(self, first: int, last: int) -> Iterator[tuple[int, int]]:
         """Yield ascending (first, last) ranges of this consumer's messages, delivered or not."""
-        for subscription, end in self._subscriptions_between(first, last):
+        for subscription, end in self._routes_and_end_positions(first, last):
             start = max(first, subscription.after + 1)
             if subscription.route_mask == ALL_ROUTES:
                 if start <= min(end, self._index.last):
@@ -407,7 +421,7 @@ class Consumer:
         The range must exist and not precede the oldest pending message, or it may be compacted.
         """
         count = size = 0
-        for subscription, end in self._subscriptions_between(first, last):
+        for subscription, end in self._routes_and_end_positions(first, last):
             start = max(first, subscription.after + 1)
             if subscription.route_mask == ALL_ROUTES:
                 count += end - start + 1

@@ -15,7 +15,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from itertools import accumulate, groupby, pairwise
 from operator import sub
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -27,6 +27,9 @@ from crowd.model.struct import Amount, Bytes32, CborStruct, Counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
+
+DeadLetterNumber: TypeAlias = int
+"""A dead letter's number. Numbers ascend and are never reused."""
 
 BLOCK_RECORDS_MAX: Final = 64
 """Maximum records per block: about 15 KB, rebuilt in microseconds when a record is removed."""
@@ -66,7 +69,10 @@ class DeadLetterRecord(CborStruct, frozen=True):
 
 
 class _EncodedDeadLetterRecords:
-    """Some dead-letter records: ``section`` is their CBOR array, ``ends`` their end offsets."""
+    """A block of consecutive dead letters' metadata, encoded as the CBOR array ``section``.
+
+    ``ends`` holds the offset of the first record, then the end offset of each.
+    """
 
     __slots__ = ("ends", "numbers", "section", "sha256")
 
@@ -138,8 +144,11 @@ class DeadLetterRecords:
         self.count += len(records)
         self._digest = None
 
-    def remove(self, numbers: Sequence[int]) -> None:
-        """Remove dead letters by their existing, ascending numbers; 10 µs per changed block."""
+    def remove(self, numbers: Sequence[DeadLetterNumber]) -> None:
+        """Delete the metadata of these dead letters, which must exist and be in ascending order.
+
+        Takes about 10 µs per block of records that changes.
+        """
         groups = [
             (block_index, list(group))
             for block_index, group in groupby(numbers, self._block_index_of)
@@ -162,13 +171,13 @@ class DeadLetterRecords:
                     break
                 blocks[low : low + 2] = [one.merged_with(other)]
 
-    def _block_index_of(self, number: int) -> int:
+    def _block_index_of(self, number: DeadLetterNumber) -> int:
         return max(0, bisect_right(self._blocks, number, key=lambda block: block.numbers[0]) - 1)
 
-    def __contains__(self, number: int) -> bool:
+    def __contains__(self, number: DeadLetterNumber) -> bool:
         return self.numbers_after(number - 1, 1) == [number]
 
-    def get(self, number: int) -> DeadLetterRecord | None:
+    def get(self, number: DeadLetterNumber) -> DeadLetterRecord | None:
         """Return a dead letter's metadata, or None if it does not exist. Takes microseconds."""
         if not self._blocks:
             return None
@@ -178,7 +187,7 @@ class DeadLetterRecords:
             return None
         return DeadLetterRecord(*unpack(block.section[block.ends[slot] : block.ends[slot + 1]]))
 
-    def numbers_after(self, number: int, limit: int) -> list[int]:
+    def numbers_after(self, number: DeadLetterNumber, limit: int) -> list[DeadLetterNumber]:
         """Return up to `limit` ascending dead-letter numbers above `number`, in linear time."""
         found: list[int] = []
         block_index = self._block_index_of(number)
@@ -189,7 +198,7 @@ class DeadLetterRecords:
             block_index += 1
         return found
 
-    def numbers(self) -> Iterator[int]:
+    def numbers(self) -> Iterator[DeadLetterNumber]:
         """Yield all dead-letter numbers, ascending. Do not change the records while iterating."""
         for block in self._blocks:
             yield from block.numbers
@@ -204,7 +213,7 @@ class DeadLetterRecords:
         return self._digest
 
     def restore(self, sections: Sequence[bytes]) -> Iterator[DeadLetterRecord]:
-        """Load dead-letter records from a snapshot, yielding each for validation (10 µs apiece)."""
+        """Load dead-letter records from a snapshot, yielding each for validation (10 µs each)."""
         before = 0
         for section in sections:
             records = decode_snapshot_fields(

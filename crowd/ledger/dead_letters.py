@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 import msgspec
 
-from crowd.ledger.dead_letter_records import DeadLetterRecord, DeadLetterRecords
+from crowd.ledger.dead_letter_records import DeadLetterNumber, DeadLetterRecord, DeadLetterRecords
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.message import ConsumerId, Position
@@ -88,17 +88,22 @@ class _ConsumerDeadLetters:
         self.size_bytes = 0
         self.counters = DeadLetterCounters()
 
-    def state_and_recipient(self, number: int) -> tuple[State, ConsumerId]:
+    def state_and_delivery_target(self, number: DeadLetterNumber) -> tuple[State, ConsumerId]:
         for key, numbers in self.numbers_by_state.items():
             if number in numbers:
                 return key
         raise AssertionError(f"dead letter {number} has no state")
 
-    def set_state(self, number: int, state: State, recipient: ConsumerId) -> None:
-        """Record the state of a dead letter that is new, or whose state has been cleared."""
-        self.numbers_by_state.setdefault((state, recipient), RangeSet()).add(number, number)
+    def add_to_state_index(
+        self, number: DeadLetterNumber, state: State, deliver_to: ConsumerId
+    ) -> None:
+        """Index a dead letter under `state`, and under the consumer to deliver it to, if any.
 
-    def clear_state(self, entry: DeadLetterEntry) -> None:
+        It must be new, or have been removed from the index.
+        """
+        self.numbers_by_state.setdefault((state, deliver_to), RangeSet()).add(number, number)
+
+    def remove_from_state_index(self, entry: DeadLetterEntry) -> None:
         numbers = self.numbers_by_state[entry.state, entry.target]
         numbers.discard(entry.number, entry.number)
         if not numbers:
@@ -124,12 +129,12 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
     def add_dead_letters(
         self, command: CreateDeadLetters, consumer: Consumer | None, log_time_us: int
     ) -> None:
-        """Move a consumer's pending messages to the dead-letter queue.
+        """Move the messages in `command` from a consumer's backlog to the dead-letter queue.
 
-        A message that is already queued, and was being delivered to the command's ``target``, has
-        failed again: it becomes dead, with a new number. Only this case applies to a removed
-        consumer (`consumer` is None). Other messages, and those that exceed the limits, are
-        ignored.
+        - A pending message becomes a new dead letter.
+        - A dead letter that was being redelivered to the command's ``target`` has failed again: it
+          becomes dead, with a new number. Only this applies if `consumer` is None (removed).
+        - Other messages, and those that exceed the limits, are ignored.
         """
         if consumer is None and command.consumer not in self._by_consumer:
             return
@@ -146,7 +151,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
             if older is None:
                 if consumer is None or consumer.is_done_with_message(payload.position):
                     continue
-            elif payload.state == "parked" or table.state_and_recipient(older)[1] != target:
+            elif payload.state == "parked" or table.state_and_delivery_target(older)[1] != target:
                 continue
             else:
                 replaced.append(older)
@@ -164,10 +169,10 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
             table.size_bytes += record.size
             if payload.state == "dead":
                 table.counters.dead += 1
-                table.set_state(record.number, "dead", NO_CONSUMER)
+                table.add_to_state_index(record.number, "dead", NO_CONSUMER)
             else:
                 table.counters.parked += 1
-                table.set_state(record.number, "parked", record.consumer)
+                table.add_to_state_index(record.number, "parked", record.consumer)
             self._added.append((record.number, payload.message))
         if consumer is not None:
             consumer.remove_from_backlog(positions)
@@ -177,7 +182,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         removed = list(entries)
         for entry in removed:
             table = self._by_consumer[entry.consumer]
-            table.clear_state(entry)
+            table.remove_from_state_index(entry)
             table.size_bytes -= entry.size
             del table.number_by_position[entry.position]
         numbers = [entry.number for entry in removed]
@@ -185,7 +190,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         self._removed.extend(numbers)
         return removed
 
-    def remove_delivered(self, recipient: ConsumerId, numbers: Iterable[int]) -> None:
+    def remove_delivered(self, recipient: ConsumerId, numbers: Iterable[DeadLetterNumber]) -> None:
         """Remove the dead letters in `numbers` that were queued for, and delivered to, `recipient`.
 
         One that was redirected to another consumer in the meantime stays. If it was then redirected
@@ -195,15 +200,15 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         for entry in self._remove_entries(delivered):
             self._by_consumer[entry.consumer].counters.delivered += 1
 
-    def queue_for_replay(self, recipient: ConsumerId, numbers: Iterable[int]) -> None:
-        """Queue dead letters for redelivery, except those that are still retried ("parked")."""
+    def queue_for_replay(self, deliver_to: ConsumerId, numbers: Iterable[DeadLetterNumber]) -> None:
+        """Queue dead letters for redelivery to `deliver_to`, unless their retries never stopped."""
         for entry in self._existing_entries(numbers):
             if entry.state != "parked":
                 table = self._by_consumer[entry.consumer]
-                table.clear_state(entry)
-                table.set_state(entry.number, "replay", recipient)
+                table.remove_from_state_index(entry)
+                table.add_to_state_index(entry.number, "replay", deliver_to)
 
-    def purge(self, numbers: Iterable[int]) -> None:
+    def purge(self, numbers: Iterable[DeadLetterNumber]) -> None:
         for entry in self._remove_entries(self._existing_entries(numbers)):
             self._by_consumer[entry.consumer].counters.purged += 1
 
@@ -216,7 +221,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         }
         self.purge(sorted(found))
 
-    def remove_expired(self, numbers: Iterable[int], is_expired: ExpiryCheck) -> None:
+    def remove_expired(self, numbers: Iterable[DeadLetterNumber], is_expired: ExpiryCheck) -> None:
         """Delete the entries in `numbers` that are dead and past their retention period."""
         dead = (each for each in self._existing_entries(numbers) if each.state == "dead")
         for entry in self._remove_entries(filter(is_expired, dead)):
@@ -245,12 +250,12 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
     def __contains__(self, number: object) -> bool:
         return isinstance(number, int) and number in self._records
 
-    def __getitem__(self, number: int) -> DeadLetterEntry:
+    def __getitem__(self, number: DeadLetterNumber) -> DeadLetterEntry:
         """Return the dead letter with this number, or raise KeyError. Takes about 10 µs."""
         record = self._records.get(number)
         if record is None:
             raise KeyError(number)
-        status = self._by_consumer[record.consumer].state_and_recipient(number)
+        status = self._by_consumer[record.consumer].state_and_delivery_target(number)
         return DeadLetterEntry(*msgspec.structs.astuple(record) + status)
 
     def has_capacity(self, count: int, error_text_bytes: int) -> bool:
@@ -260,7 +265,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         """
         return self._records.has_capacity(count, error_text_bytes)
 
-    def numbers_after(self, number: int, limit: int) -> list[int]:
+    def numbers_after(self, number: DeadLetterNumber, limit: int) -> list[DeadLetterNumber]:
         """Return up to `limit` ascending dead-letter numbers above `number`, of any consumer."""
         return self._records.numbers_after(number, limit)
 
@@ -273,7 +278,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
 
     def dead_letters_to_redeliver(
         self, recipient: ConsumerId, after_number: int, limit: int
-    ) -> list[int]:
+    ) -> list[DeadLetterNumber]:
         """Return up to `limit` ascending numbers of dead letters to be delivered to `recipient`."""
         found: list[int] = []
         for table in self._by_consumer.values():
@@ -282,18 +287,24 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
                     found.extend(numbers.values_after(after_number, limit))
         return sorted(found)[:limit]
 
-    def dead_letter_numbers_of(self, consumer: ConsumerId, after: int, limit: int) -> list[int]:
+    def dead_letter_numbers_of(
+        self, consumer: ConsumerId, after: int, limit: int
+    ) -> list[DeadLetterNumber]:
         """Return up to `limit` ascending numbers of a consumer's dead letters, in any state."""
         sets = self._by_consumer.get(consumer, _NO_DEAD_LETTERS).numbers_by_state.values()
         return sorted(chain.from_iterable(each.values_after(after, limit) for each in sets))[:limit]
 
-    def numbers_sorted_by_position(self, consumers: Collection[ConsumerId]) -> list[int]:
+    def numbers_sorted_by_position(
+        self, consumers: Collection[ConsumerId]
+    ) -> list[DeadLetterNumber]:
         """Sort these consumers' dead-letter numbers by message position. Takes up to 10 ms."""
         tables = (self._by_consumer.get(consumer, _NO_DEAD_LETTERS) for consumer in consumers)
         items = chain.from_iterable(table.number_by_position.items() for table in tables)
         return [number for _, number in sorted(items)]
 
-    def expired_dead_letter_numbers(self, is_expired: ExpiryCheck, limit: int) -> list[int]:
+    def expired_dead_letter_numbers(
+        self, is_expired: ExpiryCheck, limit: int
+    ) -> list[DeadLetterNumber]:
         found: list[int] = []
         for table in self._by_consumer.values():
             if dead := table.numbers_by_state.get(("dead", NO_CONSUMER)):
@@ -328,7 +339,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         self._added, self._removed = [], []
         return changes
 
-    def _existing_entries(self, numbers: Iterable[int]) -> Iterator[DeadLetterEntry]:
+    def _existing_entries(self, numbers: Iterable[DeadLetterNumber]) -> Iterator[DeadLetterEntry]:
         return filter(None, map(self.get, numbers))
 
     # --- Snapshots --------------------------------------------------------------------------------

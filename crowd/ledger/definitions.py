@@ -78,26 +78,30 @@ class RoutesAndConsumers:
         config: ApplyConfig,
         log_format: int,
         last_compactable_position: Position,
-        members: Collection[str],
+        member_names: Collection[str],
         resolve_start: StartPositionResolver,
     ) -> bool:
-        """Add or replace the routes and consumers of one node's file; return whether it did so.
+        """Add or replace the routes and consumers that one node's configuration file defines.
 
-        Applying a node's previous file again has no effect, so a node that restarts with an old
-        file does not undo another node's changes. A file that exceeds a limit changes nothing and
-        its hash is not recorded, so its node reports it as not applied. An operator's request
-        records no hash either; ``crowd.ledger.request_dedup`` deduplicates it.
+        Returns False, and changes nothing, in two cases:
+
+        - The file is the one last applied for its node. A node that restarts with an old file thus
+          does not undo another node's changes.
+        - It exceeds a limit. Its hash is not recorded, so its node reports it as not applied.
+
+        An operator's request records no hash either; ``crowd.ledger.request_dedup`` deduplicates
+        it.
         """
         if self.file_hashes.get(config.node) == config.file_hash:
             return False
         routes, consumers = self.route_and_consumer_counts_with(
-            config, last_compactable_position, members
+            config, last_compactable_position, member_names
         )
         routes_max, consumers_max = max_routes_and_consumers(log_format)
         if routes > routes_max or consumers > consumers_max:
             return False
         if routes < len(self._route_paths_including(config)):
-            for path in self._unused_route_paths(config, last_compactable_position, members):
+            for path in self._unused_route_paths(config, last_compactable_position, member_names):
                 self._accepted_on_removed_routes += self.accepted.pop(self.routes.pop(path).id)
         for route in config.routes:
             known = self.routes.get(route.path)
@@ -137,11 +141,16 @@ class RoutesAndConsumers:
                     consumer.set_definition(updated)
 
     def route_and_consumer_counts_with(
-        self, config: ApplyConfig, last_compactable_position: Position, members: Collection[str]
+        self,
+        config: ApplyConfig,
+        last_compactable_position: Position,
+        member_names: Collection[str],
     ) -> tuple[int, int]:
         """Return the numbers of routes and consumers that the cluster would have with `config`.
 
-        Above the route limit, unused routes are not counted, because merging would remove them.
+        Above the route limit, unused routes are not counted, because merging would remove them. A
+        route is in use if it is in a member's file or has a message after
+        `last_compactable_position`.
         """
         paths = self._route_paths_including(config)
         names = {consumer.name for consumer in config.consumers} | self.consumer_ids.keys()
@@ -149,20 +158,23 @@ class RoutesAndConsumers:
         if ids_needed > ROUTE_IDS_MAX:
             return ids_needed, len(names)
         if len(paths) > ROUTES_MAX:
-            paths -= self._unused_route_paths(config, last_compactable_position, members)
+            paths -= self._unused_route_paths(config, last_compactable_position, member_names)
         return len(paths), len(names)
 
     def _route_paths_including(self, config: ApplyConfig) -> set[str]:
         return {route.path for route in config.routes} | self.routes.keys()
 
     def _unused_route_paths(
-        self, config: ApplyConfig, last_compactable_position: Position, members: Collection[str]
+        self,
+        config: ApplyConfig,
+        last_compactable_position: Position,
+        member_names: Collection[str],
     ) -> set[str]:
         """Return the routes that neither `config`, a member's file nor a stored message uses."""
-        if not set(members) <= self._route_mask_by_node.keys():
+        if not set(member_names) <= self._route_mask_by_node.keys():
             return set()  # a member's file is not yet known
         needed = self._index.route_mask_of_messages_after(last_compactable_position)
-        for member in members:
+        for member in member_names:
             needed |= self._route_mask_by_node[member]
         unused = {path for path, route in self.routes.items() if not needed >> route.id & 1}
         return unused - {route.path for route in config.routes}
@@ -189,7 +201,10 @@ class RoutesAndConsumers:
         definition: ConsumerDefinition,
         resolve_start: StartPositionResolver,
     ) -> Consumer:
-        """Build a consumer with its start position and backlog. A replay also gets a fixed end."""
+        """Build a consumer with its backlog, from where `resolve_start` puts its ``from`` setting.
+
+        A replay also gets a fixed end.
+        """
         from_position = resolve_start(definition.from_)
         consumer = Consumer(
             consumer_id,

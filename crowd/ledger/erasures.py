@@ -45,14 +45,14 @@ ERASED_RANGES_MAX: Final = 65_536
 
 
 class ErasureTask(msgspec.Struct, frozen=True):
-    """A task to overwrite data in this node's log, in entries ``first_index``-``last_index``.
+    """A task to overwrite erased data in this node's log files.
 
-    - ``positions`` are the erased messages, whose dead letters and other copies may be in any
-      entry.
-    - ``offsets`` maps a log index to the zero-based offsets of the messages to erase in that entry.
-    - If a message's entry is no longer known, every message below log index ``erase_all_below_index`` is
-      erased.
-    - With ``only_search_texts``, only the text filters of finished replays are erased.
+    - ``first_index``, ``last_index``: the log entries to search.
+    - ``positions``: the erased messages, whose dead letters and other copies may be in any entry.
+    - ``offsets``: by log index, the zero-based offsets of the messages to erase in that entry.
+    - ``erase_all_below_index``: set if a message's entry is no longer known. All messages in the
+      entries before it are then erased.
+    - ``only_search_texts``: erase just the texts that finished replays searched bodies for.
     """
 
     first_index: int
@@ -64,14 +64,15 @@ class ErasureTask(msgspec.Struct, frozen=True):
 
 
 def _position_of_each_message(
-    first: Position, count: int, duplicates: PackedDuplicateRanges
+    first_position: Position, message_count: int, duplicates: PackedDuplicateRanges
 ) -> list[int]:
-    """Return the position of each of a batch's `count` messages, which start at `first`.
+    """Return the sequence number of each of an accepted batch's messages, in batch order.
 
-    A duplicate gets the position of the original, or 0 if it reused another request's key.
+    New messages are numbered from `first_position`. A duplicate gets the number of the original, or
+    0 if its idempotency key belongs to a different request.
     """
     spans = tuple(unpack_duplicate_message_ranges(duplicates))
-    positions = BulkRequestResult(first, count, spans).positions()
+    positions = BulkRequestResult(first_position, message_count, spans).positions()
     for offset, size, position in spans:
         if position == MISMATCH:
             positions[offset : offset + size] = [0] * size
@@ -98,7 +99,10 @@ class ErasureTracker:
 
     @property
     def is_state_same_as_on_other_nodes(self) -> bool:
-        """False from applying an already overwritten log entry until applying what erased it."""
+        """Whether erasures leave this node's state equal to the others' at the same log index.
+
+        False from applying an entry that was already overwritten until applying the erase command.
+        """
         return not (
             self.has_hashed_tombstones
             or self._erased_dead_letters
@@ -110,11 +114,12 @@ class ErasureTracker:
         return len(self.positions) < ERASED_RANGES_MAX
 
     def record_erasure(
-        self, positions: Sequence[Position], index: Index, last_compactable_position: Position
+        self, positions: Sequence[Position], log_index: Index, last_compactable_position: Position
     ) -> None:
-        """Record the messages that the log entry at `index` erases, and queue their overwriting.
+        """Queue the overwriting of the messages that the command at `log_index` erases.
 
-        Those up to position `last_compactable_position` are overwritten, but not remembered.
+        Also remember them, except those up to `last_compactable_position`: no consumer can start
+        there.
         """
         offsets: dict[int, set[int]] = {}
         erase_all_below_index = 0
@@ -125,10 +130,12 @@ class ErasureTracker:
                 location = self._index.locate(position)
                 offsets.setdefault(location.index, set()).add(location.offset)
             else:
-                erase_all_below_index = self._index.first_log_index or index
-        first_index = min(offsets, default=index)
+                erase_all_below_index = self._index.first_log_index or log_index
+        first_index = min(offsets, default=log_index)
         self._tasks.append(
-            ErasureTask(first_index, index, frozenset(positions), offsets, erase_all_below_index)
+            ErasureTask(
+                first_index, log_index, frozenset(positions), offsets, erase_all_below_index
+            )
         )
         self.has_hashed_tombstones = False  # the hash chain restarts
         self._erased_dead_letters.difference_update(positions)
@@ -138,9 +145,9 @@ class ErasureTracker:
         self.positions.discard_through(through)
 
     def erase_retries_of_erased_messages(
-        self, index: Index, batch: AcceptMessages, session: ProposalSession
+        self, log_index: Index, batch: AcceptMessages, session: ProposalSession
     ) -> None:
-        """Queue the overwriting of the retries of erased messages in log entry `index`."""
+        """If the batch at `log_index` resends erased messages, queue their overwriting there."""
         first = session.accepted.get(batch.number)
         if first is None or not self.positions:
             return
@@ -150,21 +157,22 @@ class ErasureTracker:
             offset for offset, position in enumerate(positions) if position in self.positions
         }
         if offsets:
-            self._tasks.append(ErasureTask(index, index, frozenset(), {index: offsets}))
+            self._tasks.append(ErasureTask(log_index, log_index, frozenset(), {log_index: offsets}))
 
     def erase_dead_letters_of_erased_messages(
         self,
-        index: Index,
+        log_index: Index,
         payloads: Sequence[DeadLetterPayload],
         is_dead_letter: Callable[[Position], bool],
     ) -> None:
-        """Queue the overwriting of the dead letters in entry `index` whose messages are erased.
+        """If the entry at `log_index` dead-letters erased messages, queue their overwriting there.
 
-        Also note the new dead letters that were read from the log already overwritten.
+        A payload that is already overwritten, and did become a dead letter (`is_dead_letter`),
+        makes this node's state differ from the others' until the erase command is applied.
         """
         erased = frozenset(each.position for each in payloads if each.position in self.positions)
         if erased:
-            self._tasks.append(ErasureTask(index, index, erased, {}))
+            self._tasks.append(ErasureTask(log_index, log_index, erased, {}))
         self._erased_dead_letters.update(
             each.position
             for each in payloads
@@ -172,26 +180,27 @@ class ErasureTracker:
         )
 
     def note_search_text_for_erasure(
-        self, index: Index, command: Command, consumer_names: Container[str]
+        self, log_index: Index, command: Command, consumer_names: Container[str]
     ) -> None:
-        """Remember entry `index` if it has a replay's text filter, to erase that when it ends.
+        """If `command` starts a replay that searches bodies for a text, plan to erase that text.
 
-        `consumer_names` exist after `command`. If the replay is not among them, the command had no
-        effect or is a late duplicate, and the text is erased now.
+        The entry at `log_index` is overwritten when the replay ends. If the replay is not among the
+        current `consumer_names`, the command had no effect or is a late duplicate: it is erased
+        now.
         """
         inner = command.command if isinstance(command, IdempotentOperatorCommand) else command
         for each in inner.consumers if isinstance(inner, ApplyConfig) else ():
             if options.REPLAY_TEXT.value_in(each) is None:
                 continue
             if each.name not in consumer_names:
-                self._queue_search_text_erasure(index, index)
+                self._queue_search_text_erasure(log_index, log_index)
                 continue
-            self._search_text_entries.setdefault(each.name, []).append(index)
+            self._search_text_entries.setdefault(each.name, []).append(log_index)
             if is_replay_text_filter_erased(each):
                 self._replays_with_erased_text.add(each.name)
 
-    def on_consumer_removed(self, index: Index, consumer: Consumer) -> None:
-        """If `consumer` is a replay with a text filter, queue the erasure of that private text."""
+    def on_consumer_removed(self, log_index: Index, consumer: Consumer) -> None:
+        """If `consumer` replayed the messages that contain a text, erase that text from the log."""
         name = consumer.definition.name
         self._replays_with_erased_text.discard(name)
         logged = self._search_text_entries.pop(name, [])
@@ -200,7 +209,7 @@ class ErasureTracker:
             last = options.REPLAY_THROUGH.value_in(consumer.definition) or 0
             is_known = self._index.first <= last <= self._index.last
             self._queue_search_text_erasure(
-                self._index.locate(Position(last)).index if is_known else 1, index
+                self._index.locate(Position(last)).index if is_known else 1, log_index
             )
         else:
             for each in logged:
@@ -212,34 +221,36 @@ class ErasureTracker:
         )
 
     def erase_copies_of_erased_messages(
-        self, index: Index, positions: Sequence[Position], copies_in_use: Container[Position],
-        last_compactable_position: Position,
+        self, log_index: Index, positions: Sequence[Position],
+        pending_positions: Container[Position], last_compactable_position: Position,
     ) -> None:  # fmt: skip
-        """Queue the overwriting of erased messages that entry `index` copied to the end of the log.
+        """Queue the overwriting of erased messages that were copied to `log_index` for compaction.
 
-        Erasures up to `last_compactable_position` are not recorded, so every unused copy there is erased.
+        `positions` are the entry's messages, and those in `pending_positions` are kept. Erasures up
+        to `last_compactable_position` are not recorded, so every other copy of those is
+        overwritten.
         """
         offsets = {
             offset
             for offset, position in enumerate(positions)
-            if position not in copies_in_use
+            if position not in pending_positions
             and (position <= last_compactable_position or position in self.positions)
         }
         if offsets:
-            self._tasks.append(ErasureTask(index, index, frozenset(), {index: offsets}))
+            self._tasks.append(ErasureTask(log_index, log_index, frozenset(), {log_index: offsets}))
 
-    def redo_erasures_in_log_through(self, index: Index) -> None:
-        """Queue the erasures up to `index` again: an entry repaired from a peer may lack them."""
+    def redo_erasures_in_log_through(self, log_index: Index) -> None:
+        """Queue the erasures up to `log_index` again: an entry from a peer may lack them."""
         offsets: dict[int, set[int]] = {}
         positions: set[int] = set()
         for first, last in self.positions:
             for position in range(first, last + 1):
                 location = self._index.locate(Position(position))
-                if location.index <= index:
+                if location.index <= log_index:
                     positions.add(position)
                     offsets.setdefault(location.index, set()).add(location.offset)
         if positions:
-            self._tasks.append(ErasureTask(min(offsets), index, frozenset(positions), offsets))
+            self._tasks.append(ErasureTask(min(offsets), log_index, frozenset(positions), offsets))
 
     def is_erased(self, position: Position) -> bool:
         """Return whether a message was erased. Messages in compacted entries are not tracked."""

@@ -4,8 +4,8 @@ Maps each key to the digest of its request and the position of its first message
 computes the digests (``crowd.producers.idempotency``). Keys are stored by
 ``crowd.ledger.idempotency_partition`` and looked up through ``crowd.ledger.idempotency_index``.
 
-A key is kept for at least the window, in log time, and up to 1/16 longer because segments expire as
-a whole. At the key limit, segments are evicted early and the evictions are counted. Segments are
+A key is kept for at least the window, in log time, and up to 1/16 longer because blocks expire as
+a whole. At the key limit, blocks are evicted early and the evictions are counted. Blocks are
 dropped while `AcceptMessages` entries are applied.
 
 From log format 2 on, a key identifies its producer. A producer with more than 1/32 of the limit
@@ -14,7 +14,7 @@ single-producer partition, so a busy producer cannot evict a quiet producer's ke
 1 count as one producer's. For example:
 
     The limit is 32,000 keys. A has 5 and B has 1,000. B sends 40,000 more.
-    1. These go to B's own partition, whose oldest segment is evicted whenever the limit is hit.
+    1. These go to B's own partition, whose oldest block is evicted whenever the limit is hit.
     2. A's 5 keys and B's first 1,000 are kept for the whole window.
 
 Invariant: each key has exactly one record.
@@ -33,13 +33,13 @@ import msgspec
 
 from crowd.ledger.idempotency_index import RECORD_BYTES, IdempotencyKeyIndex
 from crowd.ledger.idempotency_partition import (
-    SEGMENT_KEYS_MAX,
+    BLOCK_KEYS_MAX,
     IdempotencyKeyPartition,
     message_position_of_key_record,
 )
 from crowd.ledger.snapshot_header import (
+    KEY_BLOCKS_MAX,
     KEY_PARTITIONS_MAX,
-    KEY_SEGMENTS_MAX,
     IdempotencyCounters,
     SnapshotFields,
     require_consistent_snapshot,
@@ -64,15 +64,15 @@ if TYPE_CHECKING:
 
     from crowd.ledger.snapshot_header import SnapshotHeader
 
-SEGMENTS_PER_WINDOW: Final = 16
-"""A segment spans at most 1/16 of the window and, in format 1, 1/16 of the key limit."""
+BLOCKS_PER_WINDOW: Final = 16
+"""A block spans at most 1/16 of the window and, in format 1, 1/16 of the key limit."""
 
 OWN_PARTITION_DIVISOR: Final = 32
-"""A producer with over 1/32 of the key limit gets its own partition. A segment holds the same
+"""A producer with over 1/32 of the key limit gets its own partition. A block holds the same
 fraction, so a sole producer keeps at least 7/8 of the limit, as it would without partitions.
 """
 
-DROP_BUDGET_KEYS: Final = SEGMENT_KEYS_MAX
+DROP_BUDGET_KEYS: Final = BLOCK_KEYS_MAX
 """Budget of keys to drop per entry, on top of the number it adds: a few milliseconds of work. After
 an idle period or a lowered limit, the excess stays valid until later entries drop it.
 """
@@ -89,7 +89,10 @@ _PRODUCER_TAGS: Final = Struct(
 
 
 class IdempotencyTable:
-    """The idempotency keys of the cluster. Only the ledger may modify them."""
+    """Replicated record of recent idempotency keys, by which retried requests are deduplicated.
+
+    Only the ledger may modify it.
+    """
 
     def __init__(self) -> None:
         self.limits = IdempotencyKeyLimits()
@@ -97,26 +100,26 @@ class IdempotencyTable:
         self.due_us = INTEGER_MAX
         """Log time at which `expire_keys` next has work to do."""
         self._is_partitioned = False
-        self._segment_keys_max = self._keys_per_segment()
+        self._block_keys_max = self._keys_per_block()
         self._index = IdempotencyKeyIndex()
         self._partitions = {LEGACY_PARTITION: IdempotencyKeyPartition(self._index)}
         self._shared_counts = Counter[bytes]()  # keys in the shared partition, per producer
-        self._sealed_keys = self._open_keys = self._segments = 0  # over all partitions
+        self._closed_keys = self._open_keys = self._blocks = 0  # over all partitions
         self._drop_budget = 0  # remaining drop budget of the current entry
 
     @property
     def key_count(self) -> int:
-        return self._sealed_keys + self._open_keys
+        return self._closed_keys + self._open_keys
 
     # --- Changes ----------------------------------------------------------------------------------
 
     def set_limits(self, limits: IdempotencyKeyLimits, log_time_us: int) -> None:
         """Set the retention time and maximum number of keys. Excess keys are dropped gradually."""
         self.limits = limits
-        self._segment_keys_max = self._keys_per_segment()
+        self._block_keys_max = self._keys_per_block()
         self._drop_budget = DROP_BUDGET_KEYS
         for partition in list(self._partitions.values()):
-            if partition.open_block_key_count >= self._segment_keys_max:
+            if partition.open_block_key_count >= self._block_keys_max:
                 self._close_newest_key_block(partition)
                 self._expire_and_evict_keys(log_time_us)
         self._schedule_next_key_expiry()
@@ -127,19 +130,20 @@ class IdempotencyTable:
             self.set_limits(self.limits, log_time_us)
 
     def expire_keys(self, log_time_us: int) -> None:
-        """Close key segments that are old enough, and drop a limited number of expired keys.
+        """Delete a limited number of the idempotency keys whose retention time has passed.
 
-        Call this before accepting a batch once the log time has reached `due_us`.
+        Also closes the blocks of keys that have been open too long. Call this before accepting a
+        batch, once `log_time_us` has reached `due_us`.
         """
         self._drop_budget = DROP_BUDGET_KEYS
         for partition in self._partitions.values():
-            if partition.open_block_close_time_us(self._segment_duration_us) <= log_time_us:
+            if partition.open_block_close_time_us(self._block_duration_us) <= log_time_us:
                 self._close_newest_key_block(partition)
         self._expire_and_evict_keys(log_time_us)
         self._schedule_next_key_expiry()
 
     def deduplicate_batch(
-        self, keys: PackedIdempotencyKeys, first_position: int, log_time_us: int
+        self, idempotency_keys: PackedIdempotencyKeys, first_position: int, log_time_us: int
     ) -> PackedDuplicateRanges:
         """Store a batch's new idempotency keys, and return which of its messages are duplicates.
 
@@ -149,10 +153,10 @@ class IdempotencyTable:
         """
         if not self.limits.count_max:
             return b""
-        self._drop_budget = DROP_BUDGET_KEYS + len(keys) // KEY_RECORD_BYTES
+        self._drop_budget = DROP_BUDGET_KEYS + len(idempotency_keys) // KEY_RECORD_BYTES
         duplicates: list[tuple[int, int, int]] = []
         omitted = mismatches = 0
-        for offset, count, key, request in unpack_idempotency_keys(keys):
+        for offset, count, key, request in unpack_idempotency_keys(idempotency_keys):
             record = self._index.find_record(key[:KEY_ID_BYTES])
             if record is None:
                 self._insert_key(key, request, first_position + offset - omitted, log_time_us)
@@ -178,9 +182,9 @@ class IdempotencyTable:
             partition.delete_idempotency_key_of(position)
 
     def find_duplicates(
-        self, keys: PackedIdempotencyKeys, log_time_us: int
+        self, idempotency_keys: PackedIdempotencyKeys, log_time_us: int
     ) -> PackedDuplicateRanges:
-        """Return the original messages of `keys` if every key is known, otherwise empty bytes.
+        """Return the stored messages that have these idempotency keys; empty if any key is new.
 
         Changes nothing. A key that has expired by `log_time_us` counts as absent, even though it
         stays stored until the next batch.
@@ -191,7 +195,7 @@ class IdempotencyTable:
             for partition in self._partitions.values()
         )
         spans: list[tuple[int, int, int]] = []
-        for offset, count, key, request in unpack_idempotency_keys(keys):
+        for offset, count, key, request in unpack_idempotency_keys(idempotency_keys):
             record = self._index.find_record(key[:KEY_ID_BYTES]) if self.limits.count_max else None
             if record is None or message_position_of_key_record(record) <= expired_through:
                 return b""
@@ -204,10 +208,10 @@ class IdempotencyTable:
         partition = self._partition_for_producer(key_digest[KEY_ID_BYTES:])
         partition.append_key(key_digest, request_digest, position, log_time_us)
         self._open_keys += 1
-        if partition.open_block_key_count >= self._segment_keys_max:
+        if partition.open_block_key_count >= self._block_keys_max:
             self._close_newest_key_block(partition)
             self._expire_and_evict_keys(log_time_us)
-        elif self._open_keys > self._segment_keys_max and self._must_evict_keys():
+        elif self._open_keys > self._block_keys_max and self._must_evict_keys():
             self._expire_and_evict_keys(log_time_us)
 
     def _partition_for_producer(self, producer: bytes) -> IdempotencyKeyPartition:
@@ -229,8 +233,8 @@ class IdempotencyTable:
 
     def _close_newest_key_block(self, partition: IdempotencyKeyPartition) -> None:
         self._open_keys -= partition.open_block_key_count
-        self._sealed_keys += partition.open_block_key_count
-        self._segments += 1
+        self._closed_keys += partition.open_block_key_count
+        self._blocks += 1
         partition.close_newest_key_block()
 
     def _expire_and_evict_keys(self, log_time_us: int) -> None:
@@ -265,53 +269,50 @@ class IdempotencyTable:
             key=lambda one: partitions[one].key_count,
         )
         shared, count = partitions.get(SHARED_PARTITION), partitions[producer].key_count
-        if (
-            shared is None
-            or count > self._keys_needed_for_own_partition
-            or count >= shared.key_count
-        ):
+        is_large = count > self._keys_needed_for_own_partition
+        if shared is None or is_large or count >= shared.key_count:
             return producer
         return SHARED_PARTITION
 
-    def _drop_oldest_keys_and_count(self, producer: bytes) -> int:
+    def _drop_oldest_keys_and_count(self, producer_tag: bytes) -> int:
         """Delete a producer's oldest block of keys, full or not; return how many keys it held."""
-        partition = self._partitions[producer]
-        if not partition.sealed:
+        partition = self._partitions[producer_tag]
+        if not partition.closed_blocks:
             self._close_newest_key_block(partition)
         oldest = partition.drop_oldest_key_block()
-        self._sealed_keys -= oldest.key_count
-        self._segments -= 1
-        if producer == SHARED_PARTITION:
+        self._closed_keys -= oldest.key_count
+        self._blocks -= 1
+        if producer_tag == SHARED_PARTITION:
             for one, count in Counter(_producer_of_each_key(oldest.section)).items():
                 self._shared_counts[one] -= count
                 if not self._shared_counts[one]:
                     del self._shared_counts[one]
-        if not partition.key_count and producer != LEGACY_PARTITION:
-            del self._partitions[producer]
+        if not partition.key_count and producer_tag != LEGACY_PARTITION:
+            del self._partitions[producer_tag]
         return oldest.key_count
 
     def _must_evict_keys(self) -> bool:
-        """Return whether keys must be evicted to leave room for one more full segment of keys."""
+        """Return whether the table is too full to take another whole block of keys."""
         over = (
-            self._sealed_keys + max(self._segment_keys_max, self._open_keys) > self.limits.count_max
+            self._closed_keys + max(self._block_keys_max, self._open_keys) > self.limits.count_max
         )
-        return over or self._segments >= KEY_SEGMENTS_MAX
+        return over or self._blocks >= KEY_BLOCKS_MAX
 
-    def _keys_per_segment(self) -> int:
-        parts = OWN_PARTITION_DIVISOR if self._is_partitioned else SEGMENTS_PER_WINDOW
-        return max(1, min(SEGMENT_KEYS_MAX, self.limits.count_max // parts))
+    def _keys_per_block(self) -> int:
+        parts = OWN_PARTITION_DIVISOR if self._is_partitioned else BLOCKS_PER_WINDOW
+        return max(1, min(BLOCK_KEYS_MAX, self.limits.count_max // parts))
 
     @property
     def _keys_needed_for_own_partition(self) -> int:
         return max(1, self.limits.count_max // OWN_PARTITION_DIVISOR)
 
     @property
-    def _segment_duration_us(self) -> int:
-        return max(1, self.limits.window_us // SEGMENTS_PER_WINDOW)
+    def _block_duration_us(self) -> int:
+        return max(1, self.limits.window_us // BLOCKS_PER_WINDOW)
 
     def _schedule_next_key_expiry(self) -> None:
-        """Set `due_us` to when a block of keys next expires or closes; 0 if eviction is due."""
-        max_age_us, retention_us = self._segment_duration_us, self.limits.window_us
+        """Set `due_us` to the next time to call `expire_keys`; 0 if the table is overfull."""
+        max_age_us, retention_us = self._block_duration_us, self.limits.window_us
         self.due_us = min(
             min(
                 partition.open_block_close_time_us(max_age_us),
@@ -327,9 +328,9 @@ class IdempotencyTable:
     def snapshot_sections(self) -> Iterator[bytes]:
         """Yield each full block of idempotency keys as bytes, to follow a snapshot's header."""
         return (
-            segment.section
+            block.section
             for partition in self._partitions.values()
-            for segment in partition.sealed
+            for block in partition.closed_blocks
         )
 
     def snapshot_state(self) -> SnapshotFields:
@@ -347,29 +348,29 @@ class IdempotencyTable:
         """Load the keys from a snapshot, at about 2 µs each. The caller verifies their hashes."""
         snapshot, known, remaining = header.keys, set[bytes](), iter(sections)
         self.limits, self._is_partitioned = snapshot.limits, header.format >= PRODUCER_TAGS_SINCE
-        self._segment_keys_max = self._keys_per_segment()
+        self._block_keys_max = self._keys_per_block()
         self.counters = snapshot.counters
         require_consistent_snapshot(
             self.counters.evicted_us <= header.applied.log_time_us,
             self._is_partitioned or not snapshot.partitions,
             part="idempotency keys",
         )
-        for producer, segments, opened in (
-            (LEGACY_PARTITION, snapshot.segments, snapshot.open),
+        for producer, blocks, opened in (
+            (LEGACY_PARTITION, snapshot.blocks, snapshot.open),
             *snapshot.partitions,
         ):
             partition = self._partitions[producer] = IdempotencyKeyPartition(self._index)
-            last, last_us = partition.restore(segments, opened, remaining, known)
+            last, last_us = partition.restore(blocks, opened, remaining, known)
             require_consistent_snapshot(
                 partition.key_count > 0 or producer == LEGACY_PARTITION,
-                partition.open_block_key_count < self._segment_keys_max,
+                partition.open_block_key_count < self._block_keys_max,
                 last <= header.accepted.last_position,
                 last_us <= header.applied.log_time_us,
                 part="idempotency keys",
             )
-            self._sealed_keys += partition.sealed_count
+            self._closed_keys += partition.closed_key_count
             self._open_keys += partition.open_block_key_count
-            self._segments += len(partition.sealed)
+            self._blocks += len(partition.closed_blocks)
         if SHARED_PARTITION in self._partitions:
             for records in self._partitions[SHARED_PARTITION].packed_key_records():
                 self._shared_counts.update(_producer_of_each_key(records))
@@ -380,8 +381,8 @@ def _producer_of_each_key(records: bytes | bytearray) -> Iterator[bytes]:
     return chain.from_iterable(_PRODUCER_TAGS.iter_unpack(records))
 
 
-def _original_position_if_same_request(record: bytes | bytearray, request_digest: bytes) -> int:
+def _original_position_if_same_request(key_record: bytes | bytearray, request_digest: bytes) -> int:
     """Return the position in a key's record, or `MISMATCH` if it is for a different request."""
-    if record[DIGEST_BYTES:DIGESTS_BYTES] == request_digest:
-        return message_position_of_key_record(record)
+    if key_record[DIGEST_BYTES:DIGESTS_BYTES] == request_digest:
+        return message_position_of_key_record(key_record)
     return MISMATCH

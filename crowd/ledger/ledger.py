@@ -138,14 +138,14 @@ class Ledger(LedgerQueries):
         self.applied_index, self.applied_term = index, term
         self._record_state_digest_if_due()
 
-    def compact_position_index(self, below: Index) -> None:
-        """Stop indexing the messages in log entries before `below`, which this node has deleted.
+    def compact_position_index(self, first_log_index: Index) -> None:
+        """Stop indexing the messages before `first_log_index`, which this node has deleted.
 
         This is not replicated, since each node compacts its log independently, within the limit set
         by the leader. The index shrinks in chunks, so some older entries may stay.
         """
-        assert below <= self.released_index + 1, (below, self.released_index)
-        self.position_index.drop_log_entries_below(below)
+        assert first_log_index <= self.released_index + 1, (first_log_index, self.released_index)
+        self.position_index.drop_log_entries_below(first_log_index)
 
     def _check_entry_is_in_sequence(self, index: Index, term: Term) -> None:
         if index != self.applied_index + 1 or term < self.applied_term:
@@ -199,9 +199,8 @@ class Ledger(LedgerQueries):
         for consumer in self.consumers.values():  # a new consumer may start before erased messages
             consumer.skip_ranges(self.erasures.positions)
             if consumer.id > last_consumer:
-                consumer.remove_from_backlog(
-                    self._rejections.rejected_ranges_after(consumer.watermark)
-                )
+                rejected = self._rejections.rejected_ranges_after(consumer.watermark)
+                consumer.remove_from_backlog(rejected)
                 self.relocations.restart_copying_after(consumer.watermark)
 
     def _record_consumer_rejections(self, command: RecordConsumerRejections) -> None:
@@ -500,7 +499,10 @@ class Ledger(LedgerQueries):
         ]
 
     def _snapshot_fields_added_after_format_1(self) -> SnapshotFields:
-        """Return the erasures, predecessor clusters and rejections, without trailing empty ones."""
+        """Return the snapshot's erased messages, former cluster ids and consumer-rejected messages.
+
+        Empty fields at the end are omitted, so that older versions can read the snapshot.
+        """
         origins = list(map(msgspec.structs.astuple, self.ids.origins))
         parts = [self.erasures.snapshot_state(), origins, self._rejections.snapshot_state()]
         while parts and not parts[-1]:
@@ -569,7 +571,7 @@ class Ledger(LedgerQueries):
         self._definitions.restore(header)
         retry_states = len(sections) - len(header.retry_states)
         letters = retry_states - header.dead_letters.sections
-        keys = letters - header.keys.section_count
+        keys = letters - header.keys.closed_block_count
         require_consistent_snapshot(keys >= 0, part="number of sections")
         self.position_index.restore(header, sections[:keys])
         self.idempotency.restore(header, sections[keys:letters])
@@ -600,11 +602,11 @@ def _omit_items_at_offsets(values: Sequence[T], offsets: Sequence[int]) -> list[
 
 
 def _message_count_and_bytes_by_route(
-    routes: Sequence[RouteId], sizes: Sequence[int], counts: Mapping[RouteId, int]
+    routes: Sequence[RouteId], sizes: Sequence[int], count_by_route: Mapping[RouteId, int]
 ) -> list[tuple[RouteId, int, int]]:
-    if len(counts) == 1:
+    if len(count_by_route) == 1:
         return [(routes[0], len(routes), sum(sizes))]
-    bytes_by_route = dict.fromkeys(counts, 0)
+    bytes_by_route = dict.fromkeys(count_by_route, 0)
     for route, size in zip(routes, sizes, strict=True):
         bytes_by_route[route] += size
-    return [(route, count, bytes_by_route[route]) for route, count in counts.items()]
+    return [(route, count, bytes_by_route[route]) for route, count in count_by_route.items()]

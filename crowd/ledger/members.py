@@ -77,15 +77,19 @@ class MemberTable:
         self.index = Index(0)
 
     def bootstrap(
-        self, voters: Iterable[Member], index: Index, learners: Iterable[tuple[str, str]] = ()
+        self,
+        voters: Iterable[Member],
+        log_index: Index,
+        learner_names_and_addresses: Iterable[tuple[str, str]] = (),
     ) -> None:
-        """Set a new cluster's members: `voters`, and `learners` as (name, address) pairs."""
+        """Set a new cluster's members, as defined by the entry at `log_index`."""
         self.states = {
-            member.name: MemberState(member.address, member.journal_id, index) for member in voters
+            member.name: MemberState(member.address, member.journal_id, log_index)
+            for member in voters
         }
-        for name, address in learners:
-            self.states.setdefault(name, MemberState(address, b"", index))
-        self.index = index
+        for name, address in learner_names_and_addresses:
+            self.states.setdefault(name, MemberState(address, b"", log_index))
+        self.index = log_index
 
     def try_apply_change(self, command: MembershipChange, index: Index) -> bool:
         """Apply the membership change at `index` and return whether it had an effect."""

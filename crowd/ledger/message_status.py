@@ -44,8 +44,8 @@ class MessageStatus(msgspec.Struct, frozen=True):
 def message_status_of(ledger: LedgerQueries, position: Position) -> MessageStatus:
     """Return a message's status. Raises LookupError if it does not exist yet or was compacted.
 
-    Takes a few microseconds per consumer, and per saved retry state of each consumer that has not
-    settled the message.
+    Takes a few microseconds per consumer, and per saved retry state of each consumer for which the
+    message is pending.
     """
     route = ledger.route_path(ledger.locate_message(position).route)
     if route is None:  # the route was removed after all its messages were compacted

@@ -1,6 +1,6 @@
 """Columnar storage and compression for one chunk of ``crowd.ledger.position_index``.
 
-Each row of the columns is a *run*: consecutive messages of one route in one log entry. A chunk is
+Each row of the columns is a *span*: consecutive messages of one route in one log entry. A chunk is
 serialized once, when it is sealed, and the same bytes are kept in memory, written to checkpoints
 and sent to peers: a CBOR array of the summary fields followed by the delta-encoded, little-endian,
 compressed columns. See docs/internals/ledger.md.
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import PositionIndexSnapshot
 
 CHUNK_ROWS: Final = 4_096
-"""Runs per chunk. Sealing or decompressing a chunk takes under 1 ms of a 5 ms tick, and the 10,000
-summaries of 40 million runs can be scanned in 1 ms.
+"""Spans per chunk. Sealing or decompressing a chunk takes under 1 ms of a 5 ms tick, and the 10,000
+summaries of 40 million spans can be scanned in 1 ms.
 """
 
 ROWS_MAX: Final = CHUNK_ROWS + MESSAGES_MAX
-"""Maximum runs in a chunk. It exceeds `CHUNK_ROWS` because log entries are never split."""
+"""Maximum spans in a chunk. It exceeds `CHUNK_ROWS` because log entries are never split."""
 
 _COMPRESSION_LEVEL: Final = 1  # the deltas are nearly constant, so higher levels gain little
 
@@ -46,15 +46,17 @@ _FEW_ROUTES_MAX: Final = 4
 """Up to this many routes, one C-level scan per route is faster than one Python loop."""
 
 _ROW_BYTES: Final = 8 + 2 + 2 + 4 + 2
-"""Uncompressed size of a sealed run: index delta, message count, route, bytes, gap."""
+"""Uncompressed size of a sealed span: index delta, message count, route, bytes, gap."""
 
 
 class UncompressedPositionChunk(msgspec.Struct):
-    """An uncompressed chunk of the position index, stored as one array per field.
+    """A part of the map from message position to log entry, as one array per field.
 
-    Each row is a run: consecutive messages of one route in one log entry. ``sizes`` is the total
-    bytes of each run, and ``through`` is its inclusive running sum. ``gaps`` counts the
-    deduplicated messages, which have no position, since the entry's previous run.
+    Item N of each array describes *span* N: consecutive messages of one route in one log entry.
+
+    - ``indexes``, ``firsts``, ``routes``: its log index, first position and route.
+    - ``sizes``, ``through``: its bytes, and the inclusive running sum of those.
+    - ``gaps``: the number of duplicates, which have no position, since the entry's previous span.
     """
 
     last: int
@@ -69,45 +71,54 @@ class UncompressedPositionChunk(msgspec.Struct):
     gaps: array[int] = field(default_factory=partial(array, "H"))
     through: array[int] = field(default_factory=partial(array, "Q"))
 
-    def last_position_of_span(self, row: int) -> int:
-        return self.firsts[row + 1] - 1 if row + 1 < len(self.firsts) else self.last
+    def last_position_of_span(self, span_number: int) -> int:
+        return self.firsts[span_number + 1] - 1 if span_number + 1 < len(self.firsts) else self.last
 
-    def offset_in_batch(self, row: int) -> int:
-        """Return the offset, within its log entry's batch, of the first message of row `row`."""
-        start = bisect_left(self.indexes, self.indexes[row])
-        return self.firsts[row] - self.firsts[start] + sum(self.gaps[start : row + 1])
+    def offset_in_batch(self, span_number: int) -> int:
+        """Return how many messages precede a span's first one in its log entry, with duplicates."""
+        start = bisect_left(self.indexes, self.indexes[span_number])
+        return (
+            self.firsts[span_number] - self.firsts[start] + sum(self.gaps[start : span_number + 1])
+        )
 
-    def count_messages_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
-        """Return the number and bytes of messages `first` to `last` on the routes in `route_mask`.
+    def count_messages_and_bytes(
+        self, first_position: int, last_position: int, route_mask: int
+    ) -> tuple[int, int]:
+        """Return the number and bytes of the messages in a range that are on the given routes.
 
-        The chunk must contain `last`; `first` may precede it. Bytes are estimated within a batch.
+        The range must end in this chunk, but may start before it. Bytes are estimated within a
+        batch.
         """
         firsts = self.firsts
-        first = max(first, firsts[0])
-        start, stop = bisect_right(firsts, first) - 1, bisect_right(firsts, last)
+        first_position = max(first_position, firsts[0])
+        start, stop = bisect_right(firsts, first_position) - 1, bisect_right(firsts, last_position)
         values = self.routes[start:stop]
         matching = {route for route in set(values) if route_mask >> route & 1}
         chosen = list(map(matching.__contains__, values))
         starts = firsts[start:stop]
-        starts[0] = first
-        count = sum(compress(map(sub, chain(starts[1:], (last + 1,)), starts), chosen))
+        starts[0] = first_position
+        count = sum(compress(map(sub, chain(starts[1:], (last_position + 1,)), starts), chosen))
         size = sum(compress(self.sizes[start:stop], chosen))
         if chosen[0]:
-            size -= self.estimate_span_bytes_through(start, first - 1)
+            size -= self.estimate_span_bytes_through(start, first_position - 1)
         if chosen[-1]:
-            size -= self.sizes[stop - 1] - self.estimate_span_bytes_through(stop - 1, last)
+            size -= self.sizes[stop - 1] - self.estimate_span_bytes_through(stop - 1, last_position)
         return count, size
 
-    def estimate_span_bytes_through(self, row: int, position: int) -> int:
-        """Estimate the bytes of one index row's messages up to `position`, assuming equal sizes.
+    def estimate_span_bytes_through(self, span_number: int, position: int) -> int:
+        """Estimate the bytes of one span's messages up to `position`, assuming equal sizes.
 
-        Rounding down makes the parts add up to the row's size.
+        Rounding down makes the parts add up to the span's size.
         """
-        before = self.firsts[row] - 1
-        return self.sizes[row] * (position - before) // (self.last_position_of_span(row) - before)
+        before = self.firsts[span_number] - 1
+        return (
+            self.sizes[span_number]
+            * (position - before)
+            // (self.last_position_of_span(span_number) - before)
+        )
 
     def snapshot_state(self) -> list[bytes]:
-        """Return the log indexes, first positions, routes, sizes and gaps, each little-endian."""
+        """Return the arrays for a snapshot, as little-endian bytes, except the running sum."""
         columns = (self.indexes, self.firsts, self.routes, self.sizes, self.gaps)
         return [array_to_bytes(column, "little") for column in columns]
 
@@ -192,7 +203,10 @@ class _PositionChunkFields(CborStruct, frozen=True):
 
 
 class _PositionChunkColumns(NamedTuple):
-    """The columns of a position index chunk as they are compressed, with one item per row."""
+    """The arrays of a position index chunk as they are compressed.
+
+    Each has one item per span of consecutive messages of one route in one log entry.
+    """
 
     index_deltas: array[int]
     counts: array[int]
@@ -243,13 +257,13 @@ def _summarize_compressed_chunk(
 
 
 def _are_batch_sizes_within_limit(
-    log_indexes: Iterable[int], stored_counts: Sequence[int], duplicate_counts: array[int]
+    log_indexes: Iterable[int], message_counts: Sequence[int], duplicate_counts: array[int]
 ) -> bool:
     """Return whether no log entry has over `MESSAGES_MAX` messages, duplicates included."""
     if not any(duplicate_counts):
         return True  # without gaps, the message counts were limited on append
     lengths: dict[int, int] = {}
-    for index, count, gap in zip(log_indexes, stored_counts, duplicate_counts, strict=True):
+    for index, count, gap in zip(log_indexes, message_counts, duplicate_counts, strict=True):
         lengths[index] = lengths.get(index, 0) + count + gap
     return max(lengths.values()) <= MESSAGES_MAX
 
@@ -259,7 +273,7 @@ def _message_count_and_bytes_by_route(
 ) -> tuple[array[int], array[int]]:
     _, counts, routes, sizes, _ = stored
     route_ids = sorted(set(routes))
-    if len(route_ids) <= _FEW_ROUTES_MAX:  # avoids a Python loop over the runs
+    if len(route_ids) <= _FEW_ROUTES_MAX:  # avoids a Python loop over the spans
         chosen = [list(map(route.__eq__, routes)) for route in route_ids]
         return (
             array("I", (sum(compress(counts, rows)) for rows in chosen)),
@@ -272,8 +286,8 @@ def _message_count_and_bytes_by_route(
     return array("I", messages.values()), array("Q", values.values())
 
 
-def _decompress_columns(compressed: bytes | memoryview, rows: int) -> _PositionChunkColumns:
-    size = rows * _ROW_BYTES
+def _decompress_columns(compressed: bytes | memoryview, span_count: int) -> _PositionChunkColumns:
+    size = span_count * _ROW_BYTES
     inflater = zlib.decompressobj()
     try:
         packed = inflater.decompress(compressed, size + 1)
@@ -284,4 +298,4 @@ def _decompress_columns(compressed: bytes | memoryview, rows: int) -> _PositionC
     require_consistent_snapshot(
         len(packed) == size, inflater.eof, not inflater.unused_data, part="index chunk"
     )
-    return _PositionChunkColumns(*columns_from_bytes("QHHIH", packed, rows))
+    return _PositionChunkColumns(*columns_from_bytes("QHHIH", packed, span_count))

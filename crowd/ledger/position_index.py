@@ -1,16 +1,16 @@
 """In-memory index from message position to log entry, offset in the batch, and route.
 
-It stores *runs*: consecutive messages of one route within one entry. Runs cover the positions
+It stores *spans*: consecutive messages of one route within one entry. Spans cover the positions
 without gaps, so each stores only its start. A deduplicated message has no position and ends the
-run. Every `CHUNK_ROWS` runs are sealed into a compressed chunk (``crowd.ledger.position_chunk``),
-whose summary (span, route mask, bytes) lets searches skip it. This takes under 3 bytes per run for
+span. Every `CHUNK_ROWS` spans are sealed into a compressed chunk (``crowd.ledger.position_chunk``),
+whose summary (span, route mask, bytes) lets searches skip it. This takes under 3 bytes per span for
 single-message entries (measured by tests/unit/ledger/test_position_index.py).
 
 Below `PositionIndex.first` only relocated messages are known. They include every pending message
 there, so a consumer's unsettled ranges give the same results before and after compaction.
 
-Invariant: positions increase and entry indexes never decrease. The last run ends at `last`. All
-runs of an entry are in the same chunk.
+Invariant: positions increase and entry indexes never decrease. The last span ends at `last`. All
+spans of an entry are in the same chunk.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import SnapshotHeader
 
 _DECOMPRESSED_MAX: Final = 8
-"""Size of the LRU cache of decompressed chunks: about 1 MiB at 30 bytes per run. Consumers read
+"""Size of the LRU cache of decompressed chunks: about 1 MiB at 30 bytes per span. Consumers read
 only near their watermarks and near the newest position.
 """
 
@@ -55,7 +55,10 @@ class LogLocation(msgspec.Struct, frozen=True, gc=False):
 
 
 class MessageSpanInLogEntry(msgspec.Struct, frozen=True, gc=False):
-    """Consecutive messages of one route in one log entry, from zero-based ``offset`` in it."""
+    """Consecutive messages of one route, with positions ``first`` to ``last``, in one log entry.
+
+    ``index`` is the entry's log index, and ``offset`` the number of messages before them in it.
+    """
 
     first: Position
     last: Position
@@ -84,20 +87,20 @@ class PositionIndex:
         index: Index,
         routes: Sequence[RouteId],
         sizes: Sequence[int],
-        omitted_offsets: Sequence[int] = (),
+        duplicate_offsets: Sequence[int] = (),
     ) -> Position:
         """Append one log entry's messages and return the first position assigned.
 
         `sizes` are in bytes. `index` must exceed all earlier indexes, and route ids must be below
-        65,536. The messages at the ascending, zero-based `omitted_offsets` get no position. If that
-        is all of them, the next unused position is returned.
+        65,536. The messages at the ascending, zero-based `duplicate_offsets` get no position. If
+        that is all of them, the next unused position is returned.
         """
         first = Position(self.last + 1)
-        if not omitted_offsets and routes.count(routes[0]) == len(routes):
+        if not duplicate_offsets and routes.count(routes[0]) == len(routes):
             self._append_message_span(index, first, routes[0], sum(sizes))
         else:
-            self._append_batch_as_several_spans(index, routes, sizes, omitted_offsets)
-        self._open.last = self.last = Position(self.last + len(routes) - len(omitted_offsets))
+            self._append_batch_as_several_spans(index, routes, sizes, duplicate_offsets)
+        self._open.last = self.last = Position(self.last + len(routes) - len(duplicate_offsets))
         if len(self._open.firsts) >= self._chunk_rows:
             self._chunks.append(compress_position_chunk(self._open))
             self._open = UncompressedPositionChunk(self.last, self.bytes_total)
@@ -108,11 +111,11 @@ class PositionIndex:
         index: Index,
         routes: Sequence[RouteId],
         sizes: Sequence[int],
-        omitted_offsets: Sequence[int],
+        duplicate_offsets: Sequence[int],
     ) -> None:
-        """Append a row for each sequence of messages with one route and no duplicate in between."""
+        """Index a batch that has to be split wherever its route changes or it has a duplicate."""
         position, start, duplicates = self.last + 1, 0, 0
-        for stop in (*omitted_offsets, len(routes)):
+        for stop in (*duplicate_offsets, len(routes)):
             for route, run in groupby(routes[start:stop]):
                 end = start + sum(1 for _ in run)
                 self._append_message_span(index, position, route, sum(sizes[start:end]), duplicates)
@@ -138,7 +141,7 @@ class PositionIndex:
         return self._chunks[chunk_number] if chunk_number < len(self._chunks) else self._open
 
     def _decompressed_chunk(self, chunk_number: int) -> UncompressedPositionChunk:
-        """Return the rows of one chunk of the index, through an LRU cache. Numbers start at 0."""
+        """Return one chunk of the index, decompressed, through an LRU cache. The oldest is 0."""
         if chunk_number == len(self._chunks):
             return self._open
         sealed = self._chunks[chunk_number]
@@ -168,7 +171,7 @@ class PositionIndex:
     def log_span_containing(self, position: Position) -> MessageSpanInLogEntry:
         """Return the consecutive messages of one route and log entry that include `position`.
 
-        Runs are immutable. For a compacted message, return its relocated copy.
+        Spans are immutable. For a compacted message, return its relocated copy.
         Raises LookupError if `position` is not indexed.
         """
         if not self.first <= position <= self.last:
@@ -236,9 +239,10 @@ class PositionIndex:
         return self.relocations.last_position_on_routes(first, compacted, route_mask)
 
     def route_mask_of_messages_after(self, position: Position) -> int:
-        """Return a bit mask of the routes of messages after `position`, or copied forward past it.
+        """Return one bit per id of the routes that have a message after `position`.
 
-        `position` must be at least `first` - 1.
+        Older messages that were copied for compaction count too. The message after `position` must
+        still be indexed.
         """
         route_mask = self.relocations.route_mask
         if position >= self.last:
@@ -278,9 +282,9 @@ class PositionIndex:
         return sum(counts), sum(sizes)
 
     def last_message_position_at_log_index(self, index: Index) -> Position:
-        """Return the last position in the log entries up to and including `index`.
+        """Return the position of the last message in the log entries up to and including `index`.
 
-        Later entries must still be indexed. Costs a binary search.
+        The entries after `index` must not have been compacted. Costs a binary search.
         """
         number = bisect_right(self._chunks, index, key=attrgetter("last_index"))
         chunk = self._decompressed_chunk(number)
@@ -288,9 +292,10 @@ class PositionIndex:
         return Position(chunk.firsts[row] - 1) if row < len(chunk.firsts) else self.last
 
     def first_position_at_or_after(self, index: Index, offset_in_batch: int) -> Position:
-        """Return the first position at or after a log location, or `last` + 1 if there is none.
+        """Return the sequence number of the first message stored at or after a place in the log.
 
-        Rejected and deduplicated messages have no position. Costs two binary searches.
+        If there is none, it is the next unused number. Messages that were rejected or deduplicated
+        do not count. Costs two binary searches.
         """
         first = self.last_message_position_at_log_index(Index(index - 1)) + 1
         of_entry = range(first, self.last_message_position_at_log_index(index) + 1)
@@ -322,8 +327,8 @@ class PositionIndex:
         before = chunk.bytes_before + chunk.through[row] - chunk.sizes[row]
         return before + chunk.estimate_span_bytes_through(row, position)
 
-    def drop_log_entries_below(self, below: Index) -> None:
-        count = bisect_left(self._chunks, below, key=attrgetter("last_index"))
+    def drop_log_entries_below(self, log_index: Index) -> None:
+        count = bisect_left(self._chunks, log_index, key=attrgetter("last_index"))
         for chunk in self._chunks[:count]:
             self._decompressed.pop(chunk.first, None)
             self.first = Position(chunk.last + 1)
@@ -333,7 +338,10 @@ class PositionIndex:
         return (chunk.section for chunk in self._chunks)
 
     def snapshot_state(self) -> SnapshotFields:
-        """Return the first position, uncompressed rows and relocations as CBOR values."""
+        """Return the part of the index that a snapshot keeps in its header.
+
+        That is the first position, the newest chunk, and the locations of the compaction copies.
+        """
         relocated = [self.relocations.to_bytes()] if self.relocations else []
         return [self.first, *self._open.snapshot_state(), *relocated]
 
@@ -345,7 +353,7 @@ class PositionIndex:
         for section in sections:
             chunk = parse_position_chunk(section)
             if following == self.first > 1:
-                bytes_before = chunk.bytes_before  # bytes of compacted runs cannot be verified
+                bytes_before = chunk.bytes_before  # bytes of compacted spans cannot be verified
             require_consistent_snapshot(
                 chunk.first == following,
                 chunk.first_index > index,

@@ -104,15 +104,15 @@ class LedgerQueries:
         return self.position_index.last
 
     def find_duplicates(
-        self, keys: PackedIdempotencyKeys, message_count: int
+        self, idempotency_keys: PackedIdempotencyKeys, message_count: int
     ) -> PackedDuplicateRanges:
-        """Return the original messages of a request that is a retry, by its idempotency `keys`.
+        """If every message of a request was already accepted, return where the originals are.
 
-        The result is empty unless all its messages are duplicates. A non-empty result holds on
-        every node, because the originals are committed; an empty one holds only here. Takes
-        microseconds per key.
+        Otherwise return empty bytes. A non-empty result is the same on every node, because the
+        originals are committed; an empty one may only mean that this node lags. Takes microseconds
+        per key.
         """
-        spans = self.idempotency.find_duplicates(keys, self.log_time_us)
+        spans = self.idempotency.find_duplicates(idempotency_keys, self.log_time_us)
         return spans if len(batch_offsets_of_duplicates(spans)) == message_count else b""
 
     # --- Routes, consumers and messages -----------------------------------------------------------
@@ -141,14 +141,15 @@ class LedgerQueries:
         return self.position_index.locate(position)
 
     def was_rejected_by_consumer(self, position: Position) -> bool:
-        """Return whether the upstream rejected a write while its client waited for the response."""
+        """Return whether a consumer rejected a message while its client awaited the response."""
         return position in self._rejections
 
     @property
     def last_position_too_old_to_replay(self) -> Position:
-        """Highest position that is too old for a new consumer or a replay.
+        """Position of the newest message that is too old for a new consumer or a replay.
 
-        Such a message may be compacted, or it is no longer known whether the upstream rejected it.
+        Up to there the log may be compacted, or the record of which messages a consumer rejected
+        has been dropped.
         """
         return max(self.released_position, self._rejections.horizon)
 
@@ -156,7 +157,8 @@ class LedgerQueries:
     def can_compare_state_digest(self) -> bool:
         """Whether the hash of this node's state must equal that of every other node at this index.
 
-        False between applying a message that is already overwritten in the log, and its erasure.
+        A node that replays its log after ``crowd erase`` finds the erased messages already zeroed,
+        so its state differs until it reaches the erase command.
         """
         return self.erasures.is_state_same_as_on_other_nodes
 
@@ -170,13 +172,13 @@ class LedgerQueries:
         copy = self.position_index.locate_compaction_copy(position) if is_compactable else None
         return copy or self.position_index.log_span_containing(position)
 
-    def resolve_start_position(self, from_setting: str) -> Position:
+    def resolve_start_position(self, consumer_from_option: str) -> Position:
         """Return the position after which a new consumer starts, given its ``from`` setting.
 
         A future time means now. A past time is rounded down, so no later message is missed, but
         some earlier ones may be included. Messages too old to replay are never included.
         """
-        start = parse_consumer_start_point(from_setting)
+        start = parse_consumer_start_point(consumer_from_option)
         if start.at == "now" or (start.at == "time" and start.value > self.log_time_us):
             return self.last_position
         is_position = start.at == "position"
@@ -194,7 +196,10 @@ class LedgerQueries:
         )[0]
 
     def position_before_time(self, time_us: int) -> Position:
-        """Return a position that closely precedes all messages accepted from `time_us` on."""
+        """Return a message position such that all messages accepted from `time_us` on follow it.
+
+        Times are only sampled, so some earlier messages may follow it too.
+        """
         return self._time_index.position_before(time_us)
 
     def pending_positions(
@@ -277,8 +282,7 @@ class LedgerQueries:
     def lowest_delivery_watermark(self) -> Position:
         """Position up to which, inclusive, no consumer has a pending message.
 
-        Without consumers it stays at the last compactable message, to keep the rest for a future
-        one.
+        Without consumers it stays where log compaction stopped, to keep the rest for a future one.
         """
         if not self.consumers:
             return self.released_position
@@ -292,7 +296,10 @@ class LedgerQueries:
 
     @property
     def backlog_bytes(self) -> int:
-        """Bytes of all messages from the oldest pending one on, assuming equal sizes in a batch."""
+        """Size of the oldest undelivered message and all later ones, whether delivered or not.
+
+        Replays do not count. The messages of one batch are assumed to be equal in size.
+        """
         lowest = self._watermark_excluding_replays
         if self._watermark_bytes[0] != lowest:
             self._watermark_bytes = (lowest, self.position_index.total_bytes_through(lowest))
@@ -300,7 +307,7 @@ class LedgerQueries:
 
     @property
     def backlog_messages(self) -> int:
-        """Number of messages from the oldest pending one on."""
+        """Number of messages from the oldest undelivered one to the newest, delivered or not."""
         return self.last_position - self._watermark_excluding_replays
 
     @property

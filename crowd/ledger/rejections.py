@@ -30,7 +30,7 @@ DROPPED_AT_ONCE: Final = 64
 class ConsumerRejectedMessages:
     """Size-limited set of the messages that a consumer rejected while their client waited.
 
-    ``horizon`` is the position of the newest one that has been forgotten.
+    The oldest are dropped: nothing is known about the messages up to position ``horizon``.
     """
 
     def __init__(self, ranges_max: int = RANGES_MAX) -> None:
@@ -50,15 +50,15 @@ class ConsumerRejectedMessages:
             self.discard_through(Position(self._positions.values_after(0, DROPPED_AT_ONCE)[-1]))
 
     def discard(self, position: Position) -> None:
-        """Remove a rejection, because an operator is replaying the write's dead letter."""
+        """Forget that a consumer rejected a message, because an operator is redelivering it."""
         self._positions.discard(position, position)
 
-    def discard_through(self, through: Position) -> None:
-        """Forget the rejected messages up to position `through`, and note the last in `horizon`."""
+    def discard_through(self, position: Position) -> None:
+        """Forget which of the messages up to `position` a consumer rejected."""
         last = (
-            through
-            if through in self._positions
-            else self._positions.end_of_last_range_below(through)
+            position
+            if position in self._positions
+            else self._positions.end_of_last_range_below(position)
         )
         if last is not None:
             self.horizon = Position(last)
@@ -69,7 +69,7 @@ class ConsumerRejectedMessages:
         return ((first, last) for first, last in self._positions if last > position)
 
     def snapshot_state(self) -> SnapshotFields:
-        """Return the rejected positions as CBOR values; empty until the first rejection."""
+        """Return which messages consumers rejected, for a snapshot; empty if none ever was."""
         if not (self.horizon or self._positions):
             return []
         return [self.horizon, self._positions.to_bytes()]

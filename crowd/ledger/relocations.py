@@ -1,9 +1,9 @@
-"""Index of relocated messages: pending messages that were copied to the end of the log.
+"""Index of the pending messages that were copied (relocated) to the end of the log.
 
 The log can only be truncated from its start, so one old pending message would keep every later
 entry on disk. As in the cleaner of a log-structured file system (Rosenblum and Ousterhout, 1992),
-the leader copies the live messages forward in `CopyMessagesForCompaction` entries, and the old entries are
-then compacted. A relocated message keeps its position and stays pending: only its location changes.
+the leader copies the live messages forward in `CopyMessagesForCompaction` entries, and the old
+entries are then compacted. A copied message keeps its position and stays pending.
 
 Messages are copied in *passes*, in ascending order. For example:
 
@@ -50,10 +50,10 @@ _RECORD_BYTES: Final = sum(array(code).itemsize for code in _TYPE_CODES)
 
 
 class CompactionCopyLocation(NamedTuple):
-    """Location of a pending message that was copied to the end of the log, with its route and size.
+    """Where an old pending message was copied to, so that its log entry could be compacted.
 
-    ``total_bytes_through`` is the size of all messages up to this one. It is kept so that byte counts
-    are the same on nodes that have compacted the original entry and nodes that have not.
+    ``total_bytes_through`` is the size of this and all earlier messages. With it, nodes compute the
+    same backlog sizes whether or not they have compacted the original entry.
     """
 
     position: Position
@@ -82,40 +82,47 @@ class CompactionCopyIndex:
         self._positions, _, _, self._routes, _, self._sizes, _ = self._columns
         self._digest: bytes | None = None  # cached: hashing all records takes up to 30 ms
 
-    def can_record_copied_messages(self, after: Position, through: Position, count: int) -> bool:
-        """Return whether a `CopyMessagesForCompaction` with `count` messages is in sequence and fits."""
-        replaced = len(self._rows_between(after + 1, through))
-        return after in {0, self.cursor} and len(self) - replaced + count <= RECORDS_MAX
+    def can_record_copied_messages(
+        self, after_position: Position, through_position: Position, count: int
+    ) -> bool:
+        """Return whether there is room for `count` copies of the messages in a range of positions.
+
+        The range must start with the oldest message, or where the previous range of copies ended.
+        """
+        replaced = len(self._rows_between(after_position + 1, through_position))
+        return after_position in {0, self.cursor} and len(self) - replaced + count <= RECORDS_MAX
 
     def record_copied_messages(
         self,
-        index: Index,
-        after: Position,
-        through: Position,
-        records: Sequence[CompactionCopyLocation],
+        log_index: Index,
+        after_position: Position,
+        through_position: Position,
+        copies: Sequence[CompactionCopyLocation],
     ) -> None:
-        """Record where log entry `index` put the pending messages from `after` + 1 to `through`.
+        """Record that the entry at `log_index` has copies of the pending messages in a range.
 
-        `after` = 0 starts a new pass over the old pending messages.
+        With `after_position` = 0, the copying starts again from the oldest message.
         """
-        if not after:
-            self.started_index = index
-        self.last_index, self.cursor = index, through
-        self._replace_records(self._rows_between(after + 1, through), records)
+        if not after_position:
+            self.started_index = log_index
+        self.last_index, self.cursor = log_index, through_position
+        self._replace_records(self._rows_between(after_position + 1, through_position), copies)
 
     def restart_copying_after(self, position: Position) -> None:
-        """Have the old messages after `position` copied forward again, for a new consumer."""
+        """Have the messages after `position` copied again before compaction, for a new consumer."""
         self.cursor = min(self.cursor, position)
 
     def forget_copied_messages_through(self, position: Position) -> None:
         """Forget where messages up to `position` were copied to, as no consumer needs them."""
         self._replace_records(self._rows_between(0, position), ())
 
-    def _replace_records(self, slots: range, records: Sequence[CompactionCopyLocation]) -> None:
-        if slots or records:
+    def _replace_records(
+        self, replaced_rows: range, copies: Sequence[CompactionCopyLocation]
+    ) -> None:
+        if replaced_rows or copies:
             for field, column in enumerate(self._columns):
-                values = array(column.typecode, (record[field] for record in records))
-                column[slots.start : slots.stop] = values
+                values = array(column.typecode, (record[field] for record in copies))
+                column[replaced_rows.start : replaced_rows.stop] = values
             self._digest = None
 
     def __len__(self) -> int:
@@ -127,9 +134,9 @@ class CompactionCopyIndex:
     def count_copied_messages_through(self, position: Position) -> int:
         return bisect_right(self._positions, position)
 
-    def allows_compaction_through(self, log_index: Index, through: Position) -> bool:
-        """Return whether each pending message up to `through` is stored again after `log_index`."""
-        return through <= self.cursor and log_index < self.started_index
+    def allows_compaction_through(self, log_index: Index, last_position: Position) -> bool:
+        """Return whether all pending messages to `last_position` have a copy after `log_index`."""
+        return last_position <= self.cursor and log_index < self.started_index
 
     def get(self, position: int) -> CompactionCopyLocation | None:
         slots = self._rows_between(position, position)
@@ -154,13 +161,16 @@ class CompactionCopyIndex:
         return None
 
     def count_messages_and_bytes(self, first: int, last: int, route_mask: int) -> tuple[int, int]:
-        """Return the number and bytes of the messages that `positions_on_routes` would yield."""
+        """Return the number and bytes of the copied messages in a position range and route mask."""
         slots = self._rows_between(first, last)
         sizes = [self._sizes[slot] for slot in slots if route_mask >> self._routes[slot] & 1]
         return len(sizes), sum(sizes)
 
     def total_bytes_through(self, position: int) -> int | None:
-        """Return the bytes of all messages up to `position`, or None if no record here tells."""
+        """Return the bytes of all messages up to `position`, even if the log is compacted there.
+
+        Returns None unless that message or the next one has been copied.
+        """
         if (record := self.get(position)) is not None:
             return record.total_bytes_through
         if (record := self.get(position + 1)) is not None:
@@ -176,7 +186,10 @@ class CompactionCopyIndex:
         return range(start, max(start, bisect_right(self._positions, last)))
 
     def snapshot_state(self) -> SnapshotFields:
-        """Return how far pending messages have been copied forward, and a hash; empty if never."""
+        """Return the progress in copying old messages, and the hash of the copies' locations.
+
+        The result is empty if no message was ever copied for compaction.
+        """
         if not self.started_index:
             return []
         if self._digest is None:

@@ -46,7 +46,10 @@ class OperatorRequestDeduplicator:
         return b"".join(self._request_ids)
 
     def restore(self, state: bytes) -> None:
-        """Load the request ids from a snapshot. Repeated ids fail the caller's encoding check."""
+        """Load the ids of the applied operator requests from a snapshot.
+
+        Repeated ids are dropped, which the caller detects when it encodes the state again.
+        """
         if len(state) % REQUEST_ID_BYTES:
             raise MalformedError("invalid checkpoint: truncated list of operator request ids")
         starts = range(0, len(state), REQUEST_ID_BYTES)

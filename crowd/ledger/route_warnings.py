@@ -118,7 +118,7 @@ def _routes_with_recent_unconsumed_messages(
 def routes_without_consumer(
     routes: Iterable[RouteDefinition], consumers: Iterable[ConsumerDefinition]
 ) -> list[str]:
-    """Return the paths of the `routes` that store messages but have no consumer."""
+    """Return the paths of the `routes` that have no consumer, except those that only proxy."""
     subscribed: set[str] = set()
     for consumer in consumers:
         if not consumer.routes:  # subscribes to all routes

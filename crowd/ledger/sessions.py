@@ -30,17 +30,19 @@ if TYPE_CHECKING:
     from crowd.model.command import SessionId
 
 NONCES_MAX: Final = 8
-"""Nonces kept per node, so that a delayed duplicate of an old `OpenProposalSession` is ignored. A duplicate
-outlives its proposer by seconds, and a node does not restart eight times that fast.
+"""Nonces kept per node, so that a delayed duplicate of an old `OpenProposalSession` is ignored. A
+duplicate outlives its proposer by seconds, and a node does not restart eight times that fast.
 """
 
 
 class ProposalSession(msgspec.Struct):
-    """The batches accepted from one run of a node, so that a retried batch is stored only once.
+    """A Raft client session: the batches accepted from one run of a node, to ignore retries.
 
-    The node numbers its proposals, and no longer retries those below ``low``. ``accepted`` maps a
-    number to its batch's first position, which for a batch of only duplicates is that of the next
-    message. ``duplicates`` maps it to the messages with a known idempotency key, if any.
+    The node numbers the batches that it proposes.
+
+    - ``low``: the lowest number that it may still retry.
+    - ``accepted``: each batch's first position; that of the next message if all were duplicates.
+    - ``duplicates``: each batch's messages that had a known idempotency key, if any.
     """
 
     id: SessionId
@@ -51,8 +53,8 @@ class ProposalSession(msgspec.Struct):
     accepted: dict[int, Position] = msgspec.field(default_factory=dict)
     duplicates: dict[int, PackedDuplicateRanges] = msgspec.field(default_factory=dict)
 
-    def can_accept_proposal(self, number: int) -> bool:
-        return self.is_open and number >= self.low and number not in self.accepted
+    def can_accept_proposal(self, batch_number: int) -> bool:
+        return self.is_open and batch_number >= self.low and batch_number not in self.accepted
 
     def forget_proposals_below(self, number: int) -> None:
         """Forget the proposals numbered below `number`, which their node no longer retries."""
@@ -93,19 +95,20 @@ class ProposalSession(msgspec.Struct):
 
 
 class ProposalSessionTable:
-    """Each node's last two proposal sessions, so that a retried batch is stored only once."""
+    """The batches accepted from each node's last two runs, so that a retry is stored only once.
+
+    These are the client sessions of the Raft dissertation, section 6.3.
+    """
 
     def __init__(self) -> None:
         self._by_id: dict[SessionId, ProposalSession] = {}
-        self._by_node: dict[
-            str, list[ProposalSession]
-        ] = {}  # the previous one, if any, and the newest
+        self._by_node: dict[str, list[ProposalSession]] = {}  # at most two, oldest first
         self._nonces: dict[str, list[bytes]] = {}
 
     def open(self, session: SessionId, node: str, nonce: bytes) -> None:
-        """Start deduplicating `node`'s proposals in a new session, and close its last one.
+        """Start recording the batches of a new run of `node`, and reject those of its last run.
 
-        `nonce` is the random id of the node's request. A repeated request has no effect.
+        `session` is the id that they will carry. A repeat of the random `nonce` has no effect.
         """
         nonces = self._nonces.setdefault(node, [])
         if nonce in nonces:
@@ -153,25 +156,25 @@ class ProposalSessionTable:
         newest = sessions[-1]
         return newest.id, max(newest.accepted, default=newest.low - 1) + 1
 
-    def first_position_of_proposal(self, session: SessionId, number: int) -> Position | None:
-        """Return the first position of the batch proposed as `number`, if it was accepted.
+    def first_position_of_proposal(self, session: SessionId, batch_number: int) -> Position | None:
+        """Return the position of the first message of a proposed batch, if it was accepted.
 
-        The result is available while `number` is at or above the session's low-water mark and, for
-        a closed session, until its node opens another one. None is final for a closed session. For
-        an open session it means "not yet".
+        The result is available while its node may still retry the batch and, for a closed session,
+        until the node opens another one. None is final for a closed session. For an open session it
+        means "not yet".
         """
         known = self._by_id.get(session)
-        return None if known is None else known.accepted.get(number)
+        return None if known is None else known.accepted.get(batch_number)
 
     def duplicate_messages_of_proposal(
-        self, session: SessionId, number: int
+        self, session: SessionId, batch_number: int
     ) -> PackedDuplicateRanges:
-        """Return the messages with a known idempotency key in the batch proposed as `number`.
+        """Return which messages of an accepted batch were dropped for a known idempotency key.
 
         Usually empty. Available for as long as `first_position_of_proposal` is.
         """
         known = self._by_id.get(session)
-        return b"" if known is None else known.duplicates.get(number, b"")
+        return b"" if known is None else known.duplicates.get(batch_number, b"")
 
     def snapshot_state(self) -> SnapshotFields:
         return [

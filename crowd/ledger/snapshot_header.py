@@ -41,9 +41,9 @@ REMOVED_CONSUMERS_MAX: Final = 1_024
 TIME_SAMPLES_MAX: Final = 4_096
 """Maximum samples in the time index: 64 KiB, copied in microseconds."""
 
-KEY_SEGMENTS_MAX: Final = 2_048
-"""Maximum sealed segments of idempotency keys. Five million keys fill 1,221, and a few more are
-sealed by age.
+KEY_BLOCKS_MAX: Final = 2_048
+"""Maximum closed blocks of idempotency keys. Five million keys fill 1,221, and a few more are
+closed by age.
 """
 
 KEY_PARTITIONS_MAX: Final = 34
@@ -83,11 +83,13 @@ def decode_snapshot_fields(fields: Any, schema: type[T], part: str) -> T:
         raise MalformedError(f"invalid checkpoint: cannot decode {part}: {error}") from error
 
 
-def decode_ranges(data: bytes, part: str) -> RangeSet:
+def decode_ranges(data: bytes, name_in_error: str) -> RangeSet:
     try:
         return RangeSet.from_bytes(data)
     except ValueError as error:
-        raise MalformedError(f"invalid checkpoint: cannot decode {part}: {error}") from error
+        raise MalformedError(
+            f"invalid checkpoint: cannot decode {name_in_error}: {error}"
+        ) from error
 
 
 class MemberSnapshot(CborStruct, frozen=True):
@@ -113,8 +115,9 @@ class LastAppliedEntryFields(CborStruct, frozen=True):
 class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     """Snapshot of the running totals over all accepted message batches.
 
-    ``erased`` is a serialized `RangeSet`. ``predecessors`` are the clusters that this one was
-    restored from. ``rejected`` is the state of `ConsumerRejectedMessages`, from format 3 on.
+    - ``erased``: the positions of erased messages, as a serialized `RangeSet`.
+    - ``predecessors``: the clusters that this one was restored from.
+    - ``rejected``: the state of `ConsumerRejectedMessages`, from log format 3 on.
     """
 
     last_position: _Position
@@ -129,7 +132,7 @@ class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
 class CompactionCopyProgressSnapshot(CborStruct, frozen=True):
     """Snapshot of how far undelivered messages have been copied forward to allow log compaction.
 
-    The fields are those of `CompactionCopyIndex`. ``digest`` hashes the locations of all the copies.
+    The fields are those of `CompactionCopyIndex`. ``digest`` hashes the copies' locations.
     """
 
     started_index: _Index
@@ -141,7 +144,8 @@ class CompactionCopyProgressSnapshot(CborStruct, frozen=True):
 class LogCompactionLimitSnapshot(CborStruct, frozen=True):
     """The log index and message position up to which every node may delete its log.
 
-    ``relocation`` is absent until an undelivered message is first copied forward (log format 3).
+    ``relocation`` tracks the copying of older undelivered messages to the end of the log. It is
+    absent until that first happens (log format 3).
     """
 
     index: _Index
@@ -167,7 +171,10 @@ class ProposalSessionSnapshot(CborStruct, frozen=True):
 
 
 class ProposalSessionTableSnapshot(CborStruct, frozen=True):
-    """Snapshot of each node's accepted proposals, and of the random ids of its recent starts."""
+    """Snapshot of the batches accepted from each node, by which retries are deduplicated.
+
+    ``nonces`` holds the ids of each node's recent requests to open a session.
+    """
 
     sessions: Annotated[tuple[ProposalSessionSnapshot, ...], Meta(max_length=2 * MEMBERS_MAX)]
     nonces: Annotated[tuple[tuple[Name, tuple[Bytes16, ...]], ...], Meta(max_length=MEMBERS_MAX)]
@@ -184,8 +191,9 @@ class RouteSnapshot(CborStruct, frozen=True):
 class ConsumerSnapshot(CborStruct, frozen=True):
     """Snapshot of one consumer's definition and delivery progress, with the fields of `Consumer`.
 
-    ``settled`` is a serialized `RangeSet`. ``subscriptions`` are `_RouteSubscription` values, with masks
-    in hexadecimal. ``filtered`` is the state of `FilteredOutMessages`, absent while that is empty.
+    - ``settled``: the positions that are no longer pending, as a serialized `RangeSet`.
+    - ``subscriptions``: each position after which its routes changed, and their ids as a bit mask.
+    - ``filtered``: the state of `FilteredOutMessages`, absent while that is empty.
     """
 
     id: _Id
@@ -220,8 +228,9 @@ class RemovedConsumer(CborStruct, frozen=True):
 class RouteUsageSnapshot(CborStruct, frozen=True):
     """Snapshot of the state needed to decide which routes are unused, and to remove them.
 
-    It has the highest route id, the number of messages accepted on removed routes, and the routes
-    in each node's configuration file.
+    - ``last``: the highest route id assigned.
+    - ``accepted``: the number of messages accepted on routes that have been removed.
+    - ``references``: the routes in each node's configuration file.
     """
 
     last: Annotated[int, Meta(ge=0, le=ROUTE_IDS_MAX)]
@@ -241,11 +250,11 @@ class RemovedConsumersSnapshot(CborStruct, frozen=True):
 
 
 class DeadLetterQueueSnapshot(CborStruct, frozen=True):
-    """Snapshot of the dead-letter queue, except its records.
+    """Snapshot of the dead-letter queue, without each dead letter's metadata.
 
-    The records fill ``sections`` separate sections, whose hash is ``digest``. ``counters`` holds a
-    consumer id and its six counters. ``sets`` holds a consumer id, a state, the target consumer,
-    and the dead-letter numbers as a serialized `RangeSet`.
+    - ``sections``, ``digest``: the number and hash of the snapshot sections with that metadata.
+    - ``counters``: consumer ids, each with the fields of `DeadLetterCounters`.
+    - ``sets``: dead-letter numbers (a serialized `RangeSet`) by consumer, state and recipient.
     """
 
     last: Amount
@@ -258,8 +267,9 @@ class DeadLetterQueueSnapshot(CborStruct, frozen=True):
 class IdempotencyCounters(CborStruct, frozen=True):
     """Replicated counters of idempotency key outcomes since the cluster was created.
 
-    ``replays`` and ``mismatches`` count messages that were not stored. ``evicted`` counts keys
-    dropped before the end of the window. ``evicted_us`` is the log time of the last eviction, or 0.
+    - ``replays``: messages not stored because they repeat an earlier request.
+    - ``mismatches``: messages not stored because a different request had used their key.
+    - ``evicted``, ``evicted_us``: keys dropped early for lack of room, and when last (0 for never).
     """
 
     replays: Amount
@@ -276,35 +286,37 @@ class OpenKeyBlockSnapshot(CborStruct, frozen=True):
     records: bytes
 
 
-_Segments = Annotated[tuple[tuple[Amount, Bytes32], ...], Meta(max_length=KEY_SEGMENTS_MAX)]
+_Blocks = Annotated[tuple[tuple[Amount, Bytes32], ...], Meta(max_length=KEY_BLOCKS_MAX)]
 _ProducerTag = Annotated[bytes, Meta(min_length=1, max_length=2)]
 
 
 class IdempotencyTableSnapshot(CborStruct, frozen=True):
-    """Snapshot of the idempotency key table.
+    """Snapshot of the idempotency keys, except the older ones, which have their own sections.
 
-    Each full block of keys has its own snapshot section; ``segments`` lists only its newest key's
-    time and its hash. ``partitions`` holds the same per producer, from log format 2 on.
+    - ``blocks``: for each of those sections, the time of its newest key and its hash.
+    - ``open``: the newest keys.
+    - ``partitions``: from log format 2 on, the same two fields for each group of producers.
     """
 
     limits: IdempotencyKeyLimits
     counters: IdempotencyCounters
-    segments: _Segments
+    blocks: _Blocks
     open: OpenKeyBlockSnapshot
     partitions: Annotated[
-        tuple[tuple[_ProducerTag, _Segments, OpenKeyBlockSnapshot], ...],
+        tuple[tuple[_ProducerTag, _Blocks, OpenKeyBlockSnapshot], ...],
         Meta(max_length=KEY_PARTITIONS_MAX),
     ] = ()
 
     @property
-    def section_count(self) -> int:
-        return len(self.segments) + sum(len(segments) for _, segments, _ in self.partitions)
+    def closed_block_count(self) -> int:
+        return len(self.blocks) + sum(len(blocks) for _, blocks, _ in self.partitions)
 
 
 class PositionIndexSnapshot(CborStruct, frozen=True):
     """Snapshot of the map from message position to log entry, without its compressed chunks.
 
-    ``first`` is the oldest indexed position. Five columns of an `UncompressedPositionChunk` follow.
+    ``first`` is the oldest indexed position, and ``relocated`` locates the messages copied for
+    compaction. The other fields are the arrays of the newest `UncompressedPositionChunk`.
     """
 
     first: Annotated[Position, _POSITIVE]
@@ -317,7 +329,10 @@ class PositionIndexSnapshot(CborStruct, frozen=True):
 
 
 class SnapshotHeader(CborStruct, frozen=True):
-    """The decoded first section of a ledger snapshot: all replicated state but the bulk data."""
+    """The decoded first section of a snapshot of the replicated state machine.
+
+    Later sections hold the position index, idempotency keys, dead letters and retry states.
+    """
 
     format: Amount
     cluster: Name | None

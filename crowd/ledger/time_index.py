@@ -58,7 +58,7 @@ class TimeToPositionIndex:
         return Position(self._positions[slot - 1] if slot else 0)
 
     def discard_through(self, position: Position) -> None:
-        """Forget the acceptance times of messages up to `position`, which may be compacted."""
+        """Forget the acceptance times of the messages up to `position`."""
         slot = bisect_right(self._positions, position)
         del self._times_us[:slot], self._positions[:slot]
         self._update_due_time_and_position()

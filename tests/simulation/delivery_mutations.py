@@ -489,8 +489,8 @@ DELIVERY = (
     Mutation(
         "never retry parked messages", "a parked message is still retried",
         "crowd/ledger/dead_letters.py",
-        '                table.set_state(record.number, "parked", record.consumer)\n',
-        '                table.set_state(record.number, "dead", NO_CONSUMER)\n',
+        '                table.add_to_state_index(record.number, "parked", record.consumer)\n',
+        '                table.add_to_state_index(record.number, "dead", NO_CONSUMER)\n',
         profile="straggling",
     ),
     Mutation(

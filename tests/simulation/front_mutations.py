@@ -35,7 +35,7 @@ FRONT = (
     ),
     Mutation(
         "a rejected write is replayed", "replays and new consumers skip rejected writes", LEDGER,
-        "consumer.remove_from_backlog(self._rejections.rejected_ranges_after(consumer.watermark))", "pass",
+        "consumer.remove_from_backlog(rejected)", "pass",
         profile="front",
     ),
     Mutation(

@@ -25,7 +25,7 @@ OWN_PARTITION_DIVISOR = 32
 """A producer with at most 1/`OWN_PARTITION_DIVISOR` of the key limit is protected from eviction."""
 
 SHARES = 16
-"""Keys expire in segments, at most 1/`SHARES` of the window late."""
+"""Keys expire in blocks, at most 1/`SHARES` of the window late."""
 
 
 class Batch:
@@ -100,8 +100,8 @@ class KeyStoresOnce(Check):
         self._added_keys = {}
         """The keys added by the current entry, by position."""
         self._newest = {}
-        self._segment_keys_max = 1
-        """The largest key count and time span that a segment could have so far."""
+        self._block_keys_max = 1
+        """The largest key count and time span that a block could have so far."""
         self._span_us = 0
         self._few = 1
         """The largest per-producer count that was protected from eviction so far."""
@@ -188,7 +188,7 @@ class KeyStoresOnce(Check):
         )
         room = max(1, bounds.count_max // SHARES)
         if ledger.idempotency.key_count:
-            self._segment_keys_max = max(self._segment_keys_max, room)
+            self._block_keys_max = max(self._block_keys_max, room)
             self._few = max(self._few, bounds.count_max // OWN_PARTITION_DIVISOR)
             self._span_us = max(self._span_us, bounds.window_us // SHARES + 1)
         if not self._added_keys and ledger.idempotency.key_count == len(self._lives):
@@ -206,7 +206,7 @@ class KeyStoresOnce(Check):
             self.fail(
                 f"{len(gone)} keys were dropped, {len(young)} early, but {early} count as evicted"
             )
-        elif early and not len(held) > bounds.count_max - room - self._segment_keys_max:
+        elif early and not len(held) > bounds.count_max - room - self._block_keys_max:
             self.fail(f"{early} keys were evicted; {len(held)} are left of {bounds.count_max}")
         elif early and not len(there) > bounds.count_max - room:
             self.fail(f"{early} keys were evicted below the limit")
@@ -254,10 +254,10 @@ class KeyStoresOnce(Check):
 
 def remembered(ledger):
     """Return the positions of the keys that a ledger remembers."""
-    segments = ledger.idempotency._index.segments.values()
+    blocks = ledger.idempotency._index.blocks.values()
     return {
         int.from_bytes(records[at - 8 : at], "big")
-        for records in segments
+        for records in blocks
         for at in range(RECORD_BYTES, len(records) + 1, RECORD_BYTES)
     }
 

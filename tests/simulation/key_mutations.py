@@ -99,7 +99,7 @@ KEYED = (
     Mutation(
         "any request is a duplicate", "reusing a key for a different request is rejected",
         KEYS_OF_LEDGER,
-        "if record[DIGEST_BYTES:DIGESTS_BYTES] == request_digest:", "if True:",
+        "if key_record[DIGEST_BYTES:DIGESTS_BYTES] == request_digest:", "if True:",
         profile="keys",
     ),
     Mutation(
@@ -142,13 +142,13 @@ KEYED = (
     ),
     Mutation(
         "key limit ignores the open segment", "the key limit holds at all times", KEYS_OF_LEDGER,
-        "self._sealed_keys + max(self._segment_keys_max, self._open_keys) > ",
-        "self._sealed_keys > ",
+        "self._closed_keys + max(self._block_keys_max, self._open_keys) > ",
+        "self._closed_keys > ",
         profile="keys",
     ),
     Mutation(
         "evict the newest keys", "the oldest keys are evicted first", KEY_SHARE,
-        "oldest = self.sealed.popleft()", "oldest = self.sealed.pop()",
+        "oldest = self.closed_blocks.popleft()", "oldest = self.closed_blocks.pop()",
         profile="keys",
     ),
     Mutation(
@@ -162,13 +162,13 @@ KEYED = (
         profile="keys",
     ),
     Mutation(
-        "never seal a key segment by age", "a key segment spans at most a sixteenth of the window",
+        "never seal a key segment by age", "a key block spans at most a sixteenth of the window",
         KEYS_OF_LEDGER,
-        "if partition.open_block_close_time_us(self._segment_duration_us) <= log_time_us:", "if False:",
+        "if partition.open_block_close_time_us(self._block_duration_us) <= log_time_us:", "if False:",
         profile="keys",
     ),
     Mutation(
-        "no expiry deadline", "maintenance is due when the oldest key segment expires",
+        "no expiry deadline", "maintenance is due when the oldest key block expires",
         KEYS_OF_LEDGER,
         "                partition.oldest_keys_expiry_time_us(retention_us),\n",
         "                partition.open_block_close_time_us(max_age_us),\n",
@@ -190,7 +190,7 @@ KEYED = (
     ),
     Mutation(
         "evict from small producers", "keys are evicted from the largest partition", KEYS_OF_LEDGER,
-        "        if shared is None or count > self._keys_needed_for_own_partition or count >= shared.key_count:\n",
+        "        if shared is None or is_large or count >= shared.key_count:\n",
         "        if shared is None:\n",
         profile="keys",
     ),
@@ -204,12 +204,12 @@ KEYED = (
     # --- Snapshot and restore ---------------------------------------------------------------------
     Mutation(
         "sealed keys are not restored", "a checkpoint's sealed keys are indexed", KEY_SHARE,
-        "self._index.register_and_index_key_block(section)", "self._index.register_segment(section)",
+        "self._index.register_and_index_key_block(section)", "self._index.register_key_block(section)",
         profile="keys",
     ),
     Mutation(
         "open keys are not restored", "a checkpoint's open keys are indexed", KEY_SHARE,
-        "self._index.register_and_index_key_block(self._open)", "self._index.register_segment(self._open)",
+        "self._index.register_and_index_key_block(self._open)", "self._index.register_key_block(self._open)",
         profile="keys",
     ),
     Mutation(

@@ -291,14 +291,14 @@ MUTATIONS = (
     # --- Proposals (I2) -------------------------------------------------------------------------------
     Mutation(
         "I2 accept a batch twice", "each batch number is accepted once", "crowd/ledger/sessions.py",
-        "return self.is_open and number >= self.low and number not in self.accepted",
-        "return self.is_open and number >= self.low",
+        "return self.is_open and batch_number >= self.low and batch_number not in self.accepted",
+        "return self.is_open and batch_number >= self.low",
     ),
     Mutation(
         "I2 accept below the low watermark", "a batch number that is no longer tracked is rejected",
         "crowd/ledger/sessions.py",
-        "return self.is_open and number >= self.low and number not in self.accepted",
-        "return self.is_open and number not in self.accepted",
+        "return self.is_open and batch_number >= self.low and batch_number not in self.accepted",
+        "return self.is_open and batch_number not in self.accepted",
         profile="room",
         test="tests/unit/ledger/test_ledger.py"
         "::test_proposal_below_the_low_mark_is_rejected_and_forgotten",
@@ -306,8 +306,8 @@ MUTATIONS = (
     Mutation(
         "I2 accept from a closed session", "a closed session's batches are rejected",
         "crowd/ledger/sessions.py",
-        "return self.is_open and number >= self.low and number not in self.accepted",
-        "return number >= self.low and number not in self.accepted",
+        "return self.is_open and batch_number >= self.low and batch_number not in self.accepted",
+        "return batch_number >= self.low and batch_number not in self.accepted",
         profile="nodes",
         test="tests/unit/ledger/test_ledger.py"
         "::test_a_newer_session_closes_the_older_and_late_proposals_are_refused",

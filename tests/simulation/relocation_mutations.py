@@ -10,13 +10,13 @@ ENGINE_TESTS = "tests/unit/replica/test_relocation.py::"
 RELOCATIONS = (
     Mutation(
         "release beyond the pass", "a release waits until the pass has covered its messages", INDEX,
-        "return through <= self.cursor and log_index < self.started_index",
+        "return last_position <= self.cursor and log_index < self.started_index",
         "return log_index < self.started_index", profile="backlog", seeds=100,
     ),
     Mutation(
         "release the copies", "copies are copied again before their entries are released", INDEX,
-        "return through <= self.cursor and log_index < self.started_index",
-        "return through <= self.cursor",
+        "return last_position <= self.cursor and log_index < self.started_index",
+        "return last_position <= self.cursor",
         test=LEDGER_TESTS + "test_copies_are_copied_again_before_their_entry_is_released",
     ),
     Mutation(
@@ -36,7 +36,7 @@ RELOCATIONS = (
     ),
     Mutation(
         "a step leaves a gap", "a step starts at the cursor", INDEX,
-        "return after in {0, self.cursor} and ", "return ",
+        "return after_position in {0, self.cursor} and ", "return ",
         test=LEDGER_TESTS + "test_a_step_must_continue_at_the_cursor",
     ),
     Mutation(

@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
-from crowd.ledger.idempotency import DROP_BUDGET_KEYS, SEGMENTS_PER_WINDOW, IdempotencyTable
-from crowd.ledger.idempotency_index import RECORD_BYTES, SEGMENT_NUMBERS, IdempotencyKeyIndex
-from crowd.ledger.idempotency_partition import SEGMENT_KEYS_MAX
+from crowd.ledger.idempotency import BLOCKS_PER_WINDOW, DROP_BUDGET_KEYS, IdempotencyTable
+from crowd.ledger.idempotency_index import BLOCK_NUMBERS, RECORD_BYTES, IdempotencyKeyIndex
+from crowd.ledger.idempotency_partition import BLOCK_KEYS_MAX
 from crowd.model.command import ApplyConfig
 from crowd.model.definition import IdempotencyKeyLimits
 from crowd.model.idempotency import (
@@ -57,12 +57,12 @@ def test_key_is_kept_for_its_window_if_among_newest_seven_eighths(count_max, ste
     stored: list[tuple[int, int]] = []  # (key, time) in order of storage
     for step_us, base, key in steps:
         now_us += step_us * step_us
-        sure = max(0, count_max - 2 * max(1, count_max // SEGMENTS_PER_WINDOW))
+        sure = max(0, count_max - 2 * max(1, count_max // BLOCKS_PER_WINDOW))
         newest = [other for other, _ in stored[max(0, len(stored) - sure) :]]
         times = dict(stored)
         must_know = key in newest and now_us < times[key] + WINDOW_US
         may_know = (
-            key in times and now_us < times[key] + WINDOW_US + WINDOW_US // SEGMENTS_PER_WINDOW + 1
+            key in times and now_us < times[key] + WINDOW_US + WINDOW_US // BLOCKS_PER_WINDOW + 1
         )
         omitted = take(keys, key, first=position + 1, now_us=now_us)
         assert bool(omitted) >= must_know
@@ -77,7 +77,7 @@ def test_key_is_kept_for_its_window_if_among_newest_seven_eighths(count_max, ste
         assert keys.key_count <= count_max
 
 
-def test_expired_segments_are_dropped_and_not_counted_as_evicted():
+def test_expired_blocks_are_dropped_and_not_counted_as_evicted():
     keys = IdempotencyTable()
     keys.set_limits(IdempotencyKeyLimits(WINDOW_US, 1_000), 0)
     for n in range(100):
@@ -119,7 +119,7 @@ def test_lowered_limit_is_reached_over_several_entries():
     while keys.due_us <= 6:
         take(keys, *(f"{len(held)}.{n}" for n in range(500)), first=10**9, now_us=6)
         held.append(keys.key_count)
-        assert held[-2] - held[-1] < 2 * (DROP_BUDGET_KEYS + SEGMENT_KEYS_MAX)
+        assert held[-2] - held[-1] < 2 * (DROP_BUDGET_KEYS + BLOCK_KEYS_MAX)
     assert held[-1] <= DROP_BUDGET_KEYS
     assert len(held) > 3
 
@@ -137,7 +137,7 @@ def test_i7_a_key_costs_less_than_64_bytes():
     assert (after - before) / keys.key_count < 64
 
 
-def test_snapshots_share_sealed_segments():
+def test_snapshots_share_sealed_blocks():
     history = History()
     history.define(route("/x"))
     session = history.open()
@@ -249,9 +249,9 @@ def record(n: int) -> bytes:
 
 def test_index_finds_keys_with_colliding_hashes():
     index = IdempotencyKeyIndex()
-    segment = index.register_key_block(b"".join(map(record, range(50))))
+    block = index.register_key_block(b"".join(map(record, range(50))))
     for n in range(50):
-        index.add_key(Sharing(record(n)[:KEY_ID_BYTES]), segment, n)
+        index.add_key(Sharing(record(n)[:KEY_ID_BYTES]), block, n)
     for n in range(50):
         assert index.find_record(Sharing(record(n)[:KEY_ID_BYTES])) == record(n)
     assert index.find_record(Sharing(b"another key 12")) is None
@@ -259,27 +259,27 @@ def test_index_finds_keys_with_colliding_hashes():
 
 
 @pytest.mark.parametrize("gone", range(3))
-def test_dropping_a_segment_keeps_the_others(gone):
+def test_dropping_a_block_keeps_the_others(gone):
     index = IdempotencyKeyIndex()
-    segments = [
+    blocks = [
         index.register_and_index_key_block(b"".join(map(record, range(start, start + 4_000))))
         for start in range(0, 12_000, 4_000)
     ]
-    index.remove_key_block(segments[gone])
+    index.remove_key_block(blocks[gone])
     for n in range(12_000):
         expected = None if n // 4_000 == gone else record(n)
         assert index.find_record(record(n)[:KEY_ID_BYTES]) == expected
 
 
-def test_segment_number_in_use_is_not_reused_after_wraparound():
-    """Segment numbers wrap after 65,536, when an old segment may still exist."""
+def test_block_number_in_use_is_not_reused_after_wraparound():
+    """Block numbers wrap after 65,536, when an old block may still exist."""
     index = IdempotencyKeyIndex()
     old = index.register_and_index_key_block(record(1))
-    for n in range(2, SEGMENT_NUMBERS + 9):
+    for n in range(2, BLOCK_NUMBERS + 9):
         index.remove_key_block(index.register_and_index_key_block(record(n)))
     assert index.find_record(record(1)[:KEY_ID_BYTES]) == record(1)
-    assert len(index.segments) == 1
-    assert old in index.segments
+    assert len(index.blocks) == 1
+    assert old in index.blocks
     assert len(record(0)) == RECORD_BYTES
 
 

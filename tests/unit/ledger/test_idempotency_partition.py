@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
 from crowd.ledger.idempotency import (
+    BLOCKS_PER_WINDOW,
     OWN_PARTITION_DIVISOR,
-    SEGMENTS_PER_WINDOW,
     SHARED_PARTITION,
     IdempotencyTable,
 )
@@ -125,7 +125,7 @@ def test_keys_from_before_partitioning_share_one_partition():
         story.take(2, *range(start, start + 10))
     assert story.has_key(1, 0)
     assert story.has_key(2, 99)
-    story.now_us = WINDOW_US + WINDOW_US // SEGMENTS_PER_WINDOW + 1
+    story.now_us = WINDOW_US + WINDOW_US // BLOCKS_PER_WINDOW + 1
     story.take(3, 0)
     assert story.keys.key_count == 1
 

@@ -166,11 +166,11 @@ def describe_fatal_error(error: FatalError, directory: str) -> str:
     return str(error)
 
 
-def _validate_route_secrets(configuration: Configuration, seconds: Callable[[], float]) -> None:
+def _validate_route_secrets(configuration: Configuration, monotonic_s: Callable[[], float]) -> None:
     """Read the routes' secrets; raise ConfigurationError listing the unusable ones."""
     problems = []
-    signatures = build_signature_keyrings(configuration, seconds).items()
-    handshakes = challenge_responders_by_route(configuration.policies, seconds).items()
+    signatures = build_signature_keyrings(configuration, monotonic_s).items()
+    handshakes = challenge_responders_by_route(configuration.policies, monotonic_s).items()
     rings: dict[str, SecretKeyring[Any]] = {
         **{f"route[{path}].signature.secrets": ring for path, ring in signatures},
         **{f"route[{path}].handshake.secret": each.keyring for path, each in handshakes},
@@ -365,7 +365,7 @@ class Node(Service):
         self._exit_on_fatal_error(FatalError(detail))
 
     def _exit_on_fatal_error(self, error: FatalError) -> None:
-        """Log a fatal error and exit at once, without a graceful shutdown (fail-stop, I8)."""
+        """Log a fatal error and exit at once, without a graceful shutdown: the state may be bad."""
         detail = describe_fatal_error(error, self._configuration.node.directory)
         self._log.critical("fatal error, exiting: {words}", words=detail)
         sys.stderr.write(f"crowd: {detail}\n")
@@ -450,7 +450,7 @@ class Node(Service):
             engine.ledger,
             engine,
             sender,
-            lambda: engine.has_waiting_producers,
+            lambda: engine.are_producers_awaiting_commit,
             self._exit_on_fatal_error,
             time.thread_time,
         )

@@ -72,7 +72,7 @@ def sort_by_severity(alerts: Iterable[Alert]) -> list[Alert]:
 
 
 def why_node_rejects_messages(engine: Engine) -> str:
-    """Return the node-local reason for rejecting messages, or "" if there is none."""
+    """Return why this node rejects all messages (no leader, or a full disk), or ""."""
     if engine.raft.leader is None:
         return "no leader is reachable, so messages are being rejected"
     if engine.backpressure.is_disk_full:
@@ -81,7 +81,7 @@ def why_node_rejects_messages(engine: Engine) -> str:
 
 
 def why_cluster_rejects_messages(engine: Engine) -> str:
-    """Return the cluster-wide reason for rejecting messages on any route, or ""."""
+    """Return why all nodes reject messages on some route, such as a full backlog, or ""."""
     proposer = engine.proposer
     if engine.backpressure.is_disk_full:
         return ""

@@ -49,9 +49,10 @@ class ConfigFileProposer:
         self._propose_routes_and_consumers()
 
     def watch_for_orphaned_consumers(self) -> None:
-        """Start recording which consumers come from a file, to warn when one is dropped from it.
+        """Start tracking which consumers a configuration file has defined.
 
-        The data directory must be open.
+        A consumer keeps running when it is deleted from the files, so that gets a warning. The data
+        directory must be open.
         """
         directory = self.configuration.node.directory
         self._consumer_warnings = ConsumerWarningTracker(directory, self._engine.ledger)
@@ -114,7 +115,7 @@ class ConfigFileProposer:
             self._propose_routes_and_consumers()
 
     def _on_leadership_changed(self, is_leader: bool) -> None:  # noqa: FBT001  the engine's hook
-        """Start or stop delivery to consumers.
+        """Stop delivery on losing leadership; on gaining it, start once the configuration is applied.
 
         A new leader first waits until the consumers in its configuration file are in the log,
         because an address may have changed while the cluster was down. It waits at most

@@ -19,7 +19,7 @@ class LocalMessageLog:
 
     def __init__(self, engine: Engine) -> None:
         self._ledger = engine.ledger
-        self.accept: Any = engine.proposer.accept
+        self.accept: Any = engine.proposer.accept_message
         self.accept_bulk_request: Any = engine.proposer.accept_bulk_request
         self.route_id = engine.ledger.route_id
 

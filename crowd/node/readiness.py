@@ -63,10 +63,10 @@ class ReadinessReporter:
     def start(self) -> None:
         self._poll()
 
-    def on_ports_open(self, result: object) -> object:
-        """Notify systemd that the ports are open, and pass `result` through."""
+    def on_ports_open(self, deferred_result: object) -> object:
+        """Notify systemd that the ports are open. As a Deferred callback, return its argument."""
         self._systemd.notify(READY="1")
-        return result
+        return deferred_result
 
     def stop(self) -> None:
         """Stop polling and notify systemd of the shutdown."""

@@ -271,9 +271,10 @@ class WaitingClientRegistry:
         return build_502_response_unavailable("delivered", LOST) if is_returned else None
 
     def _on_leader_changed(self) -> None:
-        """Schedule subscribing to the awaited responses at the new leader.
+        """Ask the new leader for the consumer responses that this node's clients are waiting for.
 
-        This runs inside a Raft tick, where a client that got its result must not post again.
+        That may answer a client, which may post again at once, so it must run outside this Raft
+        tick.
         """
         if self._waiting and not self._resend_scheduled:
             self._resend_scheduled = True

@@ -208,7 +208,10 @@ class PeerConnection(TwistedProtocol):
             self.transport.write(frame)
 
     def close(self, reason: str) -> None:
-        """Flush, then close, so that the peer gets this node's `Hello` and sees the mismatch."""
+        """Close the connection after flushing the data already written to its transport.
+
+        A rejected peer thus still gets this node's handshake, and can log what is incompatible.
+        """
         if self.state is not PeerConnectionState.CLOSED:
             self._mark_closed(reason)
             self.transport.unregisterProducer()  # TLS would wait for the producer to finish

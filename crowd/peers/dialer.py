@@ -81,7 +81,7 @@ class Dialer:
 
     The owner calls `on_connection_closed` when the connection closes, and `cancel_attempt` when the
     peer connects first. `on_failure` receives the reason for each failed attempt, and `rng` returns
-    a random number in [0, 1). A fallback dialer gives the peer a few seconds to dial first.
+    a random number in [0, 1). With `peer_dials_first`, the first dial waits a few seconds.
     """
 
     clock: Clock

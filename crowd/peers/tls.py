@@ -139,7 +139,10 @@ class MutualTLS:
         return _identify_peer(transport, self._expected_dns_name_by_node, description)
 
     def _expected_dns_name_by_node(self, certificate: x509.Certificate) -> dict[str, str]:
-        """Map the first label of each of the certificate's names to that node's DNS name."""
+        """Return the node names that a certificate may claim, each with the DNS name that proves it.
+
+        The node name is the first label of one of the certificate's DNS names.
+        """
         identities = {}
         for each in _literal_dns_names(certificate):
             name = each.pattern.partition(b".")[0].decode("ascii", "replace")
@@ -149,18 +152,18 @@ class MutualTLS:
 
 
 def _identify_peer(
-    transport: Any, candidates: Callable[[x509.Certificate], dict[str, str]], expected: str
+    transport: Any,
+    dns_name_by_allowed_node: Callable[[x509.Certificate], dict[str, str]],
+    expected_description: str,
 ) -> str:
-    """Return the only node that the peer's certificate names, or raise PeerRejectedError.
-
-    `candidates` returns the acceptable nodes' DNS names by node name. `expected` describes them.
-    """
-    expectation = f"expected a certificate for {expected}"
+    """Return the only allowed node that the peer's certificate names, or raise PeerRejectedError."""
+    expectation = f"expected a certificate for {expected_description}"
     certificate = transport.getPeerCertificate()
     if certificate is None:
         raise PeerRejectedError(f"found no certificate; {expectation}")
     found = certificate.to_cryptography()
-    matches = [name for name, dns in candidates(found).items() if _has_dns_name(found, dns)]
+    allowed = dns_name_by_allowed_node(found)
+    matches = [name for name, dns in allowed.items() if _has_dns_name(found, dns)]
     if len(matches) != 1:
         names = _format_dns_names(found)
         raise PeerRejectedError(f"found a certificate for {names}; {expectation}")

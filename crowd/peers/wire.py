@@ -250,12 +250,12 @@ class ResponseBodyChunk(DeliveryResultNotice, frozen=True, tag=40):
     offset: Annotated[int, Meta(ge=0, le=RESPONSE_BYTES_MAX)]
 
 
-class ResponseBodyChunkAck(SubscribeToDelivery, frozen=True, tag=41):
-    """Acknowledgement of one chunk of a consumer's response body, which requests the next chunk.
+class ResponseBodyChunkAck(CborStruct, frozen=True, tag=41):
+    """A follower's request for the next chunk of a consumer's response body. Needs log format 3."""
 
-    It has the fields of a subscription, but the timeout `within_ms` is unused. Requires log format
-    3.
-    """
+    position: Amount
+    consumer: Amount
+    within_ms: Annotated[int, Meta(ge=0, le=AWAIT_TIMEOUT_MS_MAX)]  # unused
 
 
 class AdminStatusQuery(CborStruct, frozen=True, tag=34):

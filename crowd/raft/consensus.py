@@ -20,7 +20,7 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import pysyncobj.syncobj
 from pysyncobj import SyncObj, SyncObjConf
@@ -66,8 +66,8 @@ LEADER_LOST_MAX_S: Final = 0.25
 PRE_VOTE_ROUND_S: Final = 0.15
 """Time to wait for pre-vote responses before starting another round."""
 LEADER_FALLBACK_S: Final = 1.5
-"""A leader steps down after this long without a quorum (defect L5). Votes that arrive this late are
-ignored.
+"""A leader steps down after this long without a quorum (pysyncobj defect L5). Votes that
+arrive this late are ignored.
 """
 BATCH_DELAY_S: Final = 0.005
 """Maximum time a proposal is buffered behind uncommitted entries, in case a disk or the network is
@@ -94,7 +94,7 @@ _LEADER: Final = Role.LEADER.value
 class _TransportAdapter:
     """Stub transport that converts pysyncobj's RequestVote and TimeoutNow to peer messages.
 
-    Utility callbacks are discarded, so nobody can control Raft over the network (defect D16).
+    Utility callbacks are discarded, so nobody can control Raft remotely (pysyncobj defect D16).
     """
 
     ready = True
@@ -185,7 +185,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._log = log
         self._outbox = outbox
         self._host = host
-        self._members, self._applier = host.membership, host.applier
+        self._members, self._applier = host.membership, host.state_machine
         self._replication = Replication(log, outbox, host, self._now, window)
         self._deferred: deque[tuple[str, TermMessage]] = deque(maxlen=DEFERRED_MAX)
         self._votes: set[str] = set()
@@ -319,10 +319,10 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def is_config_committed(self) -> bool:
-        """Whether the last configuration change is durable on a majority (defect D14).
+        """Whether the last membership change is durable on a majority. Leader only.
 
-        Leader only. The next change may be proposed only then. A candidate that still uses the
-        previous configuration is then rejected by at least one member of every majority.
+        The next change may be proposed only then: a candidate that still uses the previous
+        configuration is then rejected by a member of every majority (pysyncobj defect D14).
         """
         own_config = self._members.config.index
         followers = self._voting_followers().values()
@@ -443,8 +443,9 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def install_snapshot(self, last_included_entry: LogEntry) -> None:
         """Restart the Raft log at the last entry of a snapshot that is durable and restored.
 
-        If the log contains that entry, the entries after it are kept (defect D10). Otherwise the
-        log is replaced by that entry alone; no later leader had its old contents (defect D5).
+        If the log contains that entry, the entries after it are kept, because they may have been
+        acknowledged. Otherwise the log is replaced by that entry alone: no later leader had its old
+        contents (pysyncobj defects D5, D10).
         """
         _, index, term = last_included_entry
         assert index > self.applied_index
@@ -775,7 +776,10 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._update_match_index(node.id)
 
     def _update_match_index(self, peer: str) -> None:
-        """Set pysyncobj's match index to what is durable on both `peer` and here (invariant I1)."""
+        """Set pysyncobj's match index for `peer` to the last entry durable both there and here.
+
+        An entry thus commits only once this leader has synced it, too (invariant I1).
+        """
         progress = self._replication.followers.get(peer)
         acked = progress.acked if progress is not None and self._members.is_voter(peer) else 0
         durable = min(acked, self._log.durable_index)
@@ -786,7 +790,11 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return self.is_leader and max(matched, default=0) > self.commit_index
 
     def _send_once_hard_state_is_durable(self, peer: str, message: TermMessage) -> None:
-        """Send a message as soon as this node's term and vote are durable (defects D7, D8)."""
+        """Send a message as soon as this node's term and vote are durable.
+
+        Otherwise a crash could make the node forget what it promised (pysyncobj defects D7,
+        D8).
+        """
         if self._log.vote_pending:
             self._deferred.append((peer, message))
         else:
@@ -806,18 +814,20 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         )
         self._send_once_hard_state_is_durable(peer, response)
 
-    def _acknowledge_durable_entries(self, sent_us: int = 0) -> None:
+    def _acknowledge_durable_entries(self, heartbeat_sent_us: int = 0) -> None:
         """Tell the leader how much of its log is durable here, on a heartbeat or on progress.
 
-        `sent_us` echoes the send time of the heartbeat being answered, and is 0 if there is none.
+        `heartbeat_sent_us` is the send time of the heartbeat being answered, or 0 if there is none.
         """
         leader = self.leader
         if leader is None or leader == self.selfNode.id or self.is_leader:
             return
         acked = min(self._matched, self._log.durable_index)
-        if sent_us or acked > self._acked:
+        if heartbeat_sent_us or acked > self._acked:
             self._acked = acked
-            self._send_append_response(leader, success=True, next_index=acked + 1, sent_us=sent_us)
+            self._send_append_response(
+                leader, success=True, next_index=acked + 1, sent_us=heartbeat_sent_us
+            )
 
     def _report_role_if_changed(self) -> None:
         role = (self.term, self._SyncObj__raftState, self._SyncObj__raftLeader)
@@ -858,9 +868,10 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return [(b"", fromIDx, self._log.term_at(fromIDx))]
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Return whether to campaign now: only as a voter, and after winning a pre-vote.
+        """Return whether to start an election. pysyncobj asks once the election timeout expires.
 
-        pysyncobj calls this once the election timeout has expired (defects L5, D8).
+        Only a voter that has won a pre-vote may, so that an isolated or wiped node cannot disrupt
+        the cluster (pysyncobj defects L5, D8).
         """
         is_behind = self._log.last_index < self.known_commit  # D17
         if is_behind or not self._is_voter() or not self._host.can_campaign():
@@ -868,10 +879,10 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._SyncObj__transferInProgress = False  # or it would later skip the pre-vote
             return False
         if self._is_sole_voter or self._SyncObj__transferInProgress:
-            return self._start_campaign()
+            return self._reset_votes_and_allow_election()
         if self._pre_vote_term == self.term + 1 and self._is_majority(1 + len(self._pre_votes)):
             self._pre_vote_term = 0
-            return self._start_campaign()
+            return self._reset_votes_and_allow_election()
         if self._now() >= self._pre_vote_until_s:
             self._pre_votes.clear()
             self._pre_vote_term = self.term + 1
@@ -887,7 +898,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                     self._outstanding_pre_votes.record_pre_vote_sent(peer, None)
         return False
 
-    def _start_campaign(self) -> bool:
+    def _reset_votes_and_allow_election(self) -> Literal[True]:
         """Reset the vote count and return True, which makes pysyncobj request votes."""
         self._votes.clear()
         self._campaigned_s = self._now()
@@ -896,7 +907,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _SyncObj__onBecomeLeader(self) -> None:
         """Become leader, but only once this member's own vote is durable.
 
-        Otherwise it could vote again in the same term after a crash (defect D8).
+        Otherwise it could vote again in the same term after a crash (pysyncobj defect D8).
         """
         if not self._has_won_election():
             return
@@ -929,7 +940,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _SyncObj__applyLogEntries(self) -> bool:
         """Apply committed entries for up to `APPLY_BUDGET_S`, in order and once each.
 
-        No entry is applied after one that failed (defect D13).
+        No entry is applied after one that failed (pysyncobj defect D13).
         """
         # Append first, so that new entries and the commit index go out in one message.
         self._checkCommandsToApply()
@@ -954,7 +965,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         raise FatalError("internal error: pysyncobj tried to apply an entry")
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: FBT001
-        """Fail: pysyncobj's implementation would unpickle the snapshot (I6, D4, D5)."""
+        """Fail: pysyncobj's implementation would unpickle the snapshot (invariant I6; D4, D5)."""
         raise FatalError("internal error: pysyncobj tried to load a snapshot")
 
     def _SyncObj__onMessageReceived(self, node: Any, message: Any) -> None:

@@ -2,7 +2,8 @@
 
 Implements AppendEntries from figure 2 of the Raft paper, including the optimization that returns
 the first index of a conflicting term (section 5.3). The only side effects are appending to and
-truncating the given log. Fixes defects D1 and L2 (docs/internals/engine-defects.md).
+truncating the given log. pysyncobj's version can truncate acknowledged entries and searches for
+the match too slowly (D1 and L2 in docs/internals/engine-defects.md).
 """
 
 from __future__ import annotations
@@ -71,8 +72,9 @@ def find_conflict_index(log: Log, commit_index: int, prev_index: int, prev_term:
 
 
 def append_entries(log: Log, commit_index: int, entries: Sequence[LogEntry]) -> None:
-    """Append the leader's new entries, truncating the log only where a term conflicts (defect D1).
+    """Append the leader's new entries, truncating the log only where a term conflicts.
 
+    A delayed message must not remove acknowledged entries (pysyncobj defect D1).
     Raises FatalError, leaving the log unchanged, if the leader contradicts a committed entry.
     """
     for offset, (_, index, term) in enumerate(entries):

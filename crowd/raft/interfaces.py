@@ -96,7 +96,7 @@ class RaftNodeCallbacks(Protocol):
     def membership(self) -> Membership: ...
 
     @property
-    def applier(self) -> StateMachine: ...
+    def state_machine(self) -> StateMachine: ...
 
     def can_append_as_follower(self) -> bool:
         """Return whether to accept the leader's entries: False while too many await the disk."""
@@ -108,9 +108,9 @@ class RaftNodeCallbacks(Protocol):
         """Return whether this node may start an election: not while its log is corrupt."""
 
     def needs_commit_index_now(self, peer: str, peer_commit_index: int) -> bool:
-        """Return whether clients of `peer` are waiting for an entry after `peer_commit_index` to commit.
+        """Return whether `peer` must be sent a newer commit index at once, as its clients wait.
 
-        If not, the new commit index can wait for the next entries or heartbeat.
+        If not, the commit index goes out with the next entries or heartbeat.
         """
 
     def on_follower_needs_snapshot(self, peer: str) -> None:

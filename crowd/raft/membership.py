@@ -106,14 +106,14 @@ class RaftConfiguration(msgspec.Struct, frozen=True):
     def has_voter_with_journal_id(self, journal_id: bytes) -> bool:
         return any(member.journal_id == journal_id for member in self.members)
 
-    def voter_ids_including(self, node: str, node_journal_id: bytes) -> frozenset[VoterId]:
-        """Return the ids that identify the cluster of `node`, which holds this configuration.
+    def voter_ids_including(self, node: str, node_data_directory_id: bytes) -> frozenset[VoterId]:
+        """Return the ids of this configuration's voters, plus that of `node`, which holds it.
 
-        They are those of the voters and of the node itself, since a learner may have been promoted
-        without knowing it yet.
+        `node` is included even as a learner, since it may have been promoted without knowing it
+        yet.
         """
         voters = {(each.journal_id, each.since) for each in self.members if each.journal_id}
-        own = {(node_journal_id, each.since) for each in self.members if each.name == node}
+        own = {(node_data_directory_id, each.since) for each in self.members if each.name == node}
         return frozenset(voters | own)
 
 
@@ -151,8 +151,8 @@ def decode_raft_config(cluster: str, encoded: bytes) -> RaftConfiguration:
 def is_same_cluster(ours: frozenset[VoterId], theirs: frozenset[VoterId]) -> bool:
     """Return whether two nodes know a common voter, which proves that they are in one cluster.
 
-    The initial members' joining index is 0 until the first entry is applied, so 0 matches any
-    index.
+    Voters are equal if they have the same data directory and joined at the same log index. An
+    initial member has index 0 until the first entry is applied, so 0 matches any index.
     """
     return any(
         journal_id == other_id and (since == other_since or 0 in {since, other_since})
@@ -355,10 +355,10 @@ class Membership:
 
     @property
     def cluster_restored_at_index(self) -> int:
-        """The index at which this node became the sole voter of a restored cluster, or 0.
+        """The log index at which this node was restored from a backup as a new cluster, or 0.
 
-        Such a cluster starts with one voter and learners, which the persisted configuration shows
-        even before the log has been read.
+        Such a cluster starts with this node as its only voter, plus learners. The persisted
+        configuration shows that even before the log has been read.
         """
         index, members = self.config.index, self.config.members
         is_sole = len(members) > 1 and self.voters == {self._name}
@@ -366,9 +366,9 @@ class Membership:
 
     @property
     def voters_with_lost_data(self) -> list[str]:
-        """The voters whose data directories were wiped or replaced, if too many for a quorum.
+        """The voters whose data directories were wiped or replaced, if that has cost the quorum.
 
-        The list is empty while the other voters are a majority.
+        The list is empty while the voters with intact data are a majority.
         """
         lost = sorted(n for n in self.voters if self.is_connected(n) and not self.is_voter(n))
         return lost if 2 * len(lost) >= len(self.voters) else []

@@ -59,20 +59,22 @@ class ReadIndexRound:
 
 
 class OutstandingPreVotes:
-    """Matches each `PreVoteResponse` to its request: a ReadIndex probe, or an election's pre-vote.
+    """The unanswered `PreVote` requests to each peer, in order.
 
-    Both are sent as `PreVote`. The queues are bounded because an unresponsive connection is closed.
+    A `PreVote` is sent before an election, and also to confirm the leader for a linearizable read.
+    The order shows which of these a response is for. The queues are bounded because an unresponsive
+    connection is closed.
     """
 
     def __init__(self) -> None:
         self._by_peer: dict[str, deque[ReadIndexRound | None]] = {}
 
     def record_pre_vote_sent(self, peer: str, read_index_round: ReadIndexRound | None) -> None:
-        """Expect a response from `peer`, which belongs to a read, or to an election if None."""
+        """Record a `PreVote` sent to `peer`: for a linearizable read, or an election if None."""
         self._by_peer.setdefault(peer, deque()).append(read_index_round)
 
     def pop_read_index_round_if_any(self, peer: str) -> ReadIndexRound | None:
-        """Consume a response from `peer`; return the read it belongs to, or None for an election."""
+        """Dequeue `peer`'s oldest `PreVote`; return its read, or None if it was for an election."""
         pending = self._by_peer.get(peer)
         return pending.popleft() if pending else None
 

@@ -28,6 +28,8 @@ WINDOW_BYTES: Final = 8 << 20
 little to lose on a dead connection.
 """
 
+FollowerLogMatches = bool
+
 
 class FlowControlWindow(NamedTuple):
     """Flow control limits: bytes per message, and messages and bytes in flight per follower."""
@@ -45,7 +47,7 @@ class FollowerProgress:
     """The leader's view of one follower's log: Raft's nextIndex (`next`) and matchIndex (`acked`).
 
     Invariant: acked < next. While probing, only one empty message is in flight and `next` only
-    decreases. While replicating, `next` only increases (defect L1).
+    decreases. While replicating, `next` only increases (pysyncobj defect L1).
     """
 
     next: int
@@ -121,7 +123,7 @@ class Replication:
     def on_peer_disconnected(self, peer: str) -> None:
         self.connected.discard(peer)
 
-    def on_append_response(self, peer: str, message: AppendResponse) -> bool:
+    def on_append_response(self, peer: str, message: AppendResponse) -> FollowerLogMatches:
         """Update a follower's progress from its response; return whether its log matches.
 
         Raises PeerRejectedError, changing nothing, if it acknowledges entries beyond the leader's
@@ -168,7 +170,7 @@ class Replication:
             self._replicate_to_follower(peer, heartbeat=True)
 
     def send_new_entries(self) -> None:
-        """Send new entries or a new commit index without waiting for a heartbeat (defect L7)."""
+        """Send new entries or a new commit index now; pysyncobj waits for a heartbeat (defect L7)."""
         for peer in self.followers:
             self._replicate_to_follower(peer, heartbeat=False)
 

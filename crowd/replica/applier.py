@@ -72,7 +72,7 @@ class EntryApplier:
         """Apply a committed entry to the replicated state machine.
 
         Any failure is fatal and names the index, because skipping an entry would make this node
-        diverge from the others (defect D13).
+        diverge from the others (pysyncobj defect D13).
         """
         replica, ledger = self._replica, self._replica.ledger
         if entry[:1] != REGULAR:
@@ -111,7 +111,7 @@ class EntryApplier:
         return decode_logged_command(body)
 
     def _on_non_message_command_applied(self, command: Command, *, before_bootstrap: bool) -> None:
-        """Update this node's membership, connections and tasks after a control command is applied.
+        """React to an applied command that stores no messages, such as a membership change.
 
         `before_bootstrap` means that the cluster was not yet bootstrapped before this command.
         """

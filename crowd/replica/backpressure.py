@@ -40,7 +40,7 @@ DISK_RETRY_AFTER_S: Final = 30
 
 
 class _RetryAfterEstimator:
-    """Tracks how fast one backlog drains, in bytes and in messages."""
+    """Estimates the Retry-After for a full backlog from how fast its messages are delivered."""
 
     def __init__(self) -> None:
         self._bytes, self._messages = BacklogDrainRate(), BacklogDrainRate()
@@ -149,7 +149,7 @@ class Backpressure:
 
     @property
     def is_disk_nearly_full(self) -> bool:
-        """Whether free disk space is below twice the required minimum, which cancels replays."""
+        """Whether free disk space is below twice the required minimum, or a write found none."""
         return self._is_free_space_below(multiple_of_minimum=LOW_DISK_FACTOR)
 
     def _is_free_space_below(self, *, multiple_of_minimum: int) -> bool:

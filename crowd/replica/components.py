@@ -1,4 +1,4 @@
-"""The view that the parts of `Engine` have of it, which spares them a circular import."""
+"""Protocol through which the modules of this package use the Raft engine without importing it."""
 
 from __future__ import annotations
 
@@ -63,10 +63,12 @@ class RaftEngineInterface(Protocol):
     raft: RaftConsensus
 
     def propose(self, command: Command) -> bool:
-        """Append a command to the Raft log; return False if this node is not the leader."""
+        """Start replicating a command, which may not commit. Return False unless this is the leader."""
 
     def last_proposed_log_index(self) -> Index: ...
 
-    def try_append_or_forward(self, command: Command, encoded: bytes) -> bool: ...
+    def try_append_or_forward(self, command: Command, encoded_command: bytes) -> bool: ...
 
-    def append_forwarded_command(self, peer: str, command: Command, encoded: bytes) -> None: ...
+    def append_forwarded_command(
+        self, peer: str, command: Command, encoded_command: bytes
+    ) -> None: ...

@@ -48,11 +48,14 @@ class EngineLimits(NamedTuple):
 
     @property
     def format_upgrade_threshold_bytes(self) -> int:
-        """Log size from which to upgrade to a format that can compact past undelivered messages."""
+        """Log size at which an old cluster upgrades its log format in order to free disk space.
+
+        The newer format lets undelivered messages be copied forward, so the log can be compacted.
+        """
         return min(self.backlog_bytes or FORMAT_UPGRADE_LOG_BYTES, FORMAT_UPGRADE_LOG_BYTES)
 
     def reserved_disk_bytes(self, space: DiskSpace) -> int:
-        """Return the number of bytes that must stay free on this file system."""
+        """Return the free space on the data directory's disk below which messages are rejected."""
         return max(self.free_bytes_min, int(space.total_bytes * self.free_share_min))
 
 
@@ -68,11 +71,11 @@ class NodeIdentity(NamedTuple):
 
 
 class EngineDependencies(NamedTuple):
-    """The I/O dependencies that are injected into the replication engine.
+    """The I/O dependencies that are injected into the Raft engine.
 
-    `open_storage` opens the data directory. `make_transport` creates the peer transport, and is
-    None for a single-node cluster. `space` queries the journal's file system. `on_fatal` is called
-    once when the node must stop (invariant I8).
+    `open_storage` opens the data directory, and `space` returns the free and total size of its
+    disk. `make_transport` creates the peer transport, and is None for a single-node cluster.
+    `on_fatal` is called once, when an error forces the node to exit (fail-stop, invariant I8).
     """
 
     open_storage: Callable[[], NodeStorage]

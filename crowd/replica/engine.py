@@ -70,7 +70,7 @@ TRANSFER_TIMEOUT_S: Final = 2.0
 
 
 class Engine(Service):
-    """Replication service of one node: runs Raft, storage and the replicated state machine.
+    """One cluster member as a Twisted service: Raft, its storage and the replicated state machine.
 
     `clock` is monotonic. `wall_us` returns the wall-clock time in microseconds since 1970. No file
     is opened and no thread is started until `startService`.
@@ -151,7 +151,7 @@ class Engine(Service):
             peers.network = self._dependencies.make_transport(peers, peers.build_hello)
             peers.update_peer_addresses()
             peers.network.startService()
-        self.proposer.start(self.ledger)
+        self.proposer.open_session(self.ledger)
         self.scheduler.start()
         peers.try_bootstrap()
         self.scheduler.schedule_tick()
@@ -271,7 +271,10 @@ class Engine(Service):
         return requested
 
     async def _wait_until_proposals_applied(self) -> None:
-        """Wait for the last delivery reports to apply, or a lone node redelivers after a restart."""
+        """Before shutdown, wait briefly until everything that this leader proposed is applied.
+
+        Otherwise a single node would forget its last deliveries, and repeat them after a restart.
+        """
         until_s = self.clock.seconds() + TRANSFER_TIMEOUT_S
         while (
             self.raft.is_leader
@@ -372,7 +375,7 @@ class Engine(Service):
 
     # --- Proposals ---
 
-    def try_append_or_forward(self, command: Command, encoded: bytes) -> bool:
+    def try_append_or_forward(self, command: Command, encoded_command: bytes) -> bool:
         """Append a command if this node is leader, or forward it to the leader.
 
         Returns True if it was appended or sent, which does not guarantee that it will commit.
@@ -382,36 +385,36 @@ class Engine(Service):
         if self.raft.is_leader:
             if not self.backpressure.can_append_as_leader:
                 return False
-            self._append_command(command, encoded)
+            self._append_command(command, encoded_command)
             return True
         leader, network = self.raft.leader, self.peers.network
         if leader is None or network is None:
             return False
-        return network.send(leader, ForwardedProposal(command=encoded))
+        return network.send(leader, ForwardedProposal(command=encoded_command))
 
-    def append_forwarded_command(self, peer: str, command: Command, encoded: bytes) -> None:
+    def append_forwarded_command(self, peer: str, command: Command, encoded_command: bytes) -> None:
         """Append a validated command that a follower forwarded. Leader only."""
-        self._append_command(command, encoded)
+        self._append_command(command, encoded_command)
         self._last_forwarded[peer] = self.journal.last_index + self.raft.buffered_proposal_count
 
     def propose(self, command: Command) -> bool:
-        """Append a leader-only command. Return False if this node is not the leader.
+        """Start replicating a command, which may not commit. Return False unless this is the leader.
 
-        Raises MalformedError if the command is invalid. That is a bug on this node, and appending
-        the entry would stop every node (defect D13).
+        Raises MalformedError if the command is invalid. That is a bug on this node, and the entry
+        would stop every node that applies it (pysyncobj defect D13).
         """
         if self.scheduler.is_stopped or self.is_transferring or not self.raft.is_leader:
             return False
-        encoded = encode_command(command)
-        decode_command(encoded)
-        self._append_command(command, encoded)
+        encoded_command = encode_command(command)
+        decode_command(encoded_command)
+        self._append_command(command, encoded_command)
         return True
 
     def last_proposed_log_index(self) -> Index:
         """Return the log index that the most recently proposed command has or will have."""
         return Index(self.journal.last_index + self.raft.buffered_proposal_count)
 
-    def _append_command(self, command: Command, encoded: bytes) -> None:
+    def _append_command(self, command: Command, encoded_command: bytes) -> None:
         """Timestamp a command and pass it to Raft, unless it must be dropped. Leader only.
 
         A resent batch that is already appended is dropped. So is a command that the membership or
@@ -431,8 +434,8 @@ class Engine(Service):
             self._sync_log_clock()
         now_s = self.clock.seconds()
         log_time_us = self.log_clock.next_timestamp_us(self.wall_us(), now_s)
-        self.raft.propose(encode_entry_timestamp(log_time_us), encoded)
-        self.applier.unapplied_commands.append((encoded, command, now_s))
+        self.raft.propose(encode_entry_timestamp(log_time_us), encoded_command)
+        self.applier.unapplied_commands.append((encoded_command, command, now_s))
         self.scheduler.schedule_tick()
 
     def _sync_log_clock(self) -> None:
@@ -456,9 +459,10 @@ class Engine(Service):
             )
 
     def _can_change_membership(self, command: MembershipChange) -> bool:
-        """Return whether the leader may append a membership change now: one at a time (defect D14).
+        """Return whether the leader may append a membership change now.
 
-        If the change would remove or demote this node, start a leadership transfer instead.
+        Only one may be uncommitted (pysyncobj defect D14). If the change would remove or demote this
+        node, start a leadership transfer instead.
         """
         if isinstance(command, RemoveMember | DemoteVoter) and command.name == self.member.node:
             self._start_leadership_transfer()
@@ -466,6 +470,10 @@ class Engine(Service):
         return command.after == self.membership.config.index and self.raft.is_config_committed
 
     # --- RaftNodeCallbacks ---
+
+    @property
+    def state_machine(self) -> EntryApplier:
+        return self.applier
 
     def can_append_as_follower(self) -> bool:
         return self.backpressure.is_disk_keeping_up and not self.membership.is_switching
@@ -488,9 +496,9 @@ class Engine(Service):
         return is_disk_healthy and not self.repairs.corrupt_entry_count
 
     def needs_commit_index_now(self, peer: str, peer_commit_index: int) -> bool:
-        """Return whether `peer` needs to learn at once that entries after `peer_commit_index` committed.
+        """Return whether `peer` must learn at once that entries after `peer_commit_index` committed.
 
-        It does if it forwarded one of them, because its clients are waiting. It also does if one is
+        It must if it forwarded one of them, because its clients are waiting. It also must if one is
         a membership change: if this leader failed before the next heartbeat, the others would still
         use the old configuration, which may have no quorum.
         """
@@ -539,7 +547,7 @@ class Engine(Service):
         return self.log_clock.peek_next_timestamp_us(self.wall_us(), self.clock.seconds())
 
     @property
-    def has_waiting_producers(self) -> bool:
+    def are_producers_awaiting_commit(self) -> bool:
         """Whether producers on any node are waiting for a commit, or were very recently."""
         now_s, committed = self.clock.seconds(), self.raft.commit_index
         if self.proposer.has_waiting_producers or any(

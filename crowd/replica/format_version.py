@@ -169,11 +169,11 @@ class LogFormatNegotiator:
         return [*proposable, UpgradeLogFormat(upgrade_to)] if upgrade_to else proposable
 
     def _needs_idempotency_quota_upgrade(self) -> bool:
-        """Return whether to upgrade to the log format that gives each producer its own key quota.
+        """Return whether to upgrade the log format so that each producer gets its own key quota.
 
-        Without that, one busy producer evicts the idempotency keys of the others. The upgrade must
-        happen before any key is evicted early, and while the existing keys, which become a single
-        partition, are fewer than the other partitions can hold.
+        In the old format, one busy producer can evict the idempotency keys of all others. The
+        upgrade starts when the table is a third full: before any eviction, and while the existing
+        keys, which then share one quota, leave room for the others.
         """
         ledger = self._ledger
         is_filling = ledger.idempotency.key_count * 3 > ledger.idempotency.limits.count_max > 0
@@ -187,7 +187,10 @@ class LogFormatNegotiator:
         return version <= self._ledger.format and not self._route_or_consumer_limit_error(command)
 
     def _log_format_needed_to_append(self, command: Command) -> FormatRequirement:
-        """Like `required_log_format`, but also count the routes and consumers already defined."""
+        """Return the oldest log format that allows `command`, and the feature that needs it.
+
+        The routes and consumers that already exist count, too: format 1 allows fewer of them.
+        """
         version, feature = required_log_format(command)
         routes, consumers = self._route_and_consumer_counts_after(command)
         if version < 2 and (routes > FORMAT_1_LIMITS[0] or consumers > FORMAT_1_LIMITS[1]):

@@ -39,13 +39,10 @@ class SlowDiskDetector:
         self._durable_index = 0
         self._stalled_checks = 0
 
-    def should_step_down(self, durable_index: int, follower_quorum_index: int) -> bool:
-        """Record a periodic check, and return whether the leader's disk has stalled for too long.
-
-        The indexes are the last durable ones on the leader, and on a quorum of its followers.
-        """
-        is_stalled = durable_index == self._durable_index and follower_quorum_index > durable_index
-        self._durable_index = durable_index
+    def should_step_down(self, leader_durable_index: int, quorum_durable_index: int) -> bool:
+        """Record a periodic check, and return whether the leader's disk has stalled for too long."""
+        is_stalled = self._durable_index == leader_durable_index < quorum_durable_index
+        self._durable_index = leader_durable_index
         self._stalled_checks = self._stalled_checks + 1 if is_stalled else 0
         return self._stalled_checks >= STALLED_CHECKS_MAX
 
@@ -68,16 +65,16 @@ class PeriodicMaintenance:
     def propose_until(
         self,
         replacement_key: str,
-        is_done: Callable[[Ledger], bool],
+        is_applied: Callable[[Ledger], bool],
         build_command: Callable[[], Command],
     ) -> None:
-        """Keep proposing `build_command()` until `is_done(ledger)`.
+        """Keep proposing `build_command()` until `is_applied(ledger)`.
 
         A later request with the same `replacement_key` replaces this one.
         """
         if replacement_key not in self._retried:
             self.is_due = True
-        self._retried[replacement_key] = (is_done, build_command)
+        self._retried[replacement_key] = (is_applied, build_command)
 
     def stop_retrying_applied_commands(self) -> None:
         for name, (is_done, _) in list(self._retried.items()):
@@ -96,7 +93,7 @@ class PeriodicMaintenance:
         self.run_all_tasks()
 
     def run_all_tasks(self) -> None:
-        """Update backpressure, request repairs, compact the log and retry proposals."""
+        """Update backpressure, fetch corrupt entries from peers, compact, and retry proposals."""
         replica = self._replica
         raft, compaction = replica.raft, replica.compaction
         replica.letters.run_periodic_tasks()

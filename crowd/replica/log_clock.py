@@ -34,11 +34,13 @@ may be wrong. Dead letters are retained for longer than this.
 AGREEMENT_US: Final = 60_000_000
 """Clocks within this distance agree. Wrong clocks are unlikely to be wrong by the same amount."""
 
+JumpMicroseconds = int
+
 
 class EntryTimestampClock:
     """Source of non-decreasing log timestamps.
 
-    Wall times are in microseconds since 1970; `now_s` is the monotonic clock.
+    Wall times are in microseconds since 1970.
     """
 
     def __init__(self) -> None:
@@ -47,51 +49,53 @@ class EntryTimestampClock:
         self._peer_clocks: dict[str, int] = {}
         """Offset of each peer's wall clock from this node's monotonic clock, in microseconds."""
 
-    def advance_to(self, log_time_us: int, now_s: float) -> None:
+    def advance_to(self, log_time_us: int, monotonic_s: float) -> None:
         """Move the log clock forward to an applied entry's timestamp, if that is later."""
         if log_time_us > self._last_us:
-            self._last_us, self._at_s = log_time_us, now_s
+            self._last_us, self._at_s = log_time_us, monotonic_s
 
-    def record_peer_clock(self, peer: str, wall_us: int, now_s: float) -> None:
-        self._peer_clocks[peer] = wall_us - round(now_s * 1e6)
+    def record_peer_clock(self, peer: str, wall_us: int, monotonic_s: float) -> None:
+        self._peer_clocks[peer] = wall_us - round(monotonic_s * 1e6)
 
-    def forget_peer(self, peer: str) -> None:
+    def forget_peer_clock(self, peer: str) -> None:
         self._peer_clocks.pop(peer, None)
 
-    def jump_to_quorum_wall_clock(self, wall_us: int, now_s: float, voter_count: int) -> int:
-        """On becoming leader, jump forward to the time that a majority of wall clocks has reached.
+    def jump_to_quorum_wall_clock(
+        self, wall_us: int, monotonic_s: float, voter_count: int
+    ) -> JumpMicroseconds:
+        """Advance to the time that a majority's wall clocks have reached; return the jump's size.
 
-        A negative result is the size of a jump that was rejected for exceeding `TRUSTED_JUMP_US`.
-        The result is 0 if fewer than a majority of clocks are known; older nodes do not send
-        theirs.
+        A new leader calls this to account for time during which the cluster was down. It does not
+        jump if too few clocks are known: older nodes do not send theirs. A jump that is not made
+        because it exceeds `TRUSTED_JUMP_US` is returned as a negative number.
         """
-        now_us = round(now_s * 1e6)
+        now_us = round(monotonic_s * 1e6)
         clocks = sorted((wall_us, *(now_us + ahead for ahead in self._peer_clocks.values())))
         majority = max(voter_count, len(clocks)) // 2 + 1
         if len(clocks) < majority:
             return 0
         reached_us = clocks[-majority]
         if self._last_us == 0:  # the log has no timestamp that is known to be committed
-            self._last_us, self._at_s = reached_us, now_s
+            self._last_us, self._at_s = reached_us, monotonic_s
             return 0
-        ahead_us = max(0, reached_us - self.peek_next_timestamp_us(wall_us, now_s))
+        ahead_us = max(0, reached_us - self.peek_next_timestamp_us(wall_us, monotonic_s))
         agreeing = sum(abs(clock_us - reached_us) <= AGREEMENT_US for clock_us in clocks)
         if ahead_us > TRUSTED_JUMP_US and not 1 < majority <= agreeing:
             return -ahead_us
         if ahead_us:
-            self._last_us, self._at_s = reached_us, now_s
+            self._last_us, self._at_s = reached_us, monotonic_s
         return ahead_us
 
-    def next_timestamp_us(self, wall_us: int, now_s: float) -> int:
+    def next_timestamp_us(self, wall_us: int, monotonic_s: float) -> int:
         """Return the timestamp for the next log entry, and advance the clock to it."""
-        self._last_us, self._at_s = self.peek_next_timestamp_us(wall_us, now_s), now_s
+        self._last_us, self._at_s = self.peek_next_timestamp_us(wall_us, monotonic_s), monotonic_s
         return self._last_us
 
-    def peek_next_timestamp_us(self, wall_us: int, now_s: float) -> int:
+    def peek_next_timestamp_us(self, wall_us: int, monotonic_s: float) -> int:
         """Return the timestamp that an entry would get now; the wall time before any entry."""
         if self._last_us == 0:
             return max(1, wall_us)
-        passed_us = max(0, int((now_s - self._at_s) * 1e6))
+        passed_us = max(0, int((monotonic_s - self._at_s) * 1e6))
         slew_us = passed_us // SLEW_DIVISOR
         read_us = self._last_us + passed_us
         return read_us + min(max(wall_us - read_us, -slew_us), slew_us)

@@ -23,30 +23,30 @@ class LogMessageReader:
         self.cached_batch: tuple[int, tuple[bytes, ...]] = 0, ()
         """Index and messages of the last batch applied as leader, which delivery reads next."""
 
-    def read_messages(self, index: int) -> tuple[bytes, ...]:
+    def read_messages(self, log_index: int) -> tuple[bytes, ...]:
         cached_index, messages = self.cached_batch
-        if index == cached_index:
+        if log_index == cached_index:
             return messages
-        return self.read_timestamp_us_and_messages(index)[1]
+        return self.read_timestamp_us_and_messages(log_index)[1]
 
-    def read_message(self, index: int, offset: int) -> bytes:
-        return self.read_messages(index)[offset]
+    def read_message(self, log_index: int, offset: int) -> bytes:
+        return self.read_messages(log_index)[offset]
 
-    def read_timestamp_us_and_messages(self, index: int) -> tuple[int, tuple[bytes, ...]]:
-        """Return the timestamp of the log entry at `index`, and the messages that it holds."""
+    def read_timestamp_us_and_messages(self, log_index: int) -> tuple[int, tuple[bytes, ...]]:
+        """Return the timestamp of the log entry at `log_index`, and the messages that it holds."""
         log_time_us, command = self._read_command(
-            index, (AcceptMessages, CopyMessagesForCompaction)
+            log_index, (AcceptMessages, CopyMessagesForCompaction)
         )
         return log_time_us, command.messages
 
-    def read_accept_command(self, index: int) -> AcceptMessages:
-        command: AcceptMessages = self._read_command(index, (AcceptMessages,))[1]
+    def read_accept_command(self, log_index: int) -> AcceptMessages:
+        command: AcceptMessages = self._read_command(log_index, (AcceptMessages,))[1]
         return command
 
-    def _read_command(self, index: int, expected: tuple[type, ...]) -> tuple[int, Any]:
-        entry = self._replica.journal.entry(index)[0]
+    def _read_command(self, log_index: int, expected: tuple[type, ...]) -> tuple[int, Any]:
+        entry = self._replica.journal.entry(log_index)[0]
         log_time_us, body = split_timestamp_and_command(entry, len(REGULAR))
         command = decode_logged_command(body)
         if not isinstance(command, expected):
-            raise CorruptDataError("the log entry contains no messages", place=f"entry {index}")
+            raise CorruptDataError("the log entry contains no messages", place=f"entry {log_index}")
         return log_time_us, command

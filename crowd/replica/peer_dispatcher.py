@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from crowd.peers.transport import PeerTransport
+    from crowd.raft.consensus import MustScheduleTick
     from crowd.replica.components import RaftEngineInterface
     from crowd.replica.snapshot_installer import SnapshotInstaller
 
@@ -40,7 +41,9 @@ FORWARDABLE_COMMANDS: Final = (
 )
 """Commands that a follower may forward. Only the leader proposes the others."""
 
-DeliveryWaitMessage = wire.SubscribeToDelivery | wire.DeliveryResultNotice
+DeliveryWaitMessage = (
+    wire.SubscribeToDelivery | wire.DeliveryResultNotice | wire.ResponseBodyChunkAck
+)
 
 
 class PeerDispatcher:
@@ -166,7 +169,7 @@ class PeerDispatcher:
         self.disconnected_at_s[peer] = replica.clock.seconds()
         replica.membership.on_peer_disconnected(peer)
         replica.formats.forget_peer(peer)
-        replica.log_clock.forget_peer(peer)
+        replica.log_clock.forget_peer_clock(peer)
         replica.snapshots.on_peer_disconnected(peer)
         replica.scheduler.call_or_stop_node(self._unregister_peer, peer)
 
@@ -180,9 +183,9 @@ class PeerDispatcher:
         replica.scheduler.call_or_stop_node(lambda: replica.raft.record_peer_activity(peer))
 
     def on_peer_message(self, peer: str, message: wire.PeerMessage) -> None:
-        self._replica.scheduler.call_or_stop_node(self._handle_message, peer, message)
+        self._replica.scheduler.call_or_stop_node(self._dispatch_and_flush_log, peer, message)
 
-    def _handle_message(self, peer: str, message: wire.PeerMessage) -> None:
+    def _dispatch_and_flush_log(self, peer: str, message: wire.PeerMessage) -> None:
         try:
             needs_tick = self._dispatch_message(peer, message)
         except PeerRejectedError as error:
@@ -192,7 +195,7 @@ class PeerDispatcher:
         if needs_tick:
             self._replica.scheduler.schedule_tick()
 
-    def _dispatch_message(self, peer: str, message: wire.PeerMessage) -> bool:
+    def _dispatch_message(self, peer: str, message: wire.PeerMessage) -> MustScheduleTick:
         """Pass a peer's message to its handler, and return whether a Raft tick is needed."""
         replica, raft = self._replica, self._replica.raft
         match message:
@@ -213,7 +216,11 @@ class PeerDispatcher:
                 replica.letters.on_fetch_request(peer, message)
             case wire.DeadLetterFetched():
                 replica.letters.on_fetch_response(peer, message)
-            case wire.SubscribeToDelivery() | wire.DeliveryResultNotice():
+            case (
+                wire.SubscribeToDelivery()
+                | wire.DeliveryResultNotice()
+                | wire.ResponseBodyChunkAck()
+            ):
                 _pass_message_to_handlers(self.await_hooks, peer, message)
             case wire.AdminStatusQuery() | wire.AdminStatusReply():
                 _pass_message_to_handlers(self.status_hooks, peer, message)
@@ -230,7 +237,7 @@ class PeerDispatcher:
     def _on_forwarded_proposal(self, peer: str, encoded: bytes) -> None:
         """Validate a command that a follower forwarded, and append it to the log.
 
-        An invalid entry would stop every node that applies it (defect D13).
+        An invalid entry would stop every node that applies it (pysyncobj defect D13).
         """
         replica = self._replica
         is_leader = replica.raft.is_leader and not replica.is_transferring

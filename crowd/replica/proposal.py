@@ -1,7 +1,7 @@
 """A proposed batch, and the distribution of its result to the waiting producers.
 
-Each waiter waits for one message or one group: all messages of a single request, which are never
-split across entries. A group needs only one Deferred, whatever its size.
+Each waiter waits for one request. The messages of a bulk request are never split across entries,
+and need only one Deferred.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 AcceptResult = Position | DuplicateOfStoredMessage | BulkRequestResult
 """Result passed to a waiter: the message's position, the original's position for a duplicate, or
-the result for a group.
+the result for a bulk request.
 """
 
 
@@ -41,10 +41,9 @@ class AcceptResultReceiver(Protocol):
     """
 
     def callback(self, outcome: AcceptResult, /) -> object:
-        """Receive the sequence numbers of a request's messages, which are durable on a quorum.
+        """Receive the positions of a request's messages, once they are durable on a quorum.
 
-        They were committed now, or for an earlier request with the same idempotency key (invariant
-        I1).
+        A retry with a known idempotency key gets the positions of the original messages.
         """
 
     def errback(self, error: RefusedError | OutcomeUnknownError | KeyReusedError, /) -> object:
@@ -55,18 +54,16 @@ DuplicateMessageRange = tuple[int, int, int]
 """Consecutive duplicates in a batch: (offset in the batch, count, first original's position)."""
 
 PendingWaiter = tuple[AcceptResultReceiver, float, int]
-"""A pending result: (waiter, deadline in seconds, group size or 0 for a single message)."""
+"""A pending result: (waiter, deadline in seconds, bulk size or 0 for a single message)."""
 
 ProducerRequest = tuple["RouteId", "bytes | Sequence[bytes]", bytes, AcceptResultReceiver]
-"""A submitted message or group: (route, stored message or messages, digests or key records,
-waiter).
-"""
+"""A request to store: (route, encoded message or messages, digests or key records, waiter)."""
 
 QueuedMessage = tuple[
     "RouteId", "bytes | Sequence[bytes]", AcceptResultReceiver, float, bytes, int, int
 ]
-"""A queued message or group that is not yet in a proposal: (route, stored message or messages,
-waiter, deadline in seconds, digests or key records, size in an entry, group size or 0).
+"""A queued request that is not yet in a proposal: (route, stored message or messages,
+waiter, deadline in seconds, digests or key records, size in an entry, bulk size or 0).
 """
 
 MESSAGE_OVERHEAD_BYTES: Final = 16
@@ -93,7 +90,10 @@ class ProposedMessageBatch:
     sent_s: float = float("-inf")
 
     def drop_timed_out_messages(self) -> None:
-        """Remove the messages that were already reported as not stored. Only valid if never sent."""
+        """Remove the messages that timed out, and were reported as not stored.
+
+        The batch must never have been sent to a leader, which could still commit the sent copy.
+        """
         assert not self.was_sent
         dropped = sum([count or 1 for _, _, count in self.waiters[: self.notified]])
         command = self.command
@@ -107,13 +107,13 @@ class ProposedMessageBatch:
         self.waiters = self.waiters[self.notified :]
         self.notified = 0
 
-    def notify_committed(self, first_position: int, packed_duplicates: bytes) -> None:
+    def notify_committed(self, first_position: int, duplicate_spans: bytes) -> None:
         """Send the waiting producers the sequence numbers that their committed messages received.
 
         Duplicates received none. `crowd.model.idempotency` defines how their list is packed.
         """
-        if packed_duplicates:
-            duplicates = list(unpack_duplicate_message_ranges(packed_duplicates))
+        if duplicate_spans:
+            duplicates = list(unpack_duplicate_message_ranges(duplicate_spans))
             self._notify_committed_with_duplicates(first_position, duplicates)
             return
         for number, (waiter, _, count) in enumerate(self.waiters):
@@ -144,10 +144,10 @@ def send_accept_result(
     bulk_message_count: int,
     duplicates: Sequence[DuplicateMessageRange],
 ) -> None:
-    """Send a request its result, given which of its messages repeat a known idempotency key.
+    """Send one request of a committed batch its positions, or an error for a reused key.
 
-    The request starts at `offset_in_batch`, and its new messages are numbered from `first_position`.
-    `bulk_message_count` is 0 for a single message. It fails if a key belongs to a different request.
+    Its new messages are numbered from `first_position`. `duplicates` are those that repeat a known
+    idempotency key, by offset in the batch. `bulk_message_count` is 0 unless it is a bulk request.
     """
     if any(position == MISMATCH for _, _, position in duplicates):
         detail = "this idempotency key was already used for a different request"

@@ -3,19 +3,19 @@
 A proposal is identified by (session, number). It is sent to the leader, and resent with the same
 number after a leader change or a timeout, until this node's own ledger shows that it was accepted.
 Only then are its producers acknowledged. Nothing depends on a reply from the leader, so no reply
-can be lost (defects D12, L6). After `acknowledge_within_s`, a message that was never sent fails as
-not stored. Any other fails with an unknown outcome, because its entry may still commit.
+can be lost (pysyncobj defects D12, L6). After `acknowledge_within_s`, a message that was never sent
+fails as not stored. Any other fails with an unknown outcome, because its entry may still commit.
 
 Each message in an accepted batch has its own result: a new position or, if its idempotency key was
 already known, the original's position or a rejection. The ledger returns the same results for a
-resent proposal. The messages of one request (a group) share one proposal and one result.
+resent proposal. The messages of one bulk request share one proposal and one result.
 
 While new messages are being rejected, a duplicate whose key is in the local ledger is still
 acknowledged, because the original is committed. A key that is unknown locally is rejected, since
 another node's proposal with it may be in flight.
 
-Reactor thread only. `accept` is on the hot path and allocates only one Deferred and one tuple per
-message or group. `accept_requests` takes a worker's batch and avoids the Deferred.
+Reactor thread only. `accept_message` is on the hot path and allocates only one Deferred and one
+tuple. `accept_requests` takes a worker's batch and avoids the Deferred.
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ BATCH_BYTES_MAX: Final = (1 << 20) - (1 << 14)
 BATCH_MESSAGES_MAX: Final = 4096
 """Limits the work per entry: acknowledging 4,096 producers takes about 40 ms."""
 GROUPS_BYTES_MAX: Final = 64 << 20
-"""Maximum bytes of queued groups. Each message repeats its request's headers, so a group is larger
-than the request body, and the limit on bodies is not sufficient.
+"""Maximum bytes of queued bulk requests. Each message repeats its request's headers, so together
+they exceed the request body, and the limit on bodies is not sufficient.
 """
 QUEUE_FULL_DETAIL: Final = "too many messages are queued for replication"
 BATCH_DELAY_S: Final = 0.001
@@ -82,7 +82,7 @@ WAVE_MIN: Final = 8
 PIPELINE_MESSAGES_MIN: Final = 128
 """Batch size that is proposed immediately, even with another in flight: splitting costs little."""
 PIPELINE_BYTES_MIN: Final = 1 << 18
-"""Bytes of queued groups that have the same effect as `PIPELINE_MESSAGES_MIN` messages."""
+"""Bytes of queued bulk requests with the same effect as `PIPELINE_MESSAGES_MIN` messages."""
 RESEND_S: Final = 1.0
 """Timeout after which a proposal is resent. A leader change resends it immediately."""
 ASSUMED_BYTES_PER_S: Final = 4 << 20
@@ -162,8 +162,8 @@ class Proposer:
         """Whether this node's proposer session, which deduplicates its proposals, is open."""
         return self._session is not None
 
-    def start(self, ledger: Ledger) -> None:
-        """Request the session in which this node numbers its proposals, so retries are safe.
+    def open_session(self, ledger: Ledger) -> None:
+        """Register this process in the log, so that its resent proposals can be deduplicated.
 
         From now on, the caller must call `on_entries_applied` and `on_leader_changed`.
         """
@@ -171,7 +171,7 @@ class Proposer:
         self._nonce = self._new_nonce()
         self._check_timeouts()
 
-    def accept(
+    def accept_message(
         self, route: RouteId, message: bytes, idempotency_digests: bytes = NO_KEY
     ) -> Deferred[Position | DuplicateOfStoredMessage]:
         """Submit an encoded message; fire with its position once it is committed (invariant I1).
@@ -203,7 +203,7 @@ class Proposer:
         the request. There must be 1 to `BATCH_MESSAGES_MAX` messages. If there is more than one,
         their `max_encoded_size_of_messages` must not exceed `BATCH_BYTES_MAX`.
 
-        The Deferred fires with the request's result, or fails like that of `accept`. It fails with
+        The Deferred fires with the request's result, or fails like that of `accept_message`. It fails with
         KeyReusedError if any key was used for a different request, and also with RefusedError if
         the queue would exceed `GROUPS_BYTES_MAX`.
         """
@@ -212,11 +212,11 @@ class Proposer:
         return waiter
 
     def accept_requests(
-        self, submissions: Iterable[ProducerRequest], already_waited_s: float = 0.0
+        self, requests: Iterable[ProducerRequest], already_waited_s: float = 0.0
     ) -> None:
         """Submit several requests for storage in the log; each has its own result callback.
 
-        They are handled as by `accept` and `accept_bulk_request`. `already_waited_s` is deducted
+        They are handled as by `accept_message` and `accept_bulk_request`. `already_waited_s` is deducted
         from their timeout. Deadlines in the queue never decrease, so theirs may be extended to that
         of the preceding message.
         """
@@ -224,7 +224,7 @@ class Proposer:
         if self._queue:
             deadline_s = max(deadline_s, self._queue[-1][3])
         refusals, before = self.refusals, len(self._queue)
-        for route, stored, keys, waiter in submissions:
+        for route, stored, keys, waiter in requests:
             refusal = self.refusal
             if refusal is None and refusals:
                 refusal = refusals.get(route)
@@ -246,7 +246,7 @@ class Proposer:
     def _queue_full_error_for_bulk_request(
         self, count: int, size_bytes: int
     ) -> RefusedError | None:
-        """Return an error if the queue has no room for a request. A lone request always fits."""
+        """Return an error if the queue has no room for a bulk request. The first one always fits."""
         assert 0 < count <= BATCH_MESSAGES_MAX, "empty request, or too many messages for an entry"
         assert size_bytes <= BATCH_BYTES_MAX or count == 1, "bulk request too large for an entry"
         if self._queued_bulk_bytes and self._queued_bulk_bytes + size_bytes > GROUPS_BYTES_MAX:
@@ -389,7 +389,7 @@ class Proposer:
             drained.callback(None)
 
     def _move_queued_messages_into_proposal(self, session: SessionId) -> None:
-        """Build one proposal from the oldest queued messages, within the limits of an entry."""
+        """Make the oldest queued messages that fit in one log entry a proposal, ready to send."""
         routes: list[RouteId] = []
         messages: list[bytes] = []
         waiters: list[PendingWaiter] = []

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False)
 class MembershipManager:
-    """Proposes membership changes, and saves each resulting Raft configuration before its use.
+    """Proposes adding and removing members, and writes each new Raft configuration to disk.
 
-    One configuration is written at a time. `_on_durable` is called when the newest is durable.
+    One is written at a time. Raft switches to the newest, in `_on_durable`, only once it is synced.
     """
 
     _log = Logger()

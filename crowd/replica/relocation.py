@@ -10,7 +10,7 @@ bytes, so producers and heartbeats are delayed by at most a few milliseconds.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from twisted.logger import Logger
 
@@ -50,6 +50,11 @@ QUERIES_PER_CONSUMER_MAX: Final = 4
 """Queries per consumer for one entry. Each scans up to 16,384 positions, in about a millisecond."""
 
 
+class _UndeliveredScanResult(NamedTuple):
+    undelivered: list[Position]
+    last_scanned: Position
+
+
 class CompactionCopier:
     """Leader task that copies old undelivered messages to the end of the log.
 
@@ -66,20 +71,21 @@ class CompactionCopier:
         self._warning = ""
 
     def forget_in_flight_copy_command(self) -> None:
-        """Stop waiting for the proposed copies to be applied: a new leader may never commit them."""
+        """Stop waiting for the last proposed message copies: a new leader may never commit them."""
         self._in_flight_index = 0
 
     def can_free_disk_by_copying_backlog(self, last_position: Position) -> bool:
-        """Return whether copying the undelivered messages up to a position frees disk space."""
+        """Return whether copying the undelivered messages to the log's end would free disk space."""
         messages, size_bytes = self._backlog_of_consumers_behind(last_position)
         return messages <= RELOCATED_MAX and self._is_backlog_small_enough_to_copy(size_bytes)
 
     def next_command_to_unblock_compaction(
         self, compaction_target: Checkpoint | None
     ) -> CopyMessagesForCompaction | UpgradeLogFormat | None:
-        """Return the next command that copies forward the undelivered messages blocking compaction.
+        """Return the next step towards compacting the log up to a checkpoint, if there is one.
 
-        The caller must propose it immediately.
+        The command copies undelivered messages from before the checkpoint to the end of the log, or
+        first upgrades to a log format that allows this. The caller must propose it immediately.
         """
         ledger = self._ledger
         if compaction_target is None or ledger.applied_index < self._in_flight_index:
@@ -97,15 +103,15 @@ class CompactionCopier:
             return None
         if ledger.format < RELOCATE_SINCE:
             return self._upgrade_command_if_log_is_large(through)
-        return self._next_copy_command(compaction_target, messages)
+        return self._next_command_to_copy_backlog(compaction_target, messages)
 
-    def _next_copy_command(
+    def _next_command_to_copy_backlog(
         self, compaction_target: Checkpoint, message_count: int
     ) -> CopyMessagesForCompaction | None:
         ledger, through = self._ledger, Position(compaction_target.last_position)
         after = self._last_position_copied_in_this_pass(compaction_target)
         try:
-            command = self._build_copy_command(after, through)
+            command = self._read_messages_into_copy_command(after, through)
         except CorruptEntryError as error:
             self._replica.repairs.on_corrupt_entry(error)
             return None
@@ -127,7 +133,10 @@ class CompactionCopier:
         return command
 
     def _last_position_copied_in_this_pass(self, compaction_target: Checkpoint) -> Position:
-        """Return the last message that the current copying pass covered; 0 to start a new pass."""
+        """Return the position up to which undelivered messages have been copied to the log's end.
+
+        Returns 0 if the copying must start over for this checkpoint.
+        """
         relocations = self._ledger.relocations
         if (
             compaction_target.index >= relocations.started_index
@@ -176,9 +185,11 @@ class CompactionCopier:
         self._in_flight_index = self._replica.last_proposed_log_index() + 1
         return UpgradeLogFormat(RELOCATE_SINCE)
 
-    def _build_copy_command(self, after: Position, last: Position) -> CopyMessagesForCompaction:
-        """Build a command that copies the next pending messages above `after` to the log's end."""
-        pending, through = self._scan_for_undelivered_messages(after, last)
+    def _read_messages_into_copy_command(
+        self, after_position: Position, last_position: Position
+    ) -> CopyMessagesForCompaction:
+        """Build a command that copies undelivered messages in a position range to the log's end."""
+        pending, through = self._scan_for_undelivered_messages(after_position, last_position)
         entries: dict[Index, tuple[int, tuple[bytes, ...]]] = {}
         read_bytes = 0
         times_us: list[int] = []
@@ -201,20 +212,17 @@ class CompactionCopier:
             messages.append(message)
         positions = tuple(pending[: len(messages)])
         return CopyMessagesForCompaction(
-            after, through, positions, tuple(times_us), tuple(messages)
+            after_position, through, positions, tuple(times_us), tuple(messages)
         )
 
     def _scan_for_undelivered_messages(
-        self, after: Position, last: Position
-    ) -> tuple[list[Position], Position]:
-        """Return the next messages that any consumer still needs, and the last position scanned.
-
-        The range excludes `after` and includes `last`. One call covers as much as fits in an entry.
-        """
+        self, after_position: Position, last_position: Position
+    ) -> _UndeliveredScanResult:
+        """Find messages in a position range that a consumer still needs, up to one entry's worth."""
         found: set[Position] = set()
-        through = last
+        through = last_position
         for consumer in self._ledger.consumers.values():
-            cursor, count = max(after, consumer.watermark), 0
+            cursor, count = max(after_position, consumer.watermark), 0
             for _ in range(QUERIES_PER_CONSUMER_MAX):
                 if cursor >= through or count >= RELOCATE_BATCH_MAX:
                     break
@@ -225,7 +233,7 @@ class CompactionCopier:
         positions = sorted(position for position in found if position <= through)
         if len(positions) > RELOCATE_BATCH_MAX:
             through = Position(positions[RELOCATE_BATCH_MAX] - 1)
-        return positions[:RELOCATE_BATCH_MAX], through
+        return _UndeliveredScanResult(positions[:RELOCATE_BATCH_MAX], through)
 
     def _warn_backlog_blocks_compaction(self, reason: str, last_position: Position) -> None:
         if reason != self._warning:

@@ -93,7 +93,10 @@ class BacklogDrainRate:
     def with_size_and_limit(
         self, size: int, limit: int, message_size: int
     ) -> BacklogSizeAndDrainRate:
-        """Combine this drain rate with the backlog's size and limit, in the same unit."""
+        """Combine this drain rate with a backlog's size and limit, to estimate Retry-After.
+
+        All arguments are in bytes, or all count messages, in which case `message_size` is 1.
+        """
         return BacklogSizeAndDrainRate(
             size, limit, self.drained_per_second, message_size, self.seconds_without_progress
         )
@@ -137,10 +140,10 @@ def estimate_retry_after_s(backlogs: Sequence[BacklogSizeAndDrainRate]) -> int:
     return max((each.retry_after_s for each in backlogs if each.is_full), default=0)
 
 
-def with_jitter(retry_after_s: int, rejection_number: int) -> int:
+def with_jitter(retry_after_s: int, jitter_seed: int) -> int:
     """Return `retry_after_s` plus a deterministic jitter, so that producers do not retry at once.
 
     The jitter ranges up to half of `retry_after_s`, and spans at least one second.
     """
-    slot = rejection_number * _JITTER_STRIDE % JITTER_SLOTS
+    slot = jitter_seed * _JITTER_STRIDE % JITTER_SLOTS
     return retry_after_s + slot * (max(1, retry_after_s // 2) + 1) // JITTER_SLOTS

@@ -46,7 +46,7 @@ class Stage:
             self.latencies_s.append(self.cluster.clock.seconds() - posted_s)
             then()
 
-        self.cluster.engines[name].proposer.accept(1, BODY).addCallback(answered)
+        self.cluster.engines[name].proposer.accept_message(1, BODY).addCallback(answered)
 
     def run(self, *, seconds, post=lambda: None):
         """Advance virtual time, calling `post` at each step."""

@@ -159,7 +159,7 @@ class Workload:
 
         dispatcher = Dispatcher(
             clock, self.stage.cluster.chance, engine.ledger, engine, sender,
-            lambda: engine.has_waiting_producers, sys.exit,
+            lambda: engine.are_producers_awaiting_commit, sys.exit,
         )  # fmt: skip
         engine.applied_hooks.append(dispatcher.on_entries_applied)
         if engine is self.leader and self._scenario.reaches_api:

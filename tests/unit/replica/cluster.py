@@ -322,7 +322,7 @@ class Cluster:
     def post(self, name, body=b"x", route=1):
         """Submit a message to a member and return a list that will receive the outcome."""
         outcomes = []
-        self.engines[name].proposer.accept(route, body).addBoth(outcomes.append)
+        self.engines[name].proposer.accept_message(route, body).addBoth(outcomes.append)
         return outcomes
 
     def fill(self, count, body=b"y" * 500):

@@ -119,7 +119,7 @@ class Member:
         self.members = {"a", *others}
         self.config = SimpleNamespace(index=config[0], term=config[1])
         self.is_log_intact = True
-        self.membership = self.applier = self
+        self.membership = self.state_machine = self
         self.waiting = set(others)
         self.applies = self.letters = self.takes = True
         self.raft = RaftConsensus(

@@ -86,7 +86,7 @@ def test_peer_clock_is_extrapolated_and_dropped_on_disconnection():
     assert (
         clock.jump_to_quorum_wall_clock(WALL + YEAR, 11.0, 3) == HOUR - S - 11 * S // SLEW_DIVISOR
     )
-    clock.forget_peer("b")
+    clock.forget_peer_clock("b")
     assert clock.jump_to_quorum_wall_clock(WALL + YEAR, 12.0, 3) == 0
 
 

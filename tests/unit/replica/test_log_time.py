@@ -30,7 +30,7 @@ def cluster():
 def post(cluster):
     outcomes = []
     leader = cluster.engines[cluster.leader]
-    leader.proposer.accept(1, b"order 4711", KEY).addBoth(outcomes.append)
+    leader.proposer.accept_message(1, b"order 4711", KEY).addBoth(outcomes.append)
     cluster.run(0.1)
     return outcomes[0]
 

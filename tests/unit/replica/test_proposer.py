@@ -91,7 +91,7 @@ class Node:
         self.clock, self.ledger, self.offered, self.reachable = Clock(), FakeLedger(), [], True
         self.drawn = 0
         self.proposer = Proposer("a", self.clock, self.offer, self.nonce, acknowledge_within_s=5.0)
-        self.proposer.start(self.ledger)
+        self.proposer.open_session(self.ledger)
         if session:
             self.pump()
             self.commit()
@@ -109,7 +109,7 @@ class Node:
     def accept(self, body=b"x", key=None, request="r"):
         outcomes = []
         digests = b"" if key is None else key.ljust(16, b".") + request.encode() * 16
-        self.proposer.accept(1, body, digests).addBoth(
+        self.proposer.accept_message(1, body, digests).addBoth(
             lambda result: outcomes.append(getattr(result, "value", result))
         )
         return outcomes
@@ -499,7 +499,9 @@ def test_keyed_message_is_rejected_before_ledger_is_available():
     proposer = Proposer("a", Clock(), None, None, acknowledge_within_s=5.0)
     proposer.refusal = DrainingError("stopping")
     outcomes = []
-    proposer.accept(1, b"x", b"k" * 32).addErrback(lambda failure: outcomes.append(failure.type))
+    proposer.accept_message(1, b"x", b"k" * 32).addErrback(
+        lambda failure: outcomes.append(failure.type)
+    )
     assert outcomes == [DrainingError]
 
 

@@ -309,7 +309,7 @@ KEYED = (
     Mutation(
         "report a duplicate bulk request as stored",
         "a duplicate bulk request gets the originals' ids", PROPOSAL,
-        "group_size, replayed))", "group_size))",
+        "bulk_message_count, replayed))", "bulk_message_count))",
         profile="keys",
     ),
     Mutation(

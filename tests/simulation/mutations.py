@@ -398,7 +398,7 @@ MUTATIONS = (
     Mutation(
         "deliver from the wrong cached entry", "a message is read from the requested entry",
         "crowd/replica/message_reader.py",
-        "        if index == cached_index:\n", "        if cached_index:\n",
+        "        if log_index == cached_index:\n", "        if cached_index:\n",
     ),
     Mutation(
         "transfer leadership with buffered proposals", "the successor has every proposal",

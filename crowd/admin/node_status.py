@@ -100,7 +100,11 @@ class NodeStatusReporter:
             self._check_routes_committed(),
             ("journal", is_writable, self._describe_journal()),
             ("damage", True, self._describe_corruption()),
-            ("letters", not engine.letters.is_blocked_by_disk, self._describe_dead_letter_store()),
+            (
+                "letters",
+                not engine.letters.is_log_apply_blocked_by_disk,
+                self._describe_dead_letter_store(),
+            ),
             ("idempotency", True, self._describe_idempotency_keys()),
             *self.ingress.readiness_checks(),
             ("draining", not self.ingress.draining, "yes" if self.ingress.draining else "no"),
@@ -201,10 +205,10 @@ class NodeStatusReporter:
 
     def _describe_dead_letter_store(self) -> str:
         letters = self.engine.letters
-        if letters.is_blocked_by_disk:
-            return f"{letters.disk_problem}: cannot apply further log entries"
-        if letters.missing_count:
-            return f"fetching {format_count(letters.missing_count, 'missing payload')} from peers"
+        if letters.is_log_apply_blocked_by_disk:
+            return f"{letters.disk_full_or_stall_reason}: cannot apply further log entries"
+        if letters.not_stored_locally_count:
+            return f"fetching {format_count(letters.not_stored_locally_count, 'missing payload')} from peers"
         return "all dead letters are stored" if letters.has_all_payloads else "verifying the store"
 
     def _describe_idempotency_keys(self) -> str:

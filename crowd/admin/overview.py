@@ -224,5 +224,5 @@ class ClusterOverview:
             disk_free_bytes=space.free_bytes,
             disk_floor_bytes=engine.backpressure.reserved_disk_bytes(space),
             erasing=has_pending_erasure(engine),
-            unerased_entries=engine.eraser.unreadable_entries,
+            unerased_entries=engine.eraser.skipped_corrupt_entry_count,
         )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.admin.token import FILE_NAME
 from crowd.cli.terminal import print_error
-from crowd.config.destinations import missing_library_error, sqs_over_http_warning
+from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
 from crowd.config.loader import load_file
 from crowd.config.value_types import admin_url, split_address
 from crowd.ledger.route_warnings import no_consumer_warning_text, routes_without_consumer
@@ -72,7 +72,7 @@ def _node_admin_url(configuration: Configuration) -> str:
 def print_config_warnings(configuration: Configuration, prefix: str = "") -> None:
     """Warn about missing client libraries, unsupported path syntax and routes without a consumer."""
     for consumer in configuration.consumers:
-        if error := missing_library_error(consumer):
+        if error := error_text_if_library_missing(consumer):
             print_error(f"{prefix}WARNING: consumer {consumer.name}: {error}")
         if sqs_warning := sqs_over_http_warning(consumer):
             print_error(f"{prefix}WARNING: {': '.join(sqs_warning)}")

@@ -20,7 +20,7 @@ from crowd.model.units import format_count
 from crowd.storage.dead_letters.sqlite import FILE_NAME as LETTERS
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.opening import LOCK_NAME
-from crowd.storage.repair.offline_node import OfflineNode, ReplayedLogState
+from crowd.storage.repair.offline_node import OfflineNode, StateAfterApplyingLog
 
 if TYPE_CHECKING:
     import argparse
@@ -97,7 +97,7 @@ def _configured_members(configuration: Configuration) -> dict[str, str]:
 
 
 def new_cluster_peer_addresses(
-    configuration: Configuration, state: ReplayedLogState, *, members_from_config: bool
+    configuration: Configuration, state: StateAfterApplyingLog, *, members_from_config: bool
 ) -> dict[str, str]:
     name = configuration.node.name
     return select_member_addresses(
@@ -109,7 +109,7 @@ def new_cluster_peer_addresses(
 
 
 def bootstrap_cluster_with_new_id(
-    node: OfflineNode, state: ReplayedLogState, members: Mapping[str, str]
+    node: OfflineNode, state: StateAfterApplyingLog, members: Mapping[str, str]
 ) -> ClusterId:
     """Make a stopped node the first member of a new cluster; return the new cluster's ID."""
     tag = secrets.token_hex(4)
@@ -117,7 +117,7 @@ def bootstrap_cluster_with_new_id(
     return tag
 
 
-def summarize_restored_state(state: ReplayedLogState) -> dict[str, Any]:
+def summarize_restored_state(state: StateAfterApplyingLog) -> dict[str, Any]:
     ledger = state.ledger
     return {
         "letters": len(ledger.dead_letters),
@@ -126,7 +126,9 @@ def summarize_restored_state(state: ReplayedLogState) -> dict[str, Any]:
     }
 
 
-def report_undelivered_counts(state: ReplayedLogState, print_text: Callable[[str], None]) -> None:
+def report_undelivered_counts(
+    state: StateAfterApplyingLog, print_text: Callable[[str], None]
+) -> None:
     summary = summarize_restored_state(state)
     pending = [
         f"{format_count(n, 'message')} for {name}" for name, n in summary["pending"].items() if n

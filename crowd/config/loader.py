@@ -84,7 +84,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
     node: node_tables.NodeSettings
     cluster: node_tables.ClusterSettings | None
-    limits: node_tables.Limits
+    limits: node_tables.NodeResourceLimits
     routes: tuple[RouteDefinition, ...]
     consumers: tuple[ConsumerDefinition, ...]
     idempotency: IdempotencyKeyLimits
@@ -110,10 +110,10 @@ class CheckedConfiguration(NamedTuple):
 
 def load_file(path: str | Path) -> Configuration:
     """Load the file at `path`, or raise ConfigurationError listing every problem."""
-    return load_with_settings_report(path).configuration
+    return load_with_defaults_and_warnings(path).configuration
 
 
-def load_with_settings_report(path: str | Path) -> CheckedConfiguration:
+def load_with_defaults_and_warnings(path: str | Path) -> CheckedConfiguration:
     """Load a file, and also return its effective settings (including defaults) and warnings."""
     report = ConfigReport(str(path), Path(path).parent)
     configuration = _parse_configuration(_read_config_file(Path(path)), report)
@@ -304,7 +304,7 @@ def _read_routes(
 
 def _read_consumers(
     root: TableReader, stored_routes: Sequence[RouteDefinition],
-    pass_through_routes: Sequence[RouteDefinition], limits: node_tables.Limits,
+    pass_through_routes: Sequence[RouteDefinition], limits: node_tables.NodeResourceLimits,
 ) -> tuple[ConsumerDefinition, ...]:  # fmt: skip
     """Read all ``[[consumer]]`` tables, and check them against the routes and limits."""
     unstored = frozenset(route.path for route in pass_through_routes)

@@ -58,7 +58,7 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     authority: str
 
 
-class Limits(msgspec.Struct, frozen=True):
+class NodeResourceLimits(msgspec.Struct, frozen=True):
     """The ``[limits]`` settings: a node's resource limits and timeouts."""
 
     body_bytes: int
@@ -106,10 +106,14 @@ def read_cluster(table: TableReader, node: NodeSettings) -> ClusterSettings:
     return cluster
 
 
-def read_limits(table: TableReader, node: NodeSettings) -> tuple[Limits, IdempotencyKeyLimits]:
+def read_limits(
+    table: TableReader, node: NodeSettings
+) -> tuple[NodeResourceLimits, IdempotencyKeyLimits]:
     """Read ``[limits]`` into the node's limits and the cluster-wide idempotency key limits."""
     has_retain = options.RETAIN.value_in(node) is not None
-    limits = Limits(**options.LIMITS.parse_to_struct_kwargs(table, has_retain=has_retain))
+    limits = NodeResourceLimits(
+        **options.LIMITS.parse_to_struct_kwargs(table, has_retain=has_retain)
+    )
     key_limits = IdempotencyKeyLimits(**options.IDEMPOTENCY_LIMITS.parse_to_struct_kwargs(table))
     if not key_limits.count_max:
         table.warn_no_effect("idempotency_window", "limits.idempotency_keys is 0")

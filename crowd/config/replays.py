@@ -30,12 +30,12 @@ _ERASED_TEXT: Final = '"^" '
 """An erased search text, as JSON padded with spaces to the original length. No encoder writes the padding."""
 
 
-def is_replay_text_filter_erased(definition: ConsumerDefinition) -> bool:
+def is_replay_search_text_erased(definition: ConsumerDefinition) -> bool:
     """Return whether `crowd erase` has overwritten the text for which a replay searches bodies."""
     return dict(definition.options).get(options.REPLAY_TEXT.name, "").startswith(_ERASED_TEXT)
 
 
-def erase_replay_text_filter(definition: ConsumerDefinition) -> ConsumerDefinition:
+def erase_replay_search_text(definition: ConsumerDefinition) -> ConsumerDefinition:
     """Return a replay's definition with its text filter overwritten, at the same encoded length.
 
     A one-byte text is too short for the marker and is left unchanged.

@@ -212,7 +212,7 @@ class TableSchema:
         entry = self.known.get(name)
         return entry if isinstance(entry, Option) and not entry.struct_field else None
 
-    def log_format_by_option(self, definition: _ParsedTomlTable) -> dict[str, int]:
+    def min_log_format_per_config_key(self, definition: _ParsedTomlTable) -> dict[str, int]:
         """Return the Raft log format version needed by each optional key that `definition` sets."""
         declared = {name: self.find_option_declaration(name) for name, _ in definition.options}
         return {

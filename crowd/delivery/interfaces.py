@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from crowd.replica.delivery_lease import DeliveryLease
     from crowd.replica.format_version import LogFormatNegotiator
     from crowd.replica.message_reader import LogMessageReader
-    from crowd.storage.dead_letters.payloads import DeadLetterPayloads
+    from crowd.storage.dead_letters.payloads import DeadLetterPayloadManager
 
 
 class RaftLeaderOperations(Protocol):
@@ -37,7 +37,7 @@ class RaftLeaderOperations(Protocol):
         """The reader of the messages in Raft log entries."""
 
     @property
-    def letters(self) -> DeadLetterPayloads:
+    def letters(self) -> DeadLetterPayloadManager:
         """The stored messages of dead letters."""
 
     def log_time_us(self) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from crowd.config.destinations import destination_of, missing_library_error
+from crowd.config.destinations import destination_of, error_text_if_library_missing
 from crowd.delivery.http_sender import HTTPSender
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def create_sender(
     """
     if destination_of(definition.url) is None:
         return HTTPSender(reactor, definition, may_send, charge_reactor_time)
-    if error := missing_library_error(definition):
+    if error := error_text_if_library_missing(definition):
         raise ValueError(error)
     scheme = definition.url.partition(":")[0]
     if scheme == "void":

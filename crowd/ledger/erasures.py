@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.config import options
-from crowd.config.replays import is_replay_text_filter_erased
+from crowd.config.replays import is_replay_search_text_erased
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import decode_ranges
 from crowd.model.command import ApplyConfig, IdempotentOperatorCommand
@@ -196,7 +196,7 @@ class ErasureTracker:
                 self._queue_search_text_erasure(log_index, log_index)
                 continue
             self._search_text_entries.setdefault(each.name, []).append(log_index)
-            if is_replay_text_filter_erased(each):
+            if is_replay_search_text_erased(each):
                 self._replays_with_erased_text.add(each.name)
 
     def on_consumer_removed(self, log_index: Index, consumer: Consumer) -> None:

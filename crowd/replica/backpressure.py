@@ -78,7 +78,7 @@ class Backpressure:
     @property
     def is_disk_keeping_up(self) -> bool:
         """Whether the disk is keeping up well enough to accept entries from the leader."""
-        return self._journal.pending_bytes < PENDING_BYTES_MAX
+        return self._journal.unwritten_bytes < PENDING_BYTES_MAX
 
     @property
     def can_append_as_leader(self) -> bool:

@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from crowd.replica.scheduler import TickScheduler
     from crowd.storage.checkpoints import CheckpointStore
     from crowd.storage.compaction import LogCompactor
-    from crowd.storage.dead_letters import DeadLetterPayloads, DeadLetterStore
+    from crowd.storage.dead_letters import DeadLetterPayloadManager, DeadLetterStore
     from crowd.storage.erasure import LogEraser
     from crowd.storage.journal import Journal
     from crowd.storage.repair.peer_repair import CorruptEntryFetcher
     from crowd.storage.repair.scrubbing import ScrubScheduler
-    from crowd.storage.snapshots import SnapshotTransfers
+    from crowd.storage.snapshots import SnapshotTransferManager
 
 
 class RaftEngineInterface(Protocol):
@@ -51,14 +51,14 @@ class RaftEngineInterface(Protocol):
     journal: Journal
     store: CheckpointStore
     letter_store: DeadLetterStore
-    letters: DeadLetterPayloads
+    letters: DeadLetterPayloadManager
     membership: Membership
     reconfiguration: MembershipManager
     compaction: LogCompactor
     repairs: CorruptEntryFetcher
     eraser: LogEraser
     scrubber: ScrubScheduler
-    snapshots: SnapshotTransfers
+    snapshots: SnapshotTransferManager
     backpressure: Backpressure
     raft: RaftConsensus
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.peers.wire import SNAPSHOT_CHUNK_BYTES_MAX
 from crowd.raft.replication import FlowControlWindow
-from crowd.storage.compaction import CheckpointInterval
+from crowd.storage.compaction import LogGrowthPerCheckpoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -36,7 +36,7 @@ class EngineLimits(NamedTuple):
     """How long a delivered message stays in the log, unless `retention_bytes` follow it first."""
     free_bytes_min: int = 256 << 20
     free_share_min: float = 0.02
-    checkpoints: CheckpointInterval = CheckpointInterval()
+    checkpoints: LogGrowthPerCheckpoint = LogGrowthPerCheckpoint()
     window: FlowControlWindow = FlowControlWindow()
     chunk_bytes: int = SNAPSHOT_CHUNK_BYTES_MAX
     """Size of the chunks in which a snapshot is sent to a follower."""

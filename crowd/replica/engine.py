@@ -43,11 +43,11 @@ from crowd.replica.relocation import CompactionCopier
 from crowd.replica.scheduler import TICK_S, TickScheduler
 from crowd.replica.snapshot_installer import SnapshotInstaller
 from crowd.storage.compaction import LogCompactor
-from crowd.storage.dead_letters import DeadLetterPayloads
+from crowd.storage.dead_letters import DeadLetterPayloadManager
 from crowd.storage.erasure import LogEraser
 from crowd.storage.repair.peer_repair import CorruptEntryFetcher
 from crowd.storage.repair.scrubbing import ScrubScheduler
-from crowd.storage.snapshots import SnapshotTransfers
+from crowd.storage.snapshots import SnapshotTransferManager
 
 if TYPE_CHECKING:
     import random
@@ -181,7 +181,7 @@ class Engine(Service):
             are_side_effects_durable=lambda index: storage.dead_letters.is_durable_through(index) and self.eraser.are_erasures_done_up_to_index(index),
         )  # fmt: skip
         self.letter_store = storage.dead_letters
-        self.letters = DeadLetterPayloads(
+        self.letters = DeadLetterPayloadManager(
             clock, storage.dead_letters, ledger, peers.send, peers.connected_peers,
             partial(call_or_stop_node, self._on_dead_letter_io_done),
         )  # fmt: skip
@@ -196,7 +196,7 @@ class Engine(Service):
             self.on_corrupt_entry,
             store.finalize_checkpoint_if_log_synced,
         )
-        self.snapshots = SnapshotTransfers(
+        self.snapshots = SnapshotTransferManager(
             clock, store, peers.send, peers.has_send_capacity,
             partial(call_or_stop_node, self.installer.install),
             chunk_bytes=limits.chunk_bytes,
@@ -491,7 +491,9 @@ class Engine(Service):
         if self.is_transferring:
             return False
         is_disk_healthy = not (
-            self.journal.full or self.journal.disk.is_stalled or self.letters.is_blocked_by_disk
+            self.journal.full
+            or self.journal.disk.is_stalled
+            or self.letters.is_log_apply_blocked_by_disk
         )
         return is_disk_healthy and not self.repairs.corrupt_entry_count
 

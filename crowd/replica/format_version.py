@@ -70,7 +70,7 @@ def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[Forma
     for route in command.routes:
         if "GET" in route.methods:
             yield STORED_GET_SINCE, f"method GET of route {route.path}"
-        for name, since in options.ROUTE.log_format_by_option(route).items():
+        for name, since in options.ROUTE.min_log_format_per_config_key(route).items():
             yield since, f"option {name} of route {route.path}"
     for consumer in command.consumers:
         if not consumer.url.startswith(("http://", "https://")):
@@ -82,7 +82,7 @@ def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[Forma
             yield 3, f"{feature} of consumer {consumer.name}"
         if consumer.order.startswith(("query:", "form:", "path:", "producer")):
             yield FILTER_SINCE, f'order = "{consumer.order}" of consumer {consumer.name}'
-        for name, since in options.CONSUMER.log_format_by_option(consumer).items():
+        for name, since in options.CONSUMER.min_log_format_per_config_key(consumer).items():
             # The operator may never have written this option.
             note = _KEY_FORMAT_NOTE if name == options.KEY_FORMAT.name else ""
             yield since, f"option {name}{note} of consumer {consumer.name}"

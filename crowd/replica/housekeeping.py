@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
-from crowd.config.replays import is_replay_text_filter_erased
+from crowd.config.replays import is_replay_search_text_erased
 from crowd.model.command import RemoveConsumer, encode_command
 from crowd.model.errors import BacklogFullError
 
@@ -99,7 +99,10 @@ class PeriodicMaintenance:
         replica.letters.run_periodic_tasks()
         replica.backpressure.sample_drain_rates()
         replica.backpressure.retry_write_if_disk_full()
-        if replica.backpressure.must_step_down_for_full_disk or replica.letters.is_blocked_by_disk:
+        if (
+            replica.backpressure.must_step_down_for_full_disk
+            or replica.letters.is_log_apply_blocked_by_disk
+        ):
             raft.step_down()  # this node cannot commit, and others may have disk space
         self.update_backpressure_rejections()
         # After a restart the log may already be durable, and no further durability report may
@@ -116,17 +119,19 @@ class PeriodicMaintenance:
         if replica.repairs.highest_corrupt_index > raft.commit_index:
             raft.step_down()  # the corrupt entry may exist nowhere else; let an election decide
         is_full = replica.backpressure.is_disk_full
-        can_relocate = is_full and self.relocator.can_free_disk_by_copying_backlog(
+        can_copy_backlog_to_log_end = is_full and self.relocator.can_free_disk_by_copying_backlog(
             replica.ledger.last_position
         )
         compaction.force_compaction_if_disk_low(
-            replica.clock.seconds(), is_disk_low=is_full, can_relocate=can_relocate
+            replica.clock.seconds(),
+            is_disk_low=is_full,
+            can_copy_backlog_to_log_end=can_copy_backlog_to_log_end,
         )
         if self._installer.in_progress is None:
             compaction.compact_log()
             compaction.checkpoint_if_due()
             replica.scrubber.scrub_next_chunk(
-                is_checkpoint_suspect=replica.snapshots.was_rejected_as_corrupt
+                verify_checkpoint_not_log=replica.snapshots.follower_reported_corrupt_snapshot
             )
         self._retry_proposals()
 
@@ -153,7 +158,8 @@ class PeriodicMaintenance:
             lambda name: raft.has_replicated_through(name, raft.commit_index)
         )
         release = (
-            compaction.next_compaction_command() or compaction.next_command_to_force_checkpoint()
+            compaction.compaction_command_to_propose()
+            or compaction.noop_entry_to_trigger_checkpoint()
         )
         if release is not None and not raft.is_replicated_on_quorum(release.floor):
             # A quorum must first store everything being released, including dead letter payloads.
@@ -166,7 +172,7 @@ class PeriodicMaintenance:
                 replica.propose(command)
         if replica.backpressure.can_append_as_leader:
             relocation = self.relocator.next_command_to_unblock_compaction(
-                compaction.find_checkpoint_held_back_by_backlog()
+                compaction.compaction_goal_blocked_by_backlog()
             )
             if relocation is not None:
                 replica.propose(relocation)
@@ -197,7 +203,7 @@ def commands_to_end_replays(ledger: Ledger, *, is_disk_nearly_full: bool) -> lis
             continue
         if not replay.backlog and not _replay_has_dead_letters(ledger, replay):
             commands.append(RemoveConsumer(consumer=replay.id, backlog="refuse"))
-        elif is_replay_text_filter_erased(replay.definition):
+        elif is_replay_search_text_erased(replay.definition):
             # Only in a restored backup that has the erased definition but not the entry that
             # ended the replay.
             _log.warn(

@@ -61,7 +61,7 @@ def build_status_document(engine: Engine) -> dict[str, Any]:
             **msgspec.to_builtins(msgspec.structs.asdict(ledger.idempotency.limits)),
             **msgspec.structs.asdict(ledger.idempotency.counters),
         },
-        "lacking_letters": engine.letters.missing_count,
+        "lacking_letters": engine.letters.not_stored_locally_count,
         "scrub": msgspec.to_builtins(journal.maintenance_counters),
         "snapshots_sent_bytes": engine.snapshots.sent_bytes,
         "stored_bytes": journal.stored_bytes,

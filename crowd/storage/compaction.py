@@ -49,7 +49,7 @@ SEGMENTS_PER_STEP: Final = 4
 """Log segments deleted at once. Deleting them delays the next log write by tens of ms."""
 
 
-class CheckpointInterval(NamedTuple):
+class LogGrowthPerCheckpoint(NamedTuple):
     """The amount of log growth that triggers a checkpoint, which limits the replay at a restart.
 
     Applying 16,384 entries or 64 MiB takes about a second.
@@ -71,7 +71,7 @@ class LogCompactor:
     _ledger: Ledger
     _journal: Journal
     _store: CheckpointStore
-    interval: CheckpointInterval
+    interval: LogGrowthPerCheckpoint
     retention_us: int
     retention_bytes: int = 0
     are_side_effects_durable: Callable[[int], bool] = lambda _: True
@@ -124,12 +124,12 @@ class LogCompactor:
             self._take_checkpoint()
 
     def force_compaction_if_disk_low(
-        self, now_s: float, *, is_disk_low: bool, can_relocate: bool = False
+        self, now_s: float, *, is_disk_low: bool, can_copy_backlog_to_log_end: bool = False
     ) -> None:
         """Turn early checkpoints on or off, so that an idle node that is low on disk deletes its log.
 
         They are on while the disk is low, no messages arrive, and no consumer has a backlog (or
-        `can_relocate`: the backlog can be copied to the end of the log). They end once the leader
+        `can_copy_backlog_to_log_end`: the backlog can be copied to the end of the log). They end once the leader
         allows compaction past this node's last message, plus a few more rounds, because other
         nodes' checkpoints may be at later entries. `now_s` is monotonic.
         """
@@ -153,7 +153,10 @@ class LogCompactor:
         self._is_forced = (
             is_disk_low
             and bool(ledger.consumers)
-            and (ledger.lowest_delivery_watermark >= ledger.last_position or can_relocate)
+            and (
+                ledger.lowest_delivery_watermark >= ledger.last_position
+                or can_copy_backlog_to_log_end
+            )
             and now_s - self._idle_since_s >= IDLE_S
             and (target_index is None or ledger.released_index < target_index)
         )
@@ -184,7 +187,7 @@ class LogCompactor:
         else:
             self.compact_log()
 
-    def next_compaction_command(self) -> AllowCompaction | None:
+    def compaction_command_to_propose(self) -> AllowCompaction | None:
         """Return the command that permits further log compaction, if the leader should propose one.
 
         The newest checkpoint is excluded: if it turns out to be corrupt, the previous one and the
@@ -196,12 +199,12 @@ class LogCompactor:
         for checkpoint in self._checkpoints_eligible_for_compaction():
             if checkpoint.last_position <= lowest and self._is_past_retention(checkpoint):
                 return AllowCompaction(floor=Index(checkpoint.index)) if ledger.consumers else None
-        blocked = self.find_checkpoint_held_back_by_backlog()
+        blocked = self.compaction_goal_blocked_by_backlog()
         if blocked is not None and self._is_backlog_copied_to_log_after(blocked):
             return AllowCompaction(floor=Index(blocked.index))
         return None
 
-    def find_checkpoint_held_back_by_backlog(self) -> Checkpoint | None:
+    def compaction_goal_blocked_by_backlog(self) -> Checkpoint | None:
         """Return the oldest checkpoint, if only undelivered messages prevent compaction up to it.
 
         Checkpoints up to which the leader has already allowed compaction are ignored.
@@ -234,7 +237,7 @@ class LogCompactor:
             Index(checkpoint.index), Position(checkpoint.last_position)
         )
 
-    def next_command_to_force_checkpoint(self) -> AllowCompaction | None:
+    def noop_entry_to_trigger_checkpoint(self) -> AllowCompaction | None:
         """Return a no-op command for the leader to propose if the log is idle and the disk is low.
 
         The new entry triggers a checkpoint, which allows compaction up to the previous one.

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from twisted.logger import Logger
 
-from crowd.config.replays import erase_replay_text_filter
+from crowd.config.replays import erase_replay_search_text
 from crowd.model.command import (
     AcceptMessages,
     ApplyConfig,
@@ -112,7 +112,7 @@ class _LogErasurePass:
             value.command, ApplyConfig
         ):
             consumers = tuple(
-                erase_replay_text_filter(each) if ledger.consumer_id(each.name) is None else each
+                erase_replay_search_text(each) if ledger.consumer_id(each.name) is None else each
                 for each in value.command.consumers
             )
             value = IdempotentOperatorCommand(
@@ -172,7 +172,7 @@ class LogEraser:
         return left + sum(each.last_index - each.first_index + 1 for each in self._queue)
 
     @property
-    def unreadable_entries(self) -> int:
+    def skipped_corrupt_entry_count(self) -> int:
         """The number of corrupt log entries that erasure skipped; they may hold erased content."""
         return sum(index >= self._journal.first_index for index in self._unreadable)
 

@@ -27,7 +27,7 @@ WARN_EVERY_S: Final = 10.0
 
 
 @dataclass(eq=False)
-class SnapshotTransfers:
+class SnapshotTransferManager:
     """Manager of the snapshots that this node sends to followers or receives from the leader.
 
     `on_received` is called when a received snapshot is complete and durable.
@@ -51,7 +51,7 @@ class SnapshotTransfers:
         self.sent_bytes = 0
 
     @property
-    def was_rejected_as_corrupt(self) -> bool:
+    def follower_reported_corrupt_snapshot(self) -> bool:
         """Whether a follower rejected a snapshot as corrupt, so that the local copy is suspect."""
         return any(sender.rejections for sender in self._senders.values())
 

@@ -403,7 +403,7 @@ class Cluster:
             ticking = all(loop.running for loop, _ in other.scheduler._periodic)
             yield not ticking and f"{process.name}'s timers have stopped"
             letters = other.letters
-            kept = letters.has_all_payloads and not letters.pending_bytes
+            kept = letters.has_all_payloads and not letters.unwritten_bytes
             yield not kept and f"{process.name} is missing letter payloads"
             rotten = process.node.has_corrupt_letters and not process.node.is_repaired
             yield rotten and f"{process.name} has not repaired its corrupt letters"

@@ -6,7 +6,7 @@ idempotency key, and in letters.
 
 from __future__ import annotations
 
-from crowd.config.replays import erase_replay_text_filter
+from crowd.config.replays import erase_replay_search_text
 from crowd.model.command import (
     AcceptMessages,
     ApplyConfig,
@@ -34,7 +34,7 @@ def same_entry(one, other):
         return False
     if not isinstance(first, AcceptMessages | CreateDeadLetters | CopyMessagesForCompaction):
         ours, theirs = _definitions(first), _definitions(second)
-        is_same = [*map(erase_replay_text_filter, ours)] == [*map(erase_replay_text_filter, theirs)]
+        is_same = [*map(erase_replay_search_text, ours)] == [*map(erase_replay_search_text, theirs)]
         return ours != theirs and first.request_id == second.request_id and is_same
     return all(
         ours == theirs or is_tombstone(ours) or is_tombstone(theirs)
@@ -103,7 +103,7 @@ class ErasedIsGone(Check):
         for each in _definitions(value):
             if process.engine.ledger.consumer_id(
                 each.name
-            ) is None and each != erase_replay_text_filter(each):
+            ) is None and each != erase_replay_search_text(each):
                 self.fail(
                     f"{process.name} still has the search text of {each.name} in entry {index}"
                 )

@@ -36,7 +36,7 @@ def has_pending_erasure(engine: Engine) -> bool:
     """Return whether erased content may still be in this node's log or dead-letter store."""
     letters = engine.letters
     # After a start or a snapshot, the dead-letter store is reconciled with the ledger in the background.
-    is_reconciled = letters.has_all_payloads or letters.missing_count > 0
+    is_reconciled = letters.has_all_payloads or letters.not_stored_locally_count > 0
     is_durable = letters.is_durable_through(engine.ledger.applied_index)
     return bool(engine.eraser.entries_left_to_scan) or not (is_reconciled and is_durable)
 
@@ -87,7 +87,7 @@ class EraseApi:
             "heard": is_applied,
             "entries_left": self.engine.eraser.entries_left_to_scan,
             "done": is_applied and not has_pending_erasure(self.engine),
-            "unreadable_entries": self.engine.eraser.unreadable_entries,
+            "unreadable_entries": self.engine.eraser.skipped_corrupt_entry_count,
             "full": not self.engine.ledger.erasures.can_record_more_erasures,
             "empty_members": self._members_that_never_received_data(),
         })  # fmt: skip

@@ -9,7 +9,7 @@ import msgspec
 
 from crowd.cli.node_configs import print_config_warnings
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize, print_error, print_line
-from crowd.config.loader import load_with_settings_report
+from crowd.config.loader import load_with_defaults_and_warnings
 from crowd.config.table_reader import REQUIRED
 from crowd.model.errors import ConfigurationError
 
@@ -34,7 +34,7 @@ def run_check(options: argparse.Namespace) -> ExitStatus:
     for file in options.files:
         problems: tuple[str, ...] = ()
         try:
-            configuration, settings, warnings = load_with_settings_report(file)
+            configuration, settings, warnings = load_with_defaults_and_warnings(file)
         except ConfigurationError as error:
             configuration, settings, warnings, problems = None, (), (), error.problems
         all_problems += problems

@@ -22,7 +22,7 @@ from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
-from crowd.storage.repair.offline_node import FORK_AT_FORMAT, ReplayedLogState
+from crowd.storage.repair.offline_node import FORK_AT_FORMAT, StateAfterApplyingLog
 
 if TYPE_CHECKING:
     import argparse
@@ -124,7 +124,7 @@ def recover_cluster_from_surviving_node(
     return summary | {"tag": tag}
 
 
-def _report_recovery_risks(state: ReplayedLogState, report: Callable[[str], None]) -> None:
+def _report_recovery_risks(state: StateAfterApplyingLog, report: Callable[[str], None]) -> None:
     if not state.is_voter:
         report(
             "WARNING: this node was not a voter, so it may be missing much of the data. Prefer a voter or a backup."

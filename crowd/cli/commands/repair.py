@@ -48,7 +48,7 @@ from crowd.storage.journal.opening import LOCK_NAME
 from crowd.storage.journal.recovery import RecoveredJournal, recover
 from crowd.storage.journal.rewrite import finish_interrupted_erasure
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
-from crowd.storage.repair.salvage_plan import DataLossReport, IntactCheckpoint, LogSalvage
+from crowd.storage.repair.salvage_plan import CorruptLogSalvager, DataLossReport, IntactCheckpoint
 
 if TYPE_CHECKING:
     import argparse
@@ -223,7 +223,7 @@ class DataDirectoryRepairer:
         self._metadata: JournalMetadata | None = None
         self._checkpoints: dict[int, IntactCheckpoint] = {}  # single-node clusters only
         self._is_log_corrupt = False
-        self._salvage: LogSalvage | None = None
+        self._salvage: CorruptLogSalvager | None = None
 
     def __enter__(self) -> Self:
         if not any(map(NODE_FILE.fullmatch, self._list_files())):
@@ -302,7 +302,7 @@ class DataDirectoryRepairer:
         if not self._is_log_corrupt:
             raise CrowdError(f"{self._directory}: the log is intact, so there is nothing to repair")
         checkpoints = [self._checkpoints[index] for index in sorted(self._checkpoints)]
-        self._salvage = LogSalvage(
+        self._salvage = CorruptLogSalvager(
             self._filesystem, self._directory, self._metadata, checkpoints, self._progress
         )
         self.corruption.lost = self._salvage.assess_losses()

@@ -203,7 +203,7 @@ def write_backup_chain_to_node(
             node.append_entries(entries)
             node.store_dead_letters(letters)
             count += len(entries)
-    node.commit_all()
+    node.mark_whole_log_committed()
     return count
 
 

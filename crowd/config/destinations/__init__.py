@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from crowd.config import value_types
 from crowd.config.destinations.amqp import AMQP
 from crowd.config.destinations.connection_strings import suggest_consumer_url, suggest_sqs_url
-from crowd.config.destinations.destination import Destination, FeatureNameOrEmpty
+from crowd.config.destinations.destination import DestinationType, FeatureNameOrEmpty
 from crowd.config.destinations.kafka import KAFKA
 from crowd.config.destinations.postgresql import POSTGRESQL
 from crowd.config.destinations.sqs import SQS
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.config.table_reader import TableReader
     from crowd.model.definition import ConsumerDefinition
 
-VOID: Final = Destination("nowhere", ("void",), "void:", regex_parser("void:"))
+VOID: Final = DestinationType("nowhere", ("void",), "void:", regex_parser("void:"))
 """Acknowledges and discards messages, to test routes and rates."""
 
 DESTINATIONS: Final = (AMQP, KAFKA, POSTGRESQL, SQS, VOID)
@@ -32,7 +32,7 @@ _BY_SCHEME: Final = {scheme: each for each in DESTINATIONS for scheme in each.sc
 _HTTP_ONLY: Final = ("path", "answers", "gzip", "secrets", "headers", "keep_host")
 
 
-def destination_of(url: str) -> Destination | None:
+def destination_of(url: str) -> DestinationType | None:
     """Return the type of queue or database that a consumer's URL names; None for HTTP."""
     return _BY_SCHEME.get(url.partition(":")[0])
 
@@ -67,12 +67,12 @@ def url_parser_with_suggestion(configured_url: str) -> ValueType[str]:
     return ValueType(expected, "", _parse_consumer_url, value_types.URL.format_invalid)
 
 
-def missing_library_error(consumer: ConsumerDefinition) -> str:
+def error_text_if_library_missing(consumer: ConsumerDefinition) -> str:
     """Return an error message if a consumer needs a library that is not installed, otherwise ""."""
     destination = destination_of(consumer.url)
     if destination is None or not destination.needs_library(consumer):
         return ""
-    return destination.missing_library_error
+    return destination.error_text_if_library_missing
 
 
 def feature_needing_log_format_3(consumer: ConsumerDefinition) -> FeatureNameOrEmpty:

@@ -8,7 +8,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from crowd.config import options
-from crowd.config.destinations.destination import Destination, FeatureNameOrEmpty
+from crowd.config.destinations.destination import DestinationType, FeatureNameOrEmpty
 from crowd.config.value_type import ValueType, parser_from_predicate
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ EXCHANGE: Final = options.CONSUMER.add_option("amqp.exchange", _NAME, None, """
 ROUTING_KEY: Final = options.CONSUMER.add_option("amqp.routing_key", _NAME, None, """
     Routing key of the messages published to `exchange`. Empty by default.""", since_format=2)  # fmt: skip
 
-AMQP: Final = Destination(
+AMQP: Final = DestinationType(
     "RabbitMQ", ("amqp", "amqps"), "amqp://rabbit.internal:5672", _validate_and_trim_url,
     (QUEUE, EXCHANGE, ROUTING_KEY), _check_consumer_table, "pika", "amqp",
     feature_needing_log_format_3=_feature_needing_log_format_3,

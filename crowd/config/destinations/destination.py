@@ -1,4 +1,4 @@
-"""`Destination`, the descriptor of one type of non-HTTP consumer."""
+"""`DestinationType`, the descriptor of one type of non-HTTP consumer."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 FeatureNameOrEmpty = str
 
 
-class Destination(msgspec.Struct, frozen=True):
+class DestinationType(msgspec.Struct, frozen=True):
     """A type of queue or table to which messages can be delivered.
 
     - ``parse_url`` normalizes a URL with one of ``schemes``, or raises ValueError.
@@ -40,7 +40,7 @@ class Destination(msgspec.Struct, frozen=True):
     feature_needing_log_format_3: Callable[[ConsumerDefinition], FeatureNameOrEmpty] = lambda _: ""
 
     @property
-    def missing_library_error(self) -> str:
+    def error_text_if_library_missing(self) -> str:
         """An error message if the client library is not installed, otherwise ""."""
         if not self.library or find_spec(self.library) is not None:
             return ""

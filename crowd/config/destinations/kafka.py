@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config import options
-from crowd.config.destinations.destination import Destination
+from crowd.config.destinations.destination import DestinationType
 from crowd.config.value_type import ValueType, enum_type, regex_parser, regex_type
 from crowd.config.value_types import split_address
 from crowd.model.definition import TlsFiles
@@ -80,7 +80,7 @@ MECHANISM: Final = options.CONSUMER.add_option(
 EXTENSIONS: Final = options.CONSUMER.add_option("kafka.oauth2_extensions", _EXTENSIONS, {}, """
     SASL extensions that are sent with the OAuth 2.0 token, as Confluent Cloud requires.""", since_format=3)  # fmt: skip
 
-KAFKA: Final = Destination(
+KAFKA: Final = DestinationType(
     "Kafka", ("kafka", TLS_SCHEME), "kafka://k1:9092,k2:9092", _validate_and_trim_url,
     (TOPIC, MECHANISM, EXTENSIONS), _check_consumer_table, "confluent_kafka", "kafka",
 )  # fmt: skip

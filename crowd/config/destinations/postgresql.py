@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from crowd.config import value_types
-from crowd.config.destinations.destination import Destination
+from crowd.config.destinations.destination import DestinationType
 from crowd.config.options import CONSUMER
 from crowd.config.value_type import regex_type
 from crowd.model.definition import TlsFiles
@@ -80,7 +80,7 @@ def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> N
         table.subtable("tls").add_problem("authority", expected)
 
 
-POSTGRESQL: Final = Destination(
+POSTGRESQL: Final = DestinationType(
     "PostgreSQL", ("postgresql", "postgres"), "postgresql://db.example:5432/shop", _normalize_url,
     (TABLE, TLS), _check_consumer_table, "asyncpg", "postgresql",
     feature_needing_log_format_3=lambda consumer: "the sslmode" if "?" in consumer.url else "",

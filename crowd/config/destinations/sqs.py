@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.config import options, value_types
-from crowd.config.destinations.destination import Destination, FeatureNameOrEmpty
+from crowd.config.destinations.destination import DestinationType, FeatureNameOrEmpty
 from crowd.config.value_type import parser_from_predicate
 from crowd.model.definition import TlsFiles
 
@@ -77,7 +77,7 @@ ENDPOINT: Final = options.CONSUMER.add_option("sqs.endpoint", value_types.URL, N
 SESSION_TOKEN: Final = options.CONSUMER.add_option("sqs.session_token", value_types.SECRET, None, """
     Reference to the session token of temporary AWS credentials.""", since_format=2)  # fmt: skip
 
-SQS: Final = Destination(
+SQS: Final = DestinationType(
     "Amazon SQS", ("sqs",), "sqs://eu-central-1/123456789012/leads.fifo", parser_from_predicate(_URL.match),
     (ENDPOINT, SESSION_TOKEN), _check_consumer_table, "botocore", "aws",
     uses_credential_chain, _feature_needing_log_format_3,

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from crowd.model.errors import StorageFailedError
-from crowd.storage.journal.stall_detector import DiskStallDetector
+from crowd.storage.journal.stall_detector import StallDetectingIoExecutor
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,7 +47,7 @@ class IoThreadJobRunner:
     def __init__(
         self, executor: IoExecutor, thread_purpose: str, on_fatal: Callable[[FatalError], None]
     ) -> None:
-        self.disk = DiskStallDetector(executor, thread_purpose, self._on_fatal_error)
+        self.disk = StallDetectingIoExecutor(executor, thread_purpose, self._on_fatal_error)
         self._on_fatal = on_fatal
         self.closed = False
 

@@ -5,7 +5,7 @@ That includes those still being retried (parked) or redelivered (replaying). The
 Rationale: docs/internals/decisions/0011-dead-letter-storage.md.
 """
 
-from crowd.storage.dead_letters.payloads import DeadLetterPayloads
+from crowd.storage.dead_letters.payloads import DeadLetterPayloadManager
 from crowd.storage.dead_letters.sqlite import FILE_NAME, SqliteDeadLetterBackend
 from crowd.storage.dead_letters.store import PENDING_BYTES_MAX, DeadLetterStore
 

@@ -48,7 +48,7 @@ class _PeerPayloadRequest(NamedTuple):
 
 
 @dataclass(eq=False)
-class DeadLetterPayloads:
+class DeadLetterPayloadManager:
     """This node's copies of the dead letters' bytes, kept in step with the replicated state.
 
     It reads them from the local disk, fetches missing ones from the connected `peers()`, and serves
@@ -147,13 +147,13 @@ class DeadLetterPayloads:
         return self._reconciler.is_done and not self._missing
 
     @property
-    def missing_count(self) -> int:
+    def not_stored_locally_count(self) -> int:
         """The number of dead-letter payloads found missing on this node so far."""
         return len(self._missing)
 
     @property
-    def pending_bytes(self) -> int:
-        return self._store.pending_bytes
+    def unwritten_bytes(self) -> int:
+        return self._store.unwritten_bytes
 
     @property
     def is_write_buffer_full(self) -> bool:
@@ -161,15 +161,15 @@ class DeadLetterPayloads:
         return self._store.is_write_buffer_full
 
     @property
-    def is_blocked_by_disk(self) -> bool:
+    def is_log_apply_blocked_by_disk(self) -> bool:
         """Whether no log entry can be applied, as a full or stalled disk holds up payloads."""
         return self._store.is_write_buffer_full and (
             self._store.full or self._store.disk.is_stalled
         )
 
     @property
-    def disk_problem(self) -> str:
-        """Why payload writes are blocked (disk full or stalled), if `is_blocked_by_disk`."""
+    def disk_full_or_stall_reason(self) -> str:
+        """Why payload writes are blocked (disk full or stalled), if `is_log_apply_blocked_by_disk`."""
         return "no space" if self._store.full else self._store.disk.stall_description
 
     # --- Fetching from peers ------------------------------------------------------------------

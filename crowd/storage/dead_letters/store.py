@@ -80,7 +80,7 @@ class DeadLetterStore:
         self._scheduled = self._busy = False
         self._corruption: CorruptDataError | None = None  # found during a write
         self._cache: OrderedDict[int, bytes] = OrderedDict()
-        self._reading = self._cached_bytes = self.pending_bytes = 0
+        self._reading = self._cached_bytes = self.unwritten_bytes = 0
         self.full = False
         self.on_fatal: Callable[[FatalError], object] = lambda _: None
         self.on_durable: Callable[[Iterable[int]], object] = lambda _: None
@@ -88,7 +88,7 @@ class DeadLetterStore:
 
     @property
     def is_write_buffer_full(self) -> bool:
-        return self.pending_bytes >= self._pending_bytes_max
+        return self.unwritten_bytes >= self._pending_bytes_max
 
     def queue_payload_writes_and_deletes(
         self,
@@ -132,7 +132,7 @@ class DeadLetterStore:
     def _buffer_payload_write_or_delete(
         self, number: DeadLetterNumber, payload: bytes | None
     ) -> None:
-        self.pending_bytes += _payload_size(payload) - _payload_size(self._buffered.get(number))
+        self.unwritten_bytes += _payload_size(payload) - _payload_size(self._buffered.get(number))
         self._buffered[number] = payload
 
     def _schedule_write(self) -> None:
@@ -175,7 +175,7 @@ class DeadLetterStore:
 
     def _mark_write_durable(self) -> None:
         written, self._writing, self._writing_index = self._writing, {}, None
-        self.pending_bytes -= sum(map(_payload_size, written.values()))
+        self.unwritten_bytes -= sum(map(_payload_size, written.values()))
         self.on_durable([number for number, payload in written.items() if payload is not None])
         self._schedule_write()
 
@@ -185,7 +185,7 @@ class DeadLetterStore:
         first, self._writing_index = self._writing_index, None
         self._buffered_index = first if first is not None else self._buffered_index
         for number, payload in buffered.items():
-            self.pending_bytes -= _payload_size(self._buffered.get(number))
+            self.unwritten_bytes -= _payload_size(self._buffered.get(number))
             self._buffered[number] = payload
 
     def _submit_io_job(

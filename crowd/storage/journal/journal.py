@@ -26,7 +26,7 @@ from crowd.storage.journal.format import COMMAND_BYTES_MAX, LogWriteBatch
 from crowd.storage.journal.hard_state import HardState
 from crowd.storage.journal.maintenance import SegmentMaintenance
 from crowd.storage.journal.reader import SegmentReader
-from crowd.storage.journal.stall_detector import DiskStallDetector
+from crowd.storage.journal.stall_detector import StallDetectingIoExecutor
 from crowd.storage.journal.write_buffer import JournalWriteBuffer
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class Journal:
 
     ``first_index``, ``last_index`` and ``last_term`` include entries that are not yet durable. An
     empty log has ``last_index == first_index - 1`` and ``last_term == 0``. ``full`` is true while
-    the disk is full: entries accumulate in memory (see `pending_bytes`) and none becomes durable
+    the disk is full: entries accumulate in memory (see `unwritten_bytes`) and none becomes durable
     until a retry succeeds. ``vote_pending`` is true until the latest term and vote are durable.
     ``disk`` reports whether the writer thread is stalled.
 
@@ -91,8 +91,8 @@ class Journal:
         *,
         cache_bytes: int,
     ) -> None:
-        self.disk = writer = DiskStallDetector(writer, "log I/O", self._on_fatal_error)
-        self._background = background = DiskStallDetector(
+        self.disk = writer = StallDetectingIoExecutor(writer, "log I/O", self._on_fatal_error)
+        self._background = background = StallDetectingIoExecutor(
             background, "log maintenance", self._on_fatal_error
         )
         self._appender, self._writer, self._lock = appender, writer, lock
@@ -132,7 +132,7 @@ class Journal:
         self._maintenance.write_missing_index_files()
 
     @property
-    def pending_bytes(self) -> int:
+    def unwritten_bytes(self) -> int:
         """Bytes of log entries buffered in memory and not yet being written, for backpressure."""
         return self._write_buffer.size_bytes
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 POLL_INTERVAL_S: Final = 0.5
-"""Interval at which the owner must call `DiskStallDetector.check_disk_health`."""
+"""Interval at which the owner must call `StallDetectingIoExecutor.check_disk_health`."""
 STALLED_CHECKS_MAX: Final = 3
 """Polls after which a job counts as stalled, having run for over a second. Most jobs take
 milliseconds, and even the largest write (8 MiB) is that slow only on a failing disk.
@@ -32,7 +32,7 @@ milliseconds, and even the largest write (8 MiB) is that slow only on a failing 
 
 
 @dataclass(eq=False)
-class DiskStallDetector:
+class StallDetectingIoExecutor:
     """Wrapper of an I/O thread that reports a disk job which has run for over a second.
 
     An exception in a completion callback is passed to `on_fatal`, which stops the node.

@@ -59,7 +59,7 @@ READ_BYTES: Final = 1 << 20
 """Bytes of the log read into memory at a time while it is applied."""
 
 
-class ReplayedLogState(msgspec.Struct, frozen=True):
+class StateAfterApplyingLog(msgspec.Struct, frozen=True):
     """The result of applying a stopped node's whole log.
 
     Entries up to ``commit_index`` are known to be committed, and ``last_committed_position`` is the
@@ -150,11 +150,11 @@ class OfflineNode:
         self._dead_letters.queue_payload_writes_and_deletes(list(letters), [])
         self._writer.run_callbacks()
 
-    def commit_all(self) -> None:
+    def mark_whole_log_committed(self) -> None:
         """Mark the whole log as committed, for a restored backup, which holds only such entries."""
         self.journal.setRaftCommitIndex(self.journal.last_index)
 
-    def replay_log(self) -> ReplayedLogState:
+    def replay_log(self) -> StateAfterApplyingLog:
         """Rebuild the replicated state from checkpoint and log. Raises CrowdError if empty."""
         journal, ledger = self.journal, Ledger()
         if self._restored is None:
@@ -181,11 +181,13 @@ class OfflineNode:
         if raft_config.index > ledger.last_membership_change_index:
             # This node is a learner that had not caught up.
             members = {each.name: each.address for each in raft_config.members}
-        return ReplayedLogState(ledger, commit_index, last_committed_position, members, is_voter)
+        return StateAfterApplyingLog(
+            ledger, commit_index, last_committed_position, members, is_voter
+        )
 
     def force_new_cluster(
         self,
-        state: ReplayedLogState,
+        state: StateAfterApplyingLog,
         member_addresses: Mapping[str, str],
         new_message_id_prefix: str,
         now_us: int,

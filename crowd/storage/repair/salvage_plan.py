@@ -112,7 +112,7 @@ class IntactCheckpoint(msgspec.Struct, frozen=True):
 
 
 @dataclass(eq=False)
-class LogSalvage:
+class CorruptLogSalvager:
     """Offline repair of a corrupt log: `assess_losses`, then `rewrite_without_lost_entries`.
 
     `checkpoints` are the node's checkpoints with valid checksums, in index order.

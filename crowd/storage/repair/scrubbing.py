@@ -28,17 +28,17 @@ class ScrubScheduler:
     _steps: int = 0
     _busy: bool = False
 
-    def scrub_next_chunk(self, *, is_checkpoint_suspect: bool) -> None:
+    def scrub_next_chunk(self, *, verify_checkpoint_not_log: bool) -> None:
         """Start verifying the checksums of the next 512 KiB of the log, or of one checkpoint file.
 
-        It does nothing while the previous call's work is running. `is_checkpoint_suspect` selects a
+        It does nothing while the previous call's work is running. `verify_checkpoint_not_log` selects a
         checkpoint, after a follower rejected one as corrupt. Reactor thread only.
         """
         if self._busy:
             return
         self._busy = True
         self._steps += 1
-        if self._steps % self.checkpoints_every and not is_checkpoint_suspect:
+        if self._steps % self.checkpoints_every and not verify_checkpoint_not_log:
             self._journal.scrub_next_chunk(self._on_log_scrubbed)
         else:
             self._store.scrub_next_checkpoint(self._on_checkpoint_scrubbed)

@@ -106,11 +106,11 @@ class Engine:
         self.snapshots = SimpleNamespace(sent_bytes=600)
         self.letters = SimpleNamespace(
             has_all_payloads=True,
-            missing_count=0,
-            is_blocked_by_disk=False,
+            not_stored_locally_count=0,
+            is_log_apply_blocked_by_disk=False,
             fetched_from_peers_count=3,
-            pending_bytes=50,
-            disk_problem="no space",
+            unwritten_bytes=50,
+            disk_full_or_stall_reason="no space",
         )
 
     def apply(self, command, log_time_us=0):

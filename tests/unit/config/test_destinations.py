@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config import options
-from crowd.config.destinations.destination import Destination
+from crowd.config.destinations.destination import DestinationType
 from crowd.config.loader import from_text
 from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
@@ -62,11 +62,13 @@ def test_non_http_consumer_requires_log_format_2():
 
 
 def test_missing_library_error_names_the_package_extra():
-    gopher = Destination("Gopher", ("gopher",), "gopher:", str, library="no_such", extra="gopher")
+    gopher = DestinationType(
+        "Gopher", ("gopher",), "gopher:", str, library="no_such", extra="gopher"
+    )
     assert (
-        gopher.missing_library_error
+        gopher.error_text_if_library_missing
         == "Gopher requires the no_such package; run pip install 'crowd-door[gopher]'"
     )
-    assert not Destination(
+    assert not DestinationType(
         "JSON", ("json",), "json:", str, library="json", extra="json"
-    ).missing_library_error
+    ).error_text_if_library_missing

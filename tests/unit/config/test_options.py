@@ -9,7 +9,7 @@ import pytest
 
 from crowd.admin.ops.consumers import config_struct_to_json
 from crowd.config import options, value_types
-from crowd.config.loader import from_text, load_with_settings_report
+from crowd.config.loader import from_text, load_with_defaults_and_warnings
 from crowd.ledger import Ledger
 from crowd.model.codec import pack, unpack
 from crowd.model.command import (
@@ -200,7 +200,7 @@ def test_invalid_options_are_reported_like_other_keys(declare, tmp_path):
     assert problem.endswith("a non-empty string, at most 4,096 characters as JSON")
     file = tmp_path / "a.toml"
     file.write_text(TEXT)
-    effective = {setting.key: setting.value for setting in load_with_settings_report(file)[1]}
+    effective = {setting.key: setting.value for setting in load_with_defaults_and_warnings(file)[1]}
     assert effective["consumer[audit].answers.done"] == "[]"
     assert effective["consumer[audit].login.user"] == "not set"
 

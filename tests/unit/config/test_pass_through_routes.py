@@ -6,7 +6,7 @@ from twisted.python.usage import UsageError
 from crowd.config import options
 from crowd.config.loader import (
     from_text,
-    load_with_settings_report,
+    load_with_defaults_and_warnings,
     single_node_config,
 )
 from crowd.ledger.route_warnings import routes_without_consumer
@@ -23,7 +23,7 @@ CONSUMER = '[[consumer]]\nname = "api"\nurl = "http://api"\n'
 def warnings(tmp_path):
     def of(text):
         (tmp_path / "node.toml").write_text(text)
-        return load_with_settings_report(tmp_path / "node.toml")[2]
+        return load_with_defaults_and_warnings(tmp_path / "node.toml")[2]
 
     return of
 

@@ -62,4 +62,4 @@ def test_file_is_valid_without_asyncpg_and_install_hint_is_given(monkeypatch):
     monkeypatch.setattr("crowd.config.destinations.destination.find_spec", lambda _: None)
     consumer()
     expected = "PostgreSQL requires the asyncpg package; run pip install 'crowd-door[postgresql]'"
-    assert POSTGRESQL.missing_library_error == expected
+    assert POSTGRESQL.error_text_if_library_missing == expected

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.config.loader import load_with_settings_report
+from crowd.config.loader import load_with_defaults_and_warnings
 
 HTTP = 'name = "a"\nurl = "http://a"\n'
 OAUTH2 = 'auth.oauth2 = { token_url = "https://a/t", client_id = "a", client_secret = "env:S" }'
@@ -17,7 +17,7 @@ OAUTH2 = 'auth.oauth2 = { token_url = "https://a/t", client_id = "a", client_sec
 def load(tmp_path):
     def load_text(text):
         (tmp_path / "node.toml").write_text(text)
-        return load_with_settings_report(tmp_path / "node.toml")
+        return load_with_defaults_and_warnings(tmp_path / "node.toml")
 
     return load_text
 

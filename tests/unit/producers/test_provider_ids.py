@@ -6,7 +6,7 @@ import gzip
 
 import pytest
 
-from crowd.config.loader import from_text, load_with_settings_report
+from crowd.config.loader import from_text, load_with_defaults_and_warnings
 from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.model.idempotency import NO_KEY, unpack_idempotency_keys
@@ -235,7 +235,7 @@ def test_bad_selector_is_reported(value):
 def test_check_warns_about_a_short_window(tmp_path, limits, form, warning):
     signature = f"signature = {{ form = '{form}', secrets = ['env:A'] }}"
     (tmp_path / "a.toml").write_text(f"[limits]\n{limits}\n{ROUTE}{BY_ID}{signature}")
-    warnings = load_with_settings_report(tmp_path / "a.toml")[2]
+    warnings = load_with_defaults_and_warnings(tmp_path / "a.toml")[2]
     assert [warning in each for each in warnings] == ([True] if warning else [])
 
 

@@ -31,7 +31,7 @@ from crowd.raft import consensus
 from crowd.raft.interfaces import REGULAR
 from crowd.replica.dependencies import DiskSpace, EngineDependencies, EngineLimits, NodeIdentity
 from crowd.replica.engine import Engine
-from crowd.storage.compaction import CheckpointInterval
+from crowd.storage.compaction import LogGrowthPerCheckpoint
 from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore
 from tests.unit.storage.dead_letters.fakes import FaultyBackend
@@ -43,7 +43,7 @@ REST_API = ConsumerDefinition(
     timeout_us=1_000_000, order="none", from_="now", retry=RetryPolicy(1, 2.0, 10, 100),
     backlog_bytes=1 << 30, when_full="refuse",
 )  # fmt: skip
-BRISK = CheckpointInterval(entries=10, size_bytes=1 << 20)
+BRISK = LogGrowthPerCheckpoint(entries=10, size_bytes=1 << 20)
 """Checkpoint frequency that is high enough for a short test."""
 CHANGES = (AddMember, PromoteLearner, DemoteVoter, RemoveMember)
 
@@ -188,7 +188,7 @@ class Cluster:
         size=3,
         seed=1,
         *,
-        pace=CheckpointInterval(),  # noqa: B008
+        pace=LogGrowthPerCheckpoint(),  # noqa: B008
         retention_us=0,
         segment_bytes=1 << 14,
     ):

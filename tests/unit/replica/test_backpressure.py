@@ -23,7 +23,7 @@ class Rig:
 
     def __init__(self, *consumers, backlog_bytes=0, backlog_messages=0):
         self.clock, self.space = Clock(), ROOMY
-        self.journal = SimpleNamespace(full=False, pending_bytes=0, retry=lambda: None)
+        self.journal = SimpleNamespace(full=False, unwritten_bytes=0, retry=lambda: None)
         self.history = History()
         self.history.define(route("/x"), route("/y"), *(consumers or [consumer("c")]))
         self.session = self.history.open()

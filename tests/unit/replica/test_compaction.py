@@ -14,8 +14,8 @@ from crowd.storage.compaction import (
     IDLE_RELEASE_S,
     IDLE_S,
     SIZE_FACTOR,
-    CheckpointInterval,
     LogCompactor,
+    LogGrowthPerCheckpoint,
 )
 from tests.unit.ledger.history import row_count
 from tests.unit.replica.cluster import BRISK, Cluster
@@ -72,7 +72,7 @@ class Log:
         return b"\x00command", index, 1
 
 
-def compaction(*checkpoints, pace=CheckpointInterval(10, 1000), retention_us=0):  # noqa: B008
+def compaction(*checkpoints, pace=LogGrowthPerCheckpoint(10, 1000), retention_us=0):  # noqa: B008
     return LogCompactor(
         State(), Log(), Store(*checkpoints), interval=pace, retention_us=retention_us
     )
@@ -144,7 +144,7 @@ def test_i3_messages_needed_by_consumer_are_not_released():
     )
     for watermark, floor in ((0, None), (19, None), (20, 10), (39, 10), (40, 30), (95, 30)):
         made._ledger.lowest_delivery_watermark = watermark
-        assert made.next_compaction_command() == (floor and AllowCompaction(floor=floor))
+        assert made.compaction_command_to_propose() == (floor and AllowCompaction(floor=floor))
 
 
 def test_i3_nothing_is_released_within_retention_period():
@@ -155,7 +155,7 @@ def test_i3_nothing_is_released_within_retention_period():
     made._ledger.lowest_delivery_watermark = 100
     for now_us, floor in ((1099, None), (1100, 10), (1199, 10), (1200, 30)):
         made._ledger.log_time_us = now_us
-        assert made.next_compaction_command() == (floor and AllowCompaction(floor=floor))
+        assert made.compaction_command_to_propose() == (floor and AllowCompaction(floor=floor))
 
 
 def test_retention_is_also_limited_by_bytes():
@@ -169,32 +169,32 @@ def test_retention_is_also_limited_by_bytes():
     made.retention_bytes = 700
     made._ledger.position_index.bytes_after = lambda position: 10 * (100 - position)
     made._ledger.lowest_delivery_watermark = 100
-    assert made.next_compaction_command() == AllowCompaction(floor=10)
+    assert made.compaction_command_to_propose() == AllowCompaction(floor=10)
     made.retention_bytes = 600
-    assert made.next_compaction_command() == AllowCompaction(floor=30)
+    assert made.compaction_command_to_propose() == AllowCompaction(floor=30)
     made._ledger.lowest_delivery_watermark = 19
-    assert made.next_compaction_command() is None
+    assert made.compaction_command_to_propose() is None
 
 
 def test_released_index_is_not_proposed_again():
     made = compaction(checkpoint(10), checkpoint(30), checkpoint(90))
     made._ledger.lowest_delivery_watermark = 100
     made._ledger.released_index = 30
-    assert made.next_compaction_command() is None
+    assert made.compaction_command_to_propose() is None
 
 
 def test_i3_without_a_consumer_everything_is_kept():
     made = compaction(checkpoint(10), checkpoint(90))
     made._ledger.consumers = {}
     made._ledger.lowest_delivery_watermark = 100
-    assert made.next_compaction_command() is None
+    assert made.compaction_command_to_propose() is None
 
 
 def test_newest_checkpoint_is_not_released():
     """If it is corrupt, an older checkpoint and the log can rebuild the same ledger."""
     made = compaction(checkpoint(10))
     made._ledger.lowest_delivery_watermark = 100
-    assert made.next_compaction_command() is None
+    assert made.compaction_command_to_propose() is None
 
 
 # --- In a cluster ---------------------------------------------------------------------------------
@@ -256,8 +256,8 @@ def test_i5_checkpoint_timing_does_not_affect_ledger_digest():
     cluster = Cluster()
     for name, pace in (
         ("a", BRISK),
-        ("b", CheckpointInterval(17, 1 << 20)),
-        ("c", CheckpointInterval()),
+        ("b", LogGrowthPerCheckpoint(17, 1 << 20)),
+        ("c", LogGrowthPerCheckpoint()),
     ):
         cluster.pace = pace
         cluster.start(name)
@@ -300,7 +300,7 @@ def test_low_disk_forces_checkpoints_until_every_node_can_compact():
         made._grown_entries, made._idle_release_s = 1, now_s - IDLE_RELEASE_S
         due = made.is_checkpoint_due
         made._grown_entries = 0
-        assert (made.next_command_to_force_checkpoint() is not None) is due
+        assert (made.noop_entry_to_trigger_checkpoint() is not None) is due
         return due
 
     assert not is_owed(0.0), "a message has just come"

@@ -268,7 +268,7 @@ def test_corrupt_entry_is_skipped_by_erasure_after_timeout():
     assert engine.eraser.entries_left_to_scan
     cluster.run(REPAIR_TIMEOUT_S + 2, step=0.1)
     assert not engine.eraser.entries_left_to_scan
-    assert engine.eraser.unreadable_entries == 1
+    assert engine.eraser.skipped_corrupt_entry_count == 1
     assert engine.reader.read_message(engine.ledger.locate_message(3).index, 0) == bytes(
         len(SECRET)
     )

@@ -109,7 +109,7 @@ def test_i7_stalled_follower_limits_pending_bytes_across_reconnections(cluster):
             cluster.run(0.05)
         cluster.wires.disconnect(stalled, leader, "a new link")
         cluster.run(0.5)
-        most = max(most, journal.pending_bytes)
+        most = max(most, journal.unwritten_bytes)
     assert PENDING_BYTES_MAX <= most <= PENDING_BYTES_MAX + (2 << 20)
     sent = len(cluster.wires.sent)
     cluster.run(2)

@@ -131,7 +131,7 @@ def test_i3_learner_missing_letters_is_not_promoted(cluster):
     assert lost
     assert engine.raft.applied_index == cluster.engines[cluster.leader].raft.applied_index
     assert (engine.role, engine.letters.has_all_payloads) == ("learner", False)
-    assert engine.letters.missing_count == len(numbers)
+    assert engine.letters.not_stored_locally_count == len(numbers)
     release(cluster)
     cluster.run(6)
     assert engine.letters.has_all_payloads
@@ -160,7 +160,7 @@ def test_letters_are_fetched_after_crash_following_snapshot_install(cluster):
     away, numbers = leave_behind(cluster)
     hold(cluster)
     cluster.start(away).run(2)
-    assert cluster.engines[away].letters.missing_count
+    assert cluster.engines[away].letters.not_stored_locally_count
     cluster.crash(away)
     release(cluster)
     cluster.start(away).converge()
@@ -223,7 +223,7 @@ def test_single_node_withholds_corrupt_letter_and_still_compacts():
     cluster.engines["a"].letters.get_or_load_payload(number)
     cluster.run(3)
     assert cluster.engines["a"].letters.get_or_load_payload(number) is None
-    assert cluster.engines["a"].letters.missing_count == 1
+    assert cluster.engines["a"].letters.not_stored_locally_count == 1
     cluster.settle().compact()
 
 
@@ -252,7 +252,7 @@ def test_leader_without_space_for_letters_steps_down_and_loses_none(cluster):
     first = cluster.engines[leader].ledger.last_position + 1
     cluster.fill(5, bytes(300)).make_letters(*range(first, first + 5))
     cluster.run(4)
-    assert engine.letters.is_blocked_by_disk
+    assert engine.letters.is_log_apply_blocked_by_disk
     assert cluster.leader not in {None, leader}
     cluster.fill(5)
     cluster.disks[leader].full = False

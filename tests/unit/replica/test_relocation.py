@@ -14,7 +14,7 @@ from crowd.model.command import (
 )
 from crowd.replica.dependencies import DiskSpace
 from crowd.storage.journal.metadata_file import read_both_metadata_copies
-from crowd.storage.repair.salvage_plan import IntactCheckpoint, LogSalvage
+from crowd.storage.repair.salvage_plan import CorruptLogSalvager, IntactCheckpoint
 from tests.unit.replica.cluster import BRISK, Cluster
 
 FIRST, SECOND = b"the first straggler", b"the second straggler"
@@ -140,7 +140,7 @@ def salvage(cluster, text):
     inode = next(disk.inodes[name] for name in segments[::-1] if text in disk.inodes[name].disk)
     at = inode.disk.rindex(text)
     inode.disk[at] = inode.seen[at] = 0
-    repair = LogSalvage(
+    repair = CorruptLogSalvager(
         disk, "/a", max(read_both_metadata_copies(disk.open("/a/memory")))[1], checkpoints
     )
     losses = repair.assess_losses()

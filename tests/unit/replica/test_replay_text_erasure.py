@@ -7,8 +7,8 @@ import pytest
 from crowd.config import options
 from crowd.config.replays import (
     build_replay_consumer,
-    erase_replay_text_filter,
-    is_replay_text_filter_erased,
+    erase_replay_search_text,
+    is_replay_search_text_erased,
 )
 from crowd.model.command import (
     NO_FILE_HASH,
@@ -100,7 +100,7 @@ def test_a_replay_whose_text_is_already_erased_is_ended():
     cluster = begin()
     cluster.fill(3)
     (replay,) = request().command.consumers
-    propose(cluster, ApplyConfig("a", NO_FILE_HASH, (), (erase_replay_text_filter(replay),)))
+    propose(cluster, ApplyConfig("a", NO_FILE_HASH, (), (erase_replay_search_text(replay),)))
     for engine in cluster.engines.values():
         assert [each.name for each in engine.ledger.removed_consumers.values()] == [NAME]
         assert engine.ledger.can_compare_state_digest
@@ -109,13 +109,13 @@ def test_a_replay_whose_text_is_already_erased_is_ended():
 @pytest.mark.parametrize("text", ["ab", "^^", "^ ", '"^" ', "é", "李" * 100, TEXT])
 def test_an_erased_definition_has_the_same_length_and_still_filters(text):
     (replay,) = request(text).command.consumers
-    erased = erase_replay_text_filter(replay)
+    erased = erase_replay_search_text(replay)
     sizes = {
         len(encode_command(ApplyConfig("a", NO_FILE_HASH, (), (each,))))
         for each in (replay, erased)
     }
     assert len(sizes) == 1
-    assert (is_replay_text_filter_erased(replay), is_replay_text_filter_erased(erased)) == (
+    assert (is_replay_search_text_erased(replay), is_replay_search_text_erased(erased)) == (
         False,
         True,
     )

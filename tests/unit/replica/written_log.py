@@ -22,7 +22,7 @@ from crowd.raft.interfaces import REGULAR
 from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from crowd.storage.journal import open_journal
 from crowd.storage.journal.metadata_file import read_both_metadata_copies
-from crowd.storage.repair.salvage_plan import IntactCheckpoint, LogSalvage
+from crowd.storage.repair.salvage_plan import CorruptLogSalvager, IntactCheckpoint
 from tests.unit.replica.cluster import LEADS, REST_API
 from tests.unit.storage.journal.fakes import FaultyFileSystem, ManualWriter
 
@@ -136,7 +136,7 @@ class Log:
         return max(read_both_metadata_copies(file))[1]
 
     def salvage(self):
-        return LogSalvage(self.disk, self.directory, self.memory, self.checkpoints)
+        return CorruptLogSalvager(self.disk, self.directory, self.memory, self.checkpoints)
 
     def applied(self):
         """Replay the whole log and return the ledger and the messages by position."""

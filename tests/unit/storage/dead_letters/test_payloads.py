@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 
 from crowd.model.errors import PeerRejectedError
 from crowd.peers.wire import DeadLetterFetched, FetchDeadLetter
-from crowd.storage.dead_letters import PENDING_BYTES_MAX, DeadLetterPayloads, DeadLetterStore
+from crowd.storage.dead_letters import PENDING_BYTES_MAX, DeadLetterPayloadManager, DeadLetterStore
 from crowd.storage.dead_letters.interfaces import StoredPayload
 from crowd.storage.dead_letters.payloads import (
     REQUEST_TIMEOUT_S,
@@ -40,7 +40,7 @@ class Node:
         self.sent, self.peers, self.changes = [], list(peers), 0
         self.takes = True
         self.store = DeadLetterStore(FaultyBackend(self.system), self.writer)
-        self.letters = DeadLetterPayloads(
+        self.letters = DeadLetterPayloadManager(
             self.clock, self.store, self.ledger, self.send, lambda: self.peers, self.changed
         )
         self.letters.start_payload_consistency_check()
@@ -93,7 +93,7 @@ def test_node_is_incomplete_until_reconciled():
 
 def test_node_is_complete_after_fetching_missing_letters():
     node = Node("b", count=3, stored=[2]).finish()
-    assert node.letters.missing_count == 2
+    assert node.letters.not_stored_locally_count == 2
     node.answer(1)
     assert not node.letters.has_all_payloads
     node.answer(3)
@@ -129,13 +129,13 @@ def test_many_letters_are_reconciled_in_batches():
     node = Node("b", count=count, stored=[*odd, count + 5])
     node.takes = False
     node.finish()
-    assert node.letters.missing_count == count - len(odd)
+    assert node.letters.not_stored_locally_count == count - len(odd)
     assert sorted(node.system.letters) == list(odd)
 
 
 def test_empty_disk_is_missing_all_letters_across_batches():
     node = Node(count=2 * EXPECTED_PER_STEP + 1).finish()
-    assert node.letters.missing_count == 2 * EXPECTED_PER_STEP + 1
+    assert node.letters.not_stored_locally_count == 2 * EXPECTED_PER_STEP + 1
 
 
 def test_letters_added_during_reconciliation_are_kept():
@@ -172,7 +172,7 @@ def test_all_letters_are_refetched_after_table_corruption():
     node.system.letters_damaged = True
     assert node.letters.get_or_load_payload(1) is None
     node.finish()
-    assert node.letters.missing_count == 2
+    assert node.letters.not_stored_locally_count == 2
     node.answer(1).answer(2)
     assert node.letters.has_all_payloads
 
@@ -248,7 +248,7 @@ def test_fetching_pauses_while_write_backlog_is_full():
     node = Node("b", count=2, stored=[2])
     node.letters.apply_changes(9, [node.ledger.put(2, bytes(PENDING_BYTES_MAX))], [])
     node.writer.work()
-    assert (node.asked(), node.letters.missing_count) == ([], 1)
+    assert (node.asked(), node.letters.not_stored_locally_count) == ([], 1)
     assert node.finish().asked() == [("b", 1)]
 
 
@@ -400,4 +400,4 @@ def test_scrub_repeats():
     node.system.letters[1] = StoredPayload(node.system.letters[1].sha256, b"!")
     for _ in range(5):
         node.wait(0.5).finish()
-    assert node.letters.missing_count == 1
+    assert node.letters.not_stored_locally_count == 1

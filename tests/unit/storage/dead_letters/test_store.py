@@ -91,7 +91,7 @@ def test_pending_bytes_limit_signals_backpressure(node):
     assert node.store.is_write_buffer_full
     node.writer.finish()
     assert not node.store.is_write_buffer_full
-    assert node.store.pending_bytes == 0
+    assert node.store.unwritten_bytes == 0
 
 
 def test_letter_deleted_before_write_is_never_stored(node):
@@ -100,7 +100,7 @@ def test_letter_deleted_before_write_is_never_stored(node):
     assert node.store.cached_payload(1) is None
     node.writer.finish()
     assert node.stored == [2]
-    assert node.store.pending_bytes == 0
+    assert node.store.unwritten_bytes == 0
 
 
 def test_letter_deleted_during_write_is_removed_afterwards(node):
@@ -205,7 +205,7 @@ def test_full_disk_delays_letters_without_loss(node):
     node.writer.finish()
     assert node.stored == [2]
     assert node.store.is_durable_through(6)
-    assert (node.store.full, node.store.pending_bytes) == (False, 0)
+    assert (node.store.full, node.store.unwritten_bytes) == (False, 0)
 
 
 def test_i8_failed_write_is_fatal(node):

@@ -4,7 +4,11 @@ import time
 
 from twisted.internet.task import Clock
 
-from crowd.storage.dead_letters import DeadLetterPayloads, DeadLetterStore, SqliteDeadLetterBackend
+from crowd.storage.dead_letters import (
+    DeadLetterPayloadManager,
+    DeadLetterStore,
+    SqliteDeadLetterBackend,
+)
 from crowd.storage.journal import IoThread
 from tests.unit.storage.dead_letters.fakes import FakeLedger
 from tests.unit.storage.journal.test_interfaces import QueueReactor
@@ -18,7 +22,7 @@ class Node:
         self.writer = IoThread(self.reactor, "crowd-letters")
         self.store = DeadLetterStore(SqliteDeadLetterBackend(directory), self.writer)
         self.store.on_fatal = self.fatal.append
-        self.letters = DeadLetterPayloads(
+        self.letters = DeadLetterPayloadManager(
             self.clock, self.store, ledger, lambda *_: False, list, lambda: None
         )
         self.letters.start_payload_consistency_check()
@@ -54,7 +58,7 @@ def test_concurrent_writes_reads_deletes_and_scrub_survive_restart(tmp_path):
         node.letters.run_periodic_tasks()
         other = min(wanted)
         assert node.read(other) == wanted[other]
-    node.until(lambda: not node.letters.pending_bytes)
+    node.until(lambda: not node.letters.unwritten_bytes)
     assert node.letters.is_durable_through(ROUNDS)
     node.stop()
 

@@ -169,7 +169,7 @@ def test_truncated_buffered_entries_are_never_written():
     rig.add(b"a", b"b")
     rig.journal.deleteEntriesFrom(2)
     rig.add(b"c")
-    assert rig.journal.pending_bytes == 2
+    assert rig.journal.unwritten_bytes == 2
     rig.write()
     assert rig.log == [NO_OP, (b"a", 2, 1), (b"c", 3, 1)]
     assert rig.journal.counters.batches == 1
@@ -368,7 +368,7 @@ def test_writes_pause_on_full_disk_and_resume_without_loss():
     rig.add(b"other")
     rig.write()
     assert rig.journal.durable_index == 2
-    assert rig.journal.pending_bytes == 210
+    assert rig.journal.unwritten_bytes == 210
     rig.journal.retry_after_disk_full()
     rig.write()
     assert not rig.journal.full

@@ -186,17 +186,19 @@ class PassThroughRequest(ProxiedRequest):
         return False
 
     def _send_upstream(
-        self, message: Message, via_node_ids: Sequence[bytes], client_connection: object
+        self, message: Message, visited_node_ids: Sequence[bytes], client_connection: object
     ) -> Deferred[Any]:
         if self._upload is None:
             return self._upstream.send_request(
-                message, via_node_ids, client_connection, b"", PassThroughExchange
+                message, visited_node_ids, client_connection, b"", PassThroughExchange
             )
         headers = tuple(each for each in message.headers if each[0].lower() != b"content-length")
         message = msgspec.structs.replace(message, headers=headers)
         hop = build_hop_by_hop_header_lines(self._upload, is_websocket=self._upgrades)
         exchange = partial(FullDuplexExchange, source=self._upload, is_websocket=self._upgrades)
-        return self._upstream.send_request(message, via_node_ids, client_connection, hop, exchange)
+        return self._upstream.send_request(
+            message, visited_node_ids, client_connection, hop, exchange
+        )
 
     def _start_streaming(self, stream: ResponseStream, head: ProxiedResponseHead) -> None:
         if head.switches_protocol:

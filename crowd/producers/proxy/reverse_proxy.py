@@ -161,7 +161,7 @@ class ProxiedRequest:
         self,
         stream: ResponseStream,
         message: Message,
-        via_node_ids: Sequence[bytes],
+        visited_node_ids: Sequence[bytes],
         client_connection: object,
     ) -> None:
         """Send `message` to the upstream, and relay the response to the client's `stream`.
@@ -169,13 +169,13 @@ class ProxiedRequest:
         The other arguments are passed to `Upstream.send_request`.
         """
         self._stream = stream
-        pending = self._pending = self._send_upstream(message, via_node_ids, client_connection)
+        pending = self._pending = self._send_upstream(message, visited_node_ids, client_connection)
         pending.addCallbacks(self._on_upstream_response, self._on_upstream_failure)
 
     def _send_upstream(
-        self, message: Message, via_node_ids: Sequence[bytes], client_connection: object
+        self, message: Message, visited_node_ids: Sequence[bytes], client_connection: object
     ) -> Deferred[Any]:
-        return self._upstream.send_request(message, via_node_ids, client_connection)
+        return self._upstream.send_request(message, visited_node_ids, client_connection)
 
     def respond_without_upstream(self, stream: ResponseStream, reply: Reply) -> None:
         """Send the client crowd's own `reply`, and count its status in the proxy's metrics."""

@@ -125,13 +125,13 @@ class Upstream:
         self.counters.seconds += self._clock.seconds() - started_s
 
     def send_request(
-        self, message: Message, via_node_ids: Iterable[bytes], client_connection: object = None,
+        self, message: Message, visited_node_ids: Iterable[bytes], client_connection: object = None,
         extra_header_lines: bytes = b"",
         make_exchange: Callable[..., StreamedResponseExchange] = StreamedResponseExchange,
     ) -> Deferred[Any]:  # fmt: skip
         """Send a request. Fires with a treq response once the head arrives; cancelling aborts it.
 
-        `via_node_ids` are the crowd nodes that it has passed, for loop detection.
+        `visited_node_ids` are the crowd nodes that it has passed, for loop detection.
         `client_connection` ties NTLM authentication to one client. `extra_header_lines` are
         serialized hop-by-hop headers. `make_exchange` builds the object that writes the request and
         reads the response. Fails with AttemptFailedError.
@@ -143,7 +143,7 @@ class Upstream:
         if auth_headers:
             message = replace_headers(message, auth_headers)
         head, uses_connection_auth = build_upstream_request_head(
-            message, self._destination, via_node_ids, extra_header_lines
+            message, self._destination, visited_node_ids, extra_header_lines
         )
         auth_client = client_connection if uses_connection_auth else None
         return self._client.send_request(make_exchange(head, message.body, auth_client))

@@ -16,7 +16,11 @@ from crowd.config import options
 from crowd.config.value_types import parse_listener
 from crowd.delivery.secrets import SecretKeyring
 from crowd.http.server.limits import HTTPServerLimits
-from crowd.http.server.listener import FactoryWrappingEndpoint, HTTPChannelFactory, ProducerListener
+from crowd.http.server.listener import (
+    HTTPChannelFactory,
+    ProducerListener,
+    TLSOrProxyProtocolEndpoint,
+)
 from crowd.http.server.proxy_protocol import ProxyProtocolFactory
 from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
@@ -348,11 +352,11 @@ class InProcessIngress(Service):
         port = parse_listener(listener_setting)
         # From the network inwards: PROXY protocol header, then TLS, then HTTP.
         if port.is_proxied:
-            endpoint = FactoryWrappingEndpoint(endpoint, self._with_proxy_protocol)
+            endpoint = TLSOrProxyProtocolEndpoint(endpoint, self._with_proxy_protocol)
         if port.is_tls:
             tls, reactor = self._tls, self._reactor
             assert tls is not None, "a TLS port requires node.tls"
-            endpoint = FactoryWrappingEndpoint(
+            endpoint = TLSOrProxyProtocolEndpoint(
                 endpoint, lambda factory: tls.wrap_factory(factory, reactor)
             )
         return endpoint

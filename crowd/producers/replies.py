@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from crowd.config.policy import AdmissionPolicy
-    from crowd.http.server.headers import ClassifiedHeaders, Header
+    from crowd.http.server.headers import Header, ParsedRequestHeaders
     from crowd.model.definition import RouteDefinition
 
 NO_STORE: Final = (b"Cache-Control", b"no-store")
@@ -99,7 +99,7 @@ def allowed_methods_reply(methods: Iterable[str]) -> Reply:
     return make_reply(NO_CONTENT, ((b"Allow", ", ".join(methods).encode("ascii")),), b"")
 
 
-def without_cache_headers(fields: ClassifiedHeaders) -> ClassifiedHeaders:
+def without_cache_headers(fields: ParsedRequestHeaders) -> ParsedRequestHeaders:
     """Remove the conditional and Range headers of a GET that is stored as a message.
 
     They refer to crowd's response. A consumer would respond 304 or 412, and skip the message.

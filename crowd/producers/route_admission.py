@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.http.server.headers import ClassifiedHeaders, Header
+    from crowd.http.server.headers import Header, ParsedRequestHeaders
     from crowd.http.server.request import Request, RequestConnection
     from crowd.http.server.response import Reply
     from crowd.http.server.trusted_proxies import TrustedProxies
@@ -133,7 +133,7 @@ class AdmissionChecksByRoute:
 
     def check_before_body(
         self, endpoint_name: str, connection: RequestConnection, method: bytes,
-        fields: ClassifiedHeaders, *, expects_continue: bool,
+        fields: ParsedRequestHeaders, *, expects_continue: bool,
     ) -> Reply | None:  # fmt: skip
         """Check a request's head; return an error response to send without reading the body.
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from klein import Klein
 
     from crowd.http.server.channel import ErrorResponseAdapter, HTTPChannel
-    from crowd.http.server.headers import ClassifiedHeaders, Header
+    from crowd.http.server.headers import Header, ParsedRequestHeaders
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
     from crowd.producers.replies import ConfiguredProducerReplies
@@ -86,7 +86,7 @@ class KleinRouter:
         except Exception as error:  # noqa: BLE001 - every handler error becomes a response
             self._send_error_response(request, error)
 
-    def early_rejection(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
+    def routing_error_response(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
         """Return the error response for an unknown host or an unroutable request, or None."""
         if self._hosts and normalize_host_name(host) not in self._hosts:
             return problem_reply(UNKNOWN_HOST)
@@ -104,7 +104,7 @@ class KleinRouter:
         return endpoint.removesuffix(PREFIX_ROOT_SUFFIX) in self._streamed
 
     def _check_before_body(
-        self, connection: HTTPChannel, method: bytes, target: bytes, fields: ClassifiedHeaders,
+        self, connection: HTTPChannel, method: bytes, target: bytes, fields: ParsedRequestHeaders,
         *, expects_continue: bool,
     ) -> Reply | None:  # fmt: skip
         admissions = self._admissions

@@ -42,7 +42,7 @@ from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import (
     CONNECT_TIMEOUT_S,
     ClientEndpoint,
-    FilteredEndpoint,
+    EgressFilteredEndpoint,
     TLSEndpoint,
 )
 from crowd.http.client.failure import FailureKind
@@ -379,7 +379,7 @@ class AMQPSender(QueueOrTableSender):
         egress_filter = EgressFilter(definition.reach)
         self.brokers: list[_BrokerEndpoint] = []  # in failover order
         for broker in parse_brokers(definition.url):
-            endpoint: ClientEndpoint = FilteredEndpoint(
+            endpoint: ClientEndpoint = EgressFilteredEndpoint(
                 self.reactor, broker.host, broker.port, egress_filter
             )
             if broker.secure:

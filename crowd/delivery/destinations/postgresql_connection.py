@@ -17,7 +17,7 @@ from crowd.config.destinations.postgresql import TABLE, parse_database_url, ssl_
 from crowd.delivery.destinations.asyncio_bridge import asyncio_loop_for
 from crowd.delivery.destinations.postgresql_insert import PostgreSQLSession
 from crowd.http.client.egress_filter import EgressFilter
-from crowd.http.client.endpoint import CONNECT_TIMEOUT_S, FilteredEndpoint
+from crowd.http.client.endpoint import CONNECT_TIMEOUT_S, EgressFilteredEndpoint
 from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError
 
@@ -104,7 +104,7 @@ class PostgreSQLConnector:
         self._ssl_mode = ssl_mode(definition)
         self.is_secure = self._ssl_mode != "disable"
         egress_filter = EgressFilter(definition.reach)
-        self._endpoint = FilteredEndpoint(reactor, self._host, self._port, egress_filter)
+        self._endpoint = EgressFilteredEndpoint(reactor, self._host, self._port, egress_filter)
         self._loop = asyncio_loop_for(reactor)
 
     async def connect(self, login: tuple[str, str]) -> PostgreSQLSession:

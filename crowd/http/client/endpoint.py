@@ -103,7 +103,7 @@ class _ReactorWithPreResolvedDns:
         """Do nothing: the resolution is already complete."""
 
 
-class FilteredEndpoint:
+class EgressFilteredEndpoint:
     """A `ClientEndpoint` that connects only to a host's permitted addresses.
 
     Concurrent connection attempts share one lookup, so a slow name server occupies only one of the
@@ -202,7 +202,7 @@ def make_endpoint(
     """Return a consumer's or upstream's endpoint. Raises ValueError for a bad host or network."""
     host = destination.host
     egress_filter = EgressFilter(definition.reach)
-    plain = FilteredEndpoint(reactor, host, destination.port, egress_filter)
+    plain = EgressFilteredEndpoint(reactor, host, destination.port, egress_filter)
     if destination.scheme != "https":
         return plain
     return TLSEndpoint(plain, ConsumerTLS(reactor, host, definition.proof))

@@ -31,7 +31,7 @@ from twisted.internet.protocol import connectionDone
 from zope.interface import implementer
 
 from crowd.http.server import problems
-from crowd.http.server.headers import ClassifiedHeaders
+from crowd.http.server.headers import ParsedRequestHeaders
 from crowd.http.server.limits import PARSE_BYTES_MAX, HTTPServerLimits
 from crowd.http.server.read_timer import ReadTimer
 from crowd.http.server.request import Request
@@ -84,7 +84,7 @@ class RequestRouter(Protocol):
 
     def handle(self, request: Request) -> None: ...
 
-    def early_rejection(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
+    def routing_error_response(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
         """Return the error response if no route matches, so that the body need not be read."""
 
 
@@ -104,7 +104,7 @@ class HTTPServerState(RequestRouter, Protocol):
     requests: int
 
     def schedule_flush(self, channel: HTTPChannel) -> None:
-        """Call the channel's `flush_and_resume` in the next reactor iteration."""
+        """Call the channel's `send_responses_and_resume_reading` in the next reactor iteration."""
 
     def on_connection_opened(self, channel: HTTPChannel) -> None: ...
 
@@ -278,7 +278,7 @@ class HTTPChannel(DirectWriteProtocol):
         body_bytes_max: int,
         method: bytes,
         target: bytes,
-        fields: ClassifiedHeaders,
+        fields: ParsedRequestHeaders,
         *,
         expects_continue: bool,
     ) -> Reply | None:
@@ -296,7 +296,7 @@ class HTTPChannel(DirectWriteProtocol):
         return None
 
     def on_request(
-        self, method: bytes, target: bytes, headers: list[Header], fields: ClassifiedHeaders,
+        self, method: bytes, target: bytes, headers: list[Header], fields: ParsedRequestHeaders,
         body: bytes, keep_alive: bool,  # noqa: FBT001 - positional for speed
     ) -> None:  # fmt: skip
         budget_bytes = len(body) + self.limits.request_bytes
@@ -326,7 +326,7 @@ class HTTPChannel(DirectWriteProtocol):
             return
         self._budget.remove_waiter(self)
         partial = self._parser.partial_request
-        request = Request(self, partial.method, b"", [], ClassifiedHeaders([]), b"", 0, False)
+        request = Request(self, partial.method, b"", [], ParsedRequestHeaders([]), b"", 0, False)
         self._release_body_read_reservation(request)
         self._awaits_continue = None
         self._unparsed.clear()
@@ -339,7 +339,7 @@ class HTTPChannel(DirectWriteProtocol):
     # --- Streamed request bodies ------------------------------------------------------------------
 
     def _start_streamed_request(
-        self, method: bytes, target: bytes, headers: list[Header], fields: ClassifiedHeaders,
+        self, method: bytes, target: bytes, headers: list[Header], fields: ParsedRequestHeaders,
         *, keep_alive: bool, expects_continue: bool,
     ) -> StreamedRequestBody | None:  # fmt: skip
         """Dispatch a request before its body arrives, and return the object to feed the body to.
@@ -505,7 +505,7 @@ class HTTPChannel(DirectWriteProtocol):
 
     def _send_100_continue_or_reject(self, method: bytes, target: bytes, host: bytes) -> None:
         self._awaits_continue = None
-        reply = self._server.early_rejection(method, target, host)
+        reply = self._server.routing_error_response(method, target, host)
         if reply is None:
             self.write(_CONTINUE)
         else:
@@ -575,7 +575,7 @@ class HTTPChannel(DirectWriteProtocol):
             self.transport.pauseProducing()
         self._pause_reasons.add(reason)
 
-    def flush_and_resume(self) -> None:
+    def send_responses_and_resume_reading(self) -> None:
         """Send the responses that are ready, and resume reading unless backpressure applies."""
         if self._is_closed:
             return

@@ -143,7 +143,7 @@ def _classify_lower_case_name(lowered: bytes) -> HeaderKind:
     return _KINDS.get(lowered, HeaderKind.PLAIN)
 
 
-class ClassifiedHeaders(msgspec.Struct, gc=False):
+class ParsedRequestHeaders(msgspec.Struct, gc=False):
     """The classified headers of a request.
 
     - `forwarded`: the end-to-end headers, in their original order.
@@ -178,13 +178,13 @@ class ClassifiedHeaders(msgspec.Struct, gc=False):
     error: str = ""
 
 
-def classify_headers(headers: Iterable[Header]) -> ClassifiedHeaders:
+def classify_headers(headers: Iterable[Header]) -> ParsedRequestHeaders:
     """Classify `headers`. Raises ValueError if Content-Length is not a number.
 
     This is the hot path: the headers that browsers send with every request are handled inline.
     """
     forwarded: list[Header] = []
-    fields = ClassifiedHeaders(forwarded)
+    fields = ParsedRequestHeaders(forwarded)
     for header in headers:
         try:
             kind = _kinds_by_spelling[header[0]]
@@ -216,7 +216,9 @@ def without_proxy_only_headers(headers: Iterable[Header]) -> list[Header]:
     return [header for header in headers if classify_header_name(header[0]) is not _PROXY_ONLY]
 
 
-def _classify_uncommon_header(fields: ClassifiedHeaders, kind: HeaderKind, header: Header) -> None:
+def _classify_uncommon_header(
+    fields: ParsedRequestHeaders, kind: HeaderKind, header: Header
+) -> None:
     """Record what `header` means in `fields`, and add it to those forwarded if it is end-to-end."""
     value = header[1]
     if kind is _DROPPED or kind is _THROUGH:
@@ -249,7 +251,7 @@ def _classify_uncommon_header(fields: ClassifiedHeaders, kind: HeaderKind, heade
     fields.forwarded.append(header)
 
 
-def _record_hop_by_hop_header(fields: ClassifiedHeaders, kind: HeaderKind, value: bytes) -> None:
+def _record_hop_by_hop_header(fields: ParsedRequestHeaders, kind: HeaderKind, value: bytes) -> None:
     fields.unusual = True
     if kind is HeaderKind.CONNECTION:
         fields.connection = _join_header_values(fields.connection, value)
@@ -267,7 +269,7 @@ def _join_header_values(before: bytes | None, value: bytes) -> bytes:
     return value if before is None else b"%s, %s" % (before, value)
 
 
-def _drop_headers_named_in_connection(fields: ClassifiedHeaders, connection: bytes) -> None:
+def _drop_headers_named_in_connection(fields: ParsedRequestHeaders, connection: bytes) -> None:
     named = {token.strip().lower() for token in connection.split(b",")} - _PROTECTED_OPTIONS
     if named:
         fields.forwarded = [header for header in fields.forwarded if header[0].lower() not in named]

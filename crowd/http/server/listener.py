@@ -134,7 +134,7 @@ class HTTPChannelFactory(Factory):
 
     def set_router(self, router: RequestRouter) -> None:
         """Send new requests to `router`. Requests in flight are not affected."""
-        self.early_rejection = router.early_rejection
+        self.routing_error_response = router.routing_error_response
         self.handle = router.handle
         self.check_before_body = router.check_before_body
         self.adapt_error = router.adapt_error
@@ -240,7 +240,7 @@ class HTTPChannelFactory(Factory):
     def _flush_scheduled_channels(self) -> None:
         due, self._scheduled = self._scheduled, {}
         for channel in due:
-            channel.flush_and_resume()
+            channel.send_responses_and_resume_reading()
 
     def _update_cached_time(self) -> None:
         now_s = self._clock.seconds()
@@ -255,7 +255,7 @@ class HTTPChannelFactory(Factory):
             drained.callback(None)
 
 
-class FactoryWrappingEndpoint(msgspec.Struct, frozen=True):
+class TLSOrProxyProtocolEndpoint(msgspec.Struct, frozen=True):
     """Endpoint with a layer below HTTP (TLS or PROXY protocol), which `wrap_factory` adds."""
 
     endpoint: Any

@@ -9,7 +9,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.http.server.headers import ClassifiedHeaders, Header
+    from crowd.http.server.headers import Header, ParsedRequestHeaders
     from crowd.http.server.limits import HTTPServerLimits
     from crowd.http.server.response import Reply
     from crowd.http.server.streamed_body import StreamedRequestBody
@@ -73,7 +73,7 @@ class Request(msgspec.Struct, eq=False):
     method: bytes
     uri: bytes
     raw_headers: list[Header]
-    fields: ClassifiedHeaders
+    fields: ParsedRequestHeaders
     body: bytes
     budget_bytes: int
     keep_alive: bool

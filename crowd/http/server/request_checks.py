@@ -12,7 +12,7 @@ from crowd.http.server import problems
 from crowd.http.server.limits import PARSE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from crowd.http.server.headers import ClassifiedHeaders, Header
+    from crowd.http.server.headers import Header, ParsedRequestHeaders
     from crowd.http.server.limits import HTTPServerLimits
     from crowd.http.server.response import Reply
 
@@ -97,7 +97,7 @@ def check_non_origin_form_target(method: bytes, target: bytes) -> None:
         reject(problems.BAD_REQUEST, "The request target must start with a slash")
 
 
-def check_host_and_framing_headers(fields: ClassifiedHeaders, *, is_http_10: bool) -> None:
+def check_host_and_framing_headers(fields: ParsedRequestHeaders, *, is_http_10: bool) -> None:
     if fields.error:
         reject(problems.BAD_REQUEST, fields.error)
     if fields.hosts > 1:

@@ -38,7 +38,7 @@ from crowd.http.server.target import absolute_to_origin_form
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.http.server.headers import ClassifiedHeaders, Header
+    from crowd.http.server.headers import Header, ParsedRequestHeaders
     from crowd.http.server.limits import HTTPServerLimits
     from crowd.http.server.response import Reply
     from crowd.http.server.streamed_body import StreamedRequestBody
@@ -104,7 +104,7 @@ class ParserCallbacks(Protocol):
         body_bytes_max: int,
         method: bytes,
         target: bytes,
-        fields: ClassifiedHeaders,
+        fields: ParsedRequestHeaders,
         *,
         expects_continue: bool,
     ) -> Reply | None:
@@ -115,7 +115,7 @@ class ParserCallbacks(Protocol):
         """
 
     def on_request(
-        self, method: bytes, target: bytes, headers: list[Header], fields: ClassifiedHeaders,
+        self, method: bytes, target: bytes, headers: list[Header], fields: ParsedRequestHeaders,
         body: bytes, keep_alive: bool,  # noqa: FBT001 - positional for speed
     ) -> None:  # fmt: skip
         ...
@@ -439,7 +439,7 @@ class RequestParser:
                 keep_alive=self._keep_alive, expects_continue=expects_continue,
             )  # fmt: skip
 
-    def _prepare_for_body(self, fields: ClassifiedHeaders) -> None:
+    def _prepare_for_body(self, fields: ParsedRequestHeaders) -> None:
         if fields.transfer is not None:
             self._tail, self._chunk_overhead = b"", ChunkOverheadLimit(self._limits)
         # RFC 9110 section 7.8: an upgrade may be ignored. Clients that prefer HTTP/2 (curl, Java)

@@ -235,7 +235,7 @@ def test_client_paused_before_response_starts_is_aborted(server, post):
     server.turn()
     assert upstream.paused
     for _ in range(100):
-        reader.channel.flush_and_resume()  # must not extend the deadline
+        reader.channel.send_responses_and_resume_reading()  # must not extend the deadline
         server.wait(1)
     assert reader.transport.aborted
     reader.channel.connectionLost()

@@ -117,5 +117,5 @@ def test_unknown_host_gets_421(app):
         request.fields.host = host
         router.handle(request)
         assert request.connection.wires[0].startswith(b"HTTP/1.1 %d " % status), host
-        reply = router.early_rejection(b"POST", b"/page", host)
+        reply = router.routing_error_response(b"POST", b"/page", host)
         assert (None if reply is None else reply.status) == (None if status == 200 else 421)

@@ -12,7 +12,7 @@ from twisted.internet.task import Clock
 from crowd.http.client.buffered_exchange import BufferedExchange
 from crowd.http.client.client import Client
 from crowd.http.client.egress_filter import EgressFilter
-from crowd.http.client.endpoint import FilteredEndpoint
+from crowd.http.client.endpoint import EgressFilteredEndpoint
 from crowd.http.client.pool import Pool
 from crowd.http.client.streaming_exchange import StreamedResponseExchange
 from crowd.model.definition import EgressRules
@@ -103,7 +103,7 @@ def test_random_targets_are_sent_unchanged():
     [("my_api", "my_api:81"), ("::1", "[::1]:81"), ("fe80::1%eth0", "[fe80::1%eth0]:81")],
 )
 def test_hosts_that_are_not_dns_names_are_accepted(host, authority):
-    endpoint = FilteredEndpoint(Clock(), host, 81, EgressFilter(EgressRules()))
+    endpoint = EgressFilteredEndpoint(Clock(), host, 81, EgressFilter(EgressRules()))
     assert Pool(Clock(), endpoint, 5.0, secure=True).origin == f"https://{authority}"
     server = Server(endpoint.authority)
     assert server.round_trip(BufferedExchange(GET, b""))[0] == GET

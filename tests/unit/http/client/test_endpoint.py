@@ -22,7 +22,7 @@ from zope.interface import implementer
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.egress_filter import EgressFilter
-from crowd.http.client.endpoint import FilteredEndpoint
+from crowd.http.client.endpoint import EgressFilteredEndpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.http.client.tls import FILE_BYTES_MAX, RELOAD_CHECK_S
@@ -269,7 +269,9 @@ def test_concurrent_connections_share_one_dns_lookup(reactor, names, consumer):
 def test_cancelling_one_connect_does_not_cancel_shared_lookup(reactor, names, consumer):
     names.known["api.internal"] = [[HERE]]
     names.holding = []
-    endpoint = FilteredEndpoint(reactor, "api.internal", consumer.port, EgressFilter(EgressRules()))
+    endpoint = EgressFilteredEndpoint(
+        reactor, "api.internal", consumer.port, EgressFilter(EgressRules())
+    )
     first = endpoint.connect(Factory.forProtocol(Protocol))
     second = endpoint.connect(Factory.forProtocol(Protocol))
     ended = []
@@ -292,9 +294,9 @@ def test_addresses_returns_only_permitted_addresses(reactor, names, host, found)
     """Clients that open their own connections use this; it fails if no address remains."""
     names.known = {"api.internal": [["127.9.1.1", HERE]], "bad.internal": [["127.9.1.1"]]}
     ended = []
-    FilteredEndpoint(reactor, host, 1, EgressFilter(DENIED)).resolve_allowed_addresses().addBoth(
-        ended.append
-    )
+    EgressFilteredEndpoint(
+        reactor, host, 1, EgressFilter(DENIED)
+    ).resolve_allowed_addresses().addBoth(ended.append)
     if found is None:
         assert "blocked by reach.deny (127.9.0.0/16)" in ended[0].value.detail
     else:

@@ -22,7 +22,11 @@ from zope.interface import implementer
 from crowd.config.node_tables import ProducerPortTLS
 from crowd.http.server.client_certificate import certificate_names
 from crowd.http.server.limits import HTTPServerLimits
-from crowd.http.server.listener import FactoryWrappingEndpoint, HTTPChannelFactory, ProducerListener
+from crowd.http.server.listener import (
+    HTTPChannelFactory,
+    ProducerListener,
+    TLSOrProxyProtocolEndpoint,
+)
 from crowd.http.server.response import make_reply
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError
@@ -36,7 +40,7 @@ def now() -> datetime:
 class Seen:
     """Fake router that records each request's scheme and client certificate names."""
 
-    check_before_body = adapt_error = streams_body = early_rejection = None
+    check_before_body = adapt_error = streams_body = routing_error_response = None
 
     def __init__(self) -> None:
         self.certificates: list[Any] = []
@@ -149,7 +153,7 @@ class TestHandshakes(TestCase):
         producers = HTTPChannelFactory(reactor, seen, HTTPServerLimits(**limits), lambda: 0.0)
         tls = ProducerTLS(files, now)
         endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
-        server = FactoryWrappingEndpoint(
+        server = TLSOrProxyProtocolEndpoint(
             endpoint, lambda factory: tls.wrap_factory(factory, reactor)
         )
         listener = ProducerListener(reactor, [server], producers, drain_s=1.0)

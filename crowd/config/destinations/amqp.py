@@ -22,7 +22,7 @@ _NAME_BYTES_MAX: Final = 255
 """Maximum length of a "short string", the type of all AMQP 0-9-1 names (section 4.2.5.3)."""
 
 
-class Broker(msgspec.Struct, frozen=True):
+class AMQPBrokerAddress(msgspec.Struct, frozen=True):
     """An AMQP broker's address and virtual host, and whether it uses TLS."""
 
     host: str
@@ -31,7 +31,7 @@ class Broker(msgspec.Struct, frozen=True):
     secure: bool
 
 
-def parse_brokers(url: str) -> list[Broker]:
+def parse_brokers(url: str) -> list[AMQPBrokerAddress]:
     """Parse an AMQP URL with one or more hosts. Raises ValueError if it is invalid."""
     scheme, _, rest = url.partition("://")
     hosts, slash, vhost = rest.partition("/")
@@ -40,7 +40,7 @@ def parse_brokers(url: str) -> list[Broker]:
     return [parse_broker_url(f"{scheme}://{host}{slash}{vhost}") for host in hosts.split(",")]
 
 
-def parse_broker_url(url: str) -> Broker:
+def parse_broker_url(url: str) -> AMQPBrokerAddress:
     """Parse an AMQP URL with one host. Raises ValueError if it is invalid.
 
     As in RabbitMQ's own URLs, a slash in the virtual host's name is written ``%2F``.
@@ -53,7 +53,7 @@ def parse_broker_url(url: str) -> Broker:
         raise ValueError("the URL's path must be a valid virtual host name; write a slash as %2F")
     parts.hostname.encode("idna")
     port = parts.port or _PORTS[parts.scheme]
-    return Broker(parts.hostname, port, vhost or "/", parts.scheme == "amqps")
+    return AMQPBrokerAddress(parts.hostname, port, vhost or "/", parts.scheme == "amqps")
 
 
 def _validate_and_trim_url(text: str) -> str:

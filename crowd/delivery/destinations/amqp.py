@@ -25,7 +25,13 @@ from pika.spec import Basic
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.protocol import Factory
 
-from crowd.config.destinations.amqp import EXCHANGE, QUEUE, ROUTING_KEY, Broker, parse_brokers
+from crowd.config.destinations.amqp import (
+    EXCHANGE,
+    QUEUE,
+    ROUTING_KEY,
+    AMQPBrokerAddress,
+    parse_brokers,
+)
 from crowd.delivery.destinations.amqp_connection import AMQPConnection
 from crowd.delivery.destinations.record import combine_repeated_headers
 from crowd.delivery.destinations.sender import (
@@ -115,7 +121,7 @@ def _decode_utf8_lossy(octets: bytes) -> str:
 
 
 class _BrokerEndpoint(NamedTuple):
-    address: Broker
+    address: AMQPBrokerAddress
     endpoint: ClientEndpoint
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.config.destinations.amqp import Broker, parse_broker_url
+from crowd.config.destinations.amqp import AMQPBrokerAddress, parse_broker_url
 from crowd.config.loader import from_text
 from crowd.model.errors import ConfigurationError
 
@@ -37,7 +37,7 @@ def problems(lines, **more):
     ],
 )
 def test_a_url_names_host_port_and_virtual_host(url, broker):
-    assert parse_broker_url(consumer('amqp.queue = "leads"', url).url) == Broker(*broker)
+    assert parse_broker_url(consumer('amqp.queue = "leads"', url).url) == AMQPBrokerAddress(*broker)
 
 
 @pytest.mark.parametrize(

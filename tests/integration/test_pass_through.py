@@ -252,6 +252,8 @@ def test_outage_stores_leads_and_fails_logins(apps, nodes):
 def test_node_that_starts_without_a_quorum_passes_requests_through(nodes):
     nodes.kill(*nodes.nodes)
     directory, url = nodes.directory / "nodes", nodes.nodes["a"].http
+    port = int(url.rpartition(":")[2])
+    eventually("the killed node's workers to exit", lambda: not listens(port))
     command = [
         Path(sys.executable).with_name("twistd"),
         "-n",
@@ -262,7 +264,7 @@ def test_node_that_starts_without_a_quorum_passes_requests_through(nodes):
     ]
     with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as alone:
         try:
-            eventually("the node", lambda: listens(int(url.rpartition(":")[2])))
+            eventually("the node", lambda: listens(port))
             sent, received = upload(url, 2, chunked=True)
             assert (received, nodes.post("a")[0]) == (sent, 503)
         finally:

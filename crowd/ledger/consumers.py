@@ -194,9 +194,8 @@ class Consumer:
     def skipped_positions(self) -> SkippedOrErasedMessages:
         """The messages that were no longer pending when one was last skipped or erased.
 
-        Whenever this is a new object, the dispatcher cancels their delivery attempts. It is built
-        on demand, so applying an entry never copies anything, and its size does not grow with past
-        erasures.
+        Whenever this is a new object, the dispatcher cancels their attempts. It is built on demand,
+        so applying an entry never copies anything, and its size does not grow with past erasures.
         """
         if self._skipped_positions is None:
             self._skipped_positions = SkippedOrErasedMessages(self.watermark, self.settled.copy())
@@ -301,9 +300,8 @@ class Consumer:
         if position - 1 in self.settled:  # fast path for the usual case
             return position
         below = max(self.watermark, self.settled.end_of_last_range_below(position - 1) or 0)
-        for subscription, until in reversed(
-            self._routes_and_end_positions(below + 1, position - 1)
-        ):
+        subscriptions = self._routes_and_end_positions(below + 1, position - 1)
+        for subscription, until in reversed(subscriptions):
             if subscription.route_mask == ALL_ROUTES:
                 return until + 1
             found = self._index.last_position_on_routes(
@@ -425,9 +423,8 @@ class Consumer:
             start = max(first, subscription.after + 1)
             if subscription.route_mask == ALL_ROUTES:
                 count += end - start + 1
-                size += self._index.total_bytes_through(end) - self._index.total_bytes_through(
-                    start - 1
-                )
+                size += self._index.total_bytes_through(end)
+                size -= self._index.total_bytes_through(start - 1)
             elif subscription.route_mask:
                 more, more_bytes = self._index.count_messages_and_bytes(
                     start, end, subscription.route_mask

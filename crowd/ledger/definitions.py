@@ -89,8 +89,7 @@ class RoutesAndConsumers:
           does not undo another node's changes.
         - It exceeds a limit. Its hash is not recorded, so its node reports it as not applied.
 
-        An operator's request records no hash either; ``crowd.ledger.request_dedup`` deduplicates
-        it.
+        An operator's request records no hash either; see ``crowd.ledger.request_dedup``.
         """
         if self.file_hashes.get(config.node) == config.file_hash:
             return False
@@ -148,9 +147,8 @@ class RoutesAndConsumers:
     ) -> tuple[int, int]:
         """Return the numbers of routes and consumers that the cluster would have with `config`.
 
-        Above the route limit, unused routes are not counted, because merging would remove them. A
-        route is in use if it is in a member's file or has a message after
-        `last_compactable_position`.
+        Above the route limit, routes that are in no member's file and have no message after
+        `last_compactable_position` are not counted, because merging would remove them.
         """
         paths = self._route_paths_including(config)
         names = {consumer.name for consumer in config.consumers} | self.consumer_ids.keys()

@@ -118,8 +118,7 @@ class ErasureTracker:
     ) -> None:
         """Queue the overwriting of the messages that the command at `log_index` erases.
 
-        Also remember them, except those up to `last_compactable_position`: no consumer can start
-        there.
+        Also remember those after `last_compactable_position`, where a new consumer can start.
         """
         offsets: dict[int, set[int]] = {}
         erase_all_below_index = 0
@@ -184,9 +183,8 @@ class ErasureTracker:
     ) -> None:
         """If `command` starts a replay that searches bodies for a text, plan to erase that text.
 
-        The entry at `log_index` is overwritten when the replay ends. If the replay is not among the
-        current `consumer_names`, the command had no effect or is a late duplicate: it is erased
-        now.
+        The entry at `log_index` is overwritten when the replay ends, or now if the replay is not
+        among `consumer_names`, because the command had no effect or is a late duplicate.
         """
         inner = command.command if isinstance(command, IdempotentOperatorCommand) else command
         for each in inner.consumers if isinstance(inner, ApplyConfig) else ():

@@ -100,18 +100,16 @@ class IdempotencyKeyPartition:
     def _append_closed_key_block(
         self, block_number: int, newest_key_us: int, key_records: bytes
     ) -> None:
-        self.closed_blocks.append(
-            self._build_closed_key_block(block_number, newest_key_us, key_records)
-        )
-        self.closed_key_count += self.closed_blocks[-1].key_count
+        block = self._build_closed_key_block(block_number, newest_key_us, key_records)
+        self.closed_blocks.append(block)
+        self.closed_key_count += block.key_count
 
     def _build_closed_key_block(
         self, block_number: int, newest_key_us: int, key_records: bytes
     ) -> IdempotencyKeyBlock:
         self._index.blocks[block_number] = key_records
-        return IdempotencyKeyBlock(
-            block_number, newest_key_us, key_records, hashlib.sha256(key_records).digest()
-        )
+        sha256 = hashlib.sha256(key_records).digest()
+        return IdempotencyKeyBlock(block_number, newest_key_us, key_records, sha256)
 
     def drop_oldest_key_block(self) -> IdempotencyKeyBlock:
         oldest = self.closed_blocks.popleft()
@@ -230,9 +228,8 @@ def message_position_of_key_record(record: bytes | bytearray) -> int:
 
 def _find_key_record_by_position(records: bytes | bytearray, position: int) -> int | None:
     def position_at(slot: int) -> int:
-        return message_position_of_key_record(
-            records[slot * RECORD_BYTES : (slot + 1) * RECORD_BYTES]
-        )
+        start = slot * RECORD_BYTES
+        return message_position_of_key_record(records[start : start + RECORD_BYTES])
 
     count = len(records) // RECORD_BYTES
     slot = bisect_left(range(count), position, key=position_at)

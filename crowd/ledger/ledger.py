@@ -388,10 +388,8 @@ class Ledger(LedgerQueries):
         index, records = self.applied_index, []
         for offset, position in enumerate(command.positions):
             if position in pending:
-                route, end = (
-                    positions.locate(position).route,
-                    positions.total_bytes_through(position),
-                )
+                route = positions.locate(position).route
+                end = positions.total_bytes_through(position)
                 size = end - positions.total_bytes_through(position - 1)
                 time_us = command.accepted_us[offset]
                 records.append(

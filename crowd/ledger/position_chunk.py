@@ -86,8 +86,7 @@ class UncompressedPositionChunk(msgspec.Struct):
     ) -> tuple[int, int]:
         """Return the number and bytes of the messages in a range that are on the given routes.
 
-        The range must end in this chunk, but may start before it. Bytes are estimated within a
-        batch.
+        The range must end in this chunk, but may start earlier. Bytes are estimated within a batch.
         """
         firsts = self.firsts
         first_position = max(first_position, firsts[0])
@@ -110,12 +109,8 @@ class UncompressedPositionChunk(msgspec.Struct):
 
         Rounding down makes the parts add up to the span's size.
         """
-        before = self.firsts[span_number] - 1
-        return (
-            self.sizes[span_number]
-            * (position - before)
-            // (self.last_position_of_span(span_number) - before)
-        )
+        before, last = self.firsts[span_number] - 1, self.last_position_of_span(span_number)
+        return self.sizes[span_number] * (position - before) // (last - before)
 
     def snapshot_state(self) -> list[bytes]:
         """Return the arrays for a snapshot, as little-endian bytes, except the running sum."""

@@ -3,7 +3,7 @@
 It stores *spans*: consecutive messages of one route within one entry. Spans cover the positions
 without gaps, so each stores only its start. A deduplicated message has no position and ends the
 span. Every `CHUNK_ROWS` spans are sealed into a compressed chunk (``crowd.ledger.position_chunk``),
-whose summary (span, route mask, bytes) lets searches skip it. This takes under 3 bytes per span for
+whose summary (range, route mask, bytes) lets searches skip it. This takes under 3 bytes per span in
 single-message entries (measured by tests/unit/ledger/test_position_index.py).
 
 Below `PositionIndex.first` only relocated messages are known. They include every pending message
@@ -268,14 +268,11 @@ class PositionIndex:
         first, last = max(first, self.first), min(last, self.last)
         if first <= last:
             low, high = self._chunk_number_of(first), self._chunk_number_of(last)
-            totals.append(
-                self._decompressed_chunk(high).count_messages_and_bytes(first, last, route_mask)
-            )
+            newest = self._decompressed_chunk(high)
+            totals.append(newest.count_messages_and_bytes(first, last, route_mask))
             if low < high:
-                totals += (
-                    each.count_messages_and_bytes(route_mask)
-                    for each in self._chunks[low + 1 : high]
-                )
+                between = self._chunks[low + 1 : high]
+                totals += (each.count_messages_and_bytes(route_mask) for each in between)
                 oldest = self._decompressed_chunk(low)
                 totals.append(oldest.count_messages_and_bytes(first, oldest.last, route_mask))
         counts, sizes = zip(*totals, strict=True)

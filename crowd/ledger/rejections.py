@@ -55,11 +55,8 @@ class ConsumerRejectedMessages:
 
     def discard_through(self, position: Position) -> None:
         """Forget which of the messages up to `position` a consumer rejected."""
-        last = (
-            position
-            if position in self._positions
-            else self._positions.end_of_last_range_below(position)
-        )
+        rejected = self._positions
+        last = position if position in rejected else rejected.end_of_last_range_below(position)
         if last is not None:
             self.horizon = Position(last)
             self._positions.discard_through(last)

@@ -139,12 +139,9 @@ class CompactionCopyIndex:
         return last_position <= self.cursor and log_index < self.started_index
 
     def get(self, position: int) -> CompactionCopyLocation | None:
-        slots = self._rows_between(position, position)
-        return (
-            CompactionCopyLocation._make(column[slots[0]] for column in self._columns)
-            if slots
-            else None
-        )
+        if not (slots := self._rows_between(position, position)):
+            return None
+        return CompactionCopyLocation._make(column[slots[0]] for column in self._columns)
 
     def positions_on_routes(
         self, first: int, last: int, route_mask: int = -1

@@ -83,13 +83,11 @@ def decode_snapshot_fields(fields: Any, schema: type[T], part: str) -> T:
         raise MalformedError(f"invalid checkpoint: cannot decode {part}: {error}") from error
 
 
-def decode_ranges(data: bytes, name_in_error: str) -> RangeSet:
+def decode_ranges(data: bytes, part_name: str) -> RangeSet:
     try:
         return RangeSet.from_bytes(data)
     except ValueError as error:
-        raise MalformedError(
-            f"invalid checkpoint: cannot decode {name_in_error}: {error}"
-        ) from error
+        raise MalformedError(f"invalid checkpoint: cannot decode {part_name}: {error}") from error
 
 
 class MemberSnapshot(CborStruct, frozen=True):

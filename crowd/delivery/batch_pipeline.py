@@ -68,23 +68,23 @@ class BatchPipeline(DeliveryPipeline):
         if messages and not scheduler.batched_count:
             messages.clear()  # the scheduler returned them to its queue
         read_bytes, found_any = 0, False
-        for retry in islice(scheduler.pop_batch_candidates(now_s), READ_MESSAGES_MAX):
+        for retry in islice(scheduler.pop_due_messages_for_batch(now_s), READ_MESSAGES_MAX):
             found_any = True
             position = retry.position
             if self._no_longer_needs_delivery(position, is_retry=retry.attempts > 0):
-                scheduler.mark_in_flight_alone(retry, now_s)
+                scheduler.mark_in_flight_without_batch(retry, now_s)
                 scheduler.cancel_attempt(position)
                 continue
             stored = self._reader.read_encoded_unless_corrupt(position)
             if stored is None:
-                scheduler.mark_in_flight_alone(retry, now_s)
+                scheduler.mark_in_flight_without_batch(retry, now_s)
                 scheduler.postpone(position, now_s + REPAIR_WAIT_S)
                 continue
             try:
                 message = self._decode_for_sending(position, stored)
             except (MalformedMessageError, UndeliverableByFilterError) as error:
                 self.stats.counts.attempts += 1
-                scheduler.mark_in_flight_alone(retry, now_s)
+                scheduler.mark_in_flight_without_batch(retry, now_s)
                 self._fail_as_undeliverable(position, error)
                 break  # finding that out may have taken a whole time slice
             read_bytes += self._reader.bytes_processed_to_decode(position, stored)
@@ -97,8 +97,10 @@ class BatchPipeline(DeliveryPipeline):
         return found_any
 
     def _send_batch_if_due(self, sender: MessageSender, now_s: float) -> bool:
-        select_finished = partial(self._deps.ledger.select_non_pending_positions, self.consumer)
-        batch = self.scheduler.next_batch(now_s, select_finished)
+        find_no_longer_pending = partial(
+            self._deps.ledger.select_non_pending_positions, self.consumer
+        )
+        batch = self.scheduler.next_batch(now_s, find_no_longer_pending)
         if batch:
             self._send_batch(batch, sender)
         return batch is not None

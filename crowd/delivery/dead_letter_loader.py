@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.delivery.message_reader import READ_BYTES_MAX
 from crowd.delivery.scheduling.order import ALL
 from crowd.delivery.scheduling.pending_queue import DEAD_LETTERS_MAX, READ_MAX
-from crowd.delivery.scheduling.retry_state import dead_letter_number, dead_letter_position
+from crowd.delivery.scheduling.retry_state import dead_letter_number, dead_letter_pseudo_position
 
 if TYPE_CHECKING:
     from crowd.delivery.interfaces import RaftLeaderOperations
@@ -106,11 +106,11 @@ class DeadLetterLoader:
         numbers = ledger.dead_letters.dead_letters_to_redeliver(self._consumer, 0, DEAD_LETTERS_MAX)
         is_complete = True
         if numbers or queue.loaded_dead_letters:
-            is_complete = scheduler.sync_dead_letters(
+            is_complete = scheduler.set_dead_letters_to_redeliver(
                 numbers, now_s, lambda number: ledger.dead_letters[number].position
             )
         if self.missing_payloads:
-            wanted = set(map(dead_letter_position, numbers))
+            wanted = set(map(dead_letter_pseudo_position, numbers))
             self.missing_payloads = {
                 position: None for position in self.missing_payloads if position in wanted
             }
@@ -130,7 +130,7 @@ class DeadLetterLoader:
         queue, self.keys_due_s = self._scheduler.queue, None
         read_bytes = 0
         for _ in range(READ_MAX):
-            number = queue.next_dead_letter_needing_key
+            number = queue.dead_letter_awaiting_ordering_key
             if not number:
                 return
             key: bytes | None = ALL
@@ -139,14 +139,14 @@ class DeadLetterLoader:
                 if stored is None and number != self._awaited_number:
                     self._awaited_number, self._awaited_until_s = number, now_s + PAYLOAD_WAIT_S
                 if stored is None and now_s < self._awaited_until_s:
-                    self.missing_payloads[dead_letter_position(number)] = None
+                    self.missing_payloads[dead_letter_pseudo_position(number)] = None
                     self.keys_due_s = self._awaited_until_s
                     return
                 letter, key = self._ledger.dead_letters.get(number), None
                 if letter is not None and stored is not None:
                     key = self._reader.ordering_key(letter.position, stored)
                     read_bytes += self._reader.bytes_processed_to_decode(letter.position, stored)
-            queue.set_next_dead_letter_key(key)
+            queue.set_dead_letter_ordering_key(key)
             if read_bytes > READ_BYTES_MAX:
                 break
         self.keys_due_s = now_s
@@ -159,7 +159,7 @@ class DeadLetterLoader:
             positions = set(islice(self.missing_payloads, self._recheck_count))
             for position in positions:
                 del self.missing_payloads[position]
-            self._scheduler.queue.prioritize_dead_letters(positions, now_s)
+            self._scheduler.queue.move_dead_letters_to_front(positions, now_s)
         self._recheck_count = 0
 
     def read_dead_letter_for_attempt(

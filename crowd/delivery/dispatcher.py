@@ -506,7 +506,7 @@ def _add_pipeline_stats_to_progress(
         limit=scheduler.limiter.limit,
         in_flight=scheduler.in_flight_count,
         waiting=scheduler.queue.retrying_count,
-        in_line=scheduler.queue.queued_behind_key_count,
+        in_line=scheduler.queue.blocked_by_ordering_count,
         last_problem=stats.last_problem,
         troubles=pipeline.health.describe_health_problems(now_s),
         last_answer=recent[-1][0] if recent else "",

@@ -138,7 +138,7 @@ class ConsumerHealth:
                 f"{scheduler.overflow.reason}. Replay or purge dead letters, or raise `dead.bytes` if the consumer has reached that limit"
             )
         return (
-            f"delivery of new messages has stopped because {scheduler.queue.exceeded_limit_text}. Fix the cause of the oldest "
+            f"delivery of new messages has stopped because {scheduler.queue.queue_full_reason}. Fix the cause of the oldest "
             f"message's failure, or skip it with `crowd consumer skip {name}`"
         )
 

@@ -27,7 +27,7 @@ from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
     ConsumerResponse,
     Outcome,
-    StatusOverrides,
+    OutcomesByStatus,
     outcome_of,
     parse_retry_after_s,
 )
@@ -97,7 +97,7 @@ class HTTPSender:
         self._tokens = TokenSource(reactor, definition) if has_oauth2 else None
         self._has_credentials = self._credentials.is_configured or has_oauth2
         self._name = definition.name
-        self._overrides = StatusOverrides.from_definition(definition)
+        self._overrides = OutcomesByStatus.from_definition(definition)
         self._encoder = RequestEncoder(definition, destination)
         self._wall_s = wall_s
         self._slots = LargeResponseSemaphore()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from crowd.delivery.interfaces import RaftLeaderOperations
-    from crowd.delivery.scheduling.order import OrderingRule
+    from crowd.delivery.scheduling.order import OrderingKeyExtractor
     from crowd.ledger.position_index import MessageSpanInLogEntry
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.command import Index
@@ -160,7 +160,7 @@ class MessageReader:
         ledger: LedgerQueries,
         leadership: RaftLeaderOperations,
         cache: LogEntryMessageCache,
-        order: OrderingRule,
+        order: OrderingKeyExtractor,
     ) -> None:
         self._ledger = ledger
         self._leadership = leadership

@@ -28,7 +28,7 @@ from crowd.delivery.progress_reporter import DeliveryResultProposer, restore_ret
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, SameKeyReplayBarrier
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, ReplayTextFilter
 from crowd.delivery.response_passthrough import GATE_POLL_S, ResponseRelay
-from crowd.delivery.scheduling.order import OrderingRule
+from crowd.delivery.scheduling.order import OrderingKeyExtractor
 from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
     Outcome,
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.retry_state import (
-        RetryState,
+        PendingMessage,
         SavedSchedulerState,
         ScheduledAttempt,
     )
@@ -186,7 +186,7 @@ class DeliveryPipeline:
         self.dead_letters = DeadLetterLoader(consumer, scheduler, ledger, leadership, reader, clock)
         self._apply_consumer_definition(definition)
 
-    def _still_needs_delivery(self, retry: RetryState) -> bool:
+    def _still_needs_delivery(self, retry: PendingMessage) -> bool:
         ledger, number = self._deps.ledger, dead_letter_number(retry.position)
         if not number:
             return not ledger.is_done_with_message(self.consumer, retry.position)
@@ -224,7 +224,7 @@ class DeliveryPipeline:
             self._sender.close()
         name, rate = self.definition.name, self.definition.rate or ""
         try:
-            OrderingRule.from_text(self.definition.order)
+            OrderingKeyExtractor.from_text(self.definition.order)
             if rate != self._rate_text:  # else keep the limiter, so that its usage is not reset
                 now_s = self._deps.clock.seconds()
                 self.scheduler.rate = AttemptRateLimiter.from_text(rate, now_s) if rate else None
@@ -254,7 +254,9 @@ class DeliveryPipeline:
         key_queues = self.scheduler.queue.key_queues
         if key_queues is None or (message := self._reader.read_message(position)) is None:
             return None
-        return key_queues.blocking_head(position, self.scheduler.settings.order.key_of(message))
+        return key_queues.oldest_message_ahead_of(
+            position, self.scheduler.settings.order.key_of(message)
+        )
 
     # --- Polling ---
 
@@ -287,7 +289,7 @@ class DeliveryPipeline:
                 self._postpone_first_attempt(reason, now_s)
         self.dead_letters.poll(now_s)
         if self._filter is not None:
-            queue.drop_previous_leader_retries(self._filter.drop_filtered_out_messages(now_s))
+            queue.forget_inherited_retry_states(self._filter.drop_filtered_out_messages(now_s))
         if now_s < self._load_from_s or self.dead_letters.has_unread_keys:
             return
         count = scheduler.message_count_to_load()
@@ -345,7 +347,7 @@ class DeliveryPipeline:
             if is_corrupt:
                 self._load_from_s = now_s + REPAIR_WAIT_S
             pending = pending[: len(keys)]
-        self.scheduler.load_positions(pending, keys, filtered_out, now_s)
+        self.scheduler.enqueue_messages(pending, keys, filtered_out, now_s)
 
     def report_progress(self, now_s: float, *, force: bool = False) -> None:
         """Propose delivery outcomes and retry state to Raft if due, or if `force`."""
@@ -541,7 +543,7 @@ class DeliveryPipeline:
         learns_outcome = is_returned or (awaited and not relays)
         outcome = scheduler.complete_attempt(
             position, result, now_s, deps.rng.random(), is_response_relayed=is_response_relayed,
-            client_learns_outcome=learns_outcome, safe_to_resend=sent.safe_to_resend,
+            is_client_waiting=learns_outcome, safe_to_resend=sent.safe_to_resend,
         )  # fmt: skip
         is_delivered = outcome is Outcome.DELIVERED
         is_dead = len(scheduler.uncommitted.dead) > dead_before

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from crowd.delivery.scheduling.outcome import ConsumerResponse, dead_letter_error_text
 from crowd.delivery.scheduling.retry_state import (
-    RetryState,
+    PendingMessage,
     SavedSchedulerState,
     dead_letter_number,
-    dead_letter_position,
+    dead_letter_pseudo_position,
 )
 from crowd.model.command import (
     DEAD_LETTER_BATCH_MAX,
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
-    from crowd.delivery.scheduling.retry_state import PendingDeadLetter
+    from crowd.delivery.scheduling.retry_state import MessageToDeadLetter
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import Position
@@ -146,12 +146,12 @@ class DeliveryResultProposer:
     def propose_delivery_results_if_due(self, now_s: float, *, force: bool = False) -> None:
         """Propose deliveries, dead letters and retry state to Raft if due, or if `force`."""
         scheduler = self._scheduler
-        scheduler.park_retries_blocking_compaction(now_s, PARKED_MAX)
+        scheduler.move_old_retries_out_of_log(now_s, PARKED_MAX)
         if self._proposals:
             self._retry_stale_dead_letter_proposals(now_s)
         if scheduler.overflow.unrepeatable and now_s >= self._overflow_retry_s:
             self._overflow_retry_s = now_s + OVERFLOW_RETRY_S
-            scheduler.overflow.retry_dead_lettering()
+            scheduler.overflow.requeue_as_dead_letters()
         if self._uncommitted.dead:
             self.schedule_proposal_of_results(now_s)
         if self._due_s < math.inf:
@@ -187,7 +187,7 @@ class DeliveryResultProposer:
             command = MarkMessagesDelivered(self._consumer, results.delivered_ranges_to_propose())
             if not self._leadership.propose(command):
                 return False
-            results.on_deliveries_proposed()
+            results.on_delivered_ranges_proposed()
         return not results.delivered
 
     def _try_remove_delivered_dead_letters(self, now_s: float) -> bool:
@@ -198,7 +198,7 @@ class DeliveryResultProposer:
         command = RemoveDeliveredDeadLetters(self._consumer, tuple(sorted(redelivered)))
         if not self._leadership.propose(command):
             return False
-        self._uncommitted.on_redeliveries_proposed(len(redelivered), now_s)
+        self._uncommitted.on_dead_letter_removals_proposed(len(redelivered), now_s)
         return not self._uncommitted.redelivered
 
     # --- Rejected writes ---
@@ -248,7 +248,7 @@ class DeliveryResultProposer:
                 break
             payloads = self._next_dead_letter_batch(now_s)
             if payloads is None:
-                self._scheduler.defer_dead_letter(results.dead.pop(0), now_s)
+                self._scheduler.on_dead_letter_queue_full(results.dead.pop(0), now_s)
                 continue
             if not payloads:
                 return False
@@ -266,7 +266,7 @@ class DeliveryResultProposer:
         letter = self._ledger.dead_letters.get(letter_number)
         return letter is not None and letter.target == self._consumer
 
-    def _consumer_before_replay(self, dead: PendingDeadLetter) -> ConsumerId:
+    def _consumer_before_replay(self, dead: MessageToDeadLetter) -> ConsumerId:
         """Return the message's original consumer: a dead letter may be replayed to another."""
         if dead.position > 0:
             return self._consumer
@@ -278,7 +278,7 @@ class DeliveryResultProposer:
         self._proposals = [each for each in self._proposals if is_unapplied(each.last_position)]
         if self._proposals and self._proposals[0].since_s + LETTERS_TIMEOUT_S <= now_s:
             is_settled = partial(self._ledger.is_done_with_message, self._consumer)
-            self._scheduler.retry_dead_letter_proposal(is_settled)
+            self._scheduler.requeue_unstored_dead_letters(is_settled)
             self._proposals = [each for each in self._proposals if is_unapplied(each.last_position)]
             for proposal in self._proposals:
                 proposal.since_s = now_s
@@ -321,7 +321,7 @@ class DeliveryResultProposer:
             payloads.append(payload)
         return payloads
 
-    def _attach_last_failure(self, dead: PendingDeadLetter) -> PendingDeadLetter:
+    def _attach_last_failure(self, dead: MessageToDeadLetter) -> MessageToDeadLetter:
         """Fill in the last error of a message being parked (copied out of the Raft log)."""
         is_parked = dead.reason == "window"
         result = self._history.last_failure(self._consumer, dead.position) if is_parked else None
@@ -331,10 +331,10 @@ class DeliveryResultProposer:
         return replace(dead, status=status, error_text=dead_letter_error_text(result))
 
     def _dead_letter_payload(
-        self, dead: PendingDeadLetter, stored: bytes, now_s: float
+        self, dead: MessageToDeadLetter, stored: bytes, now_s: float
     ) -> DeadLetterPayload:
         first_us = _monotonic_s_to_log_time_us(
-            dead.retry.first_s, now_s, self._leadership.log_time_us()
+            dead.message.first_s, now_s, self._leadership.log_time_us()
         )
         last_us = _monotonic_s_to_log_time_us(dead.last_s, now_s, self._leadership.log_time_us())
         state: Literal["dead", "parked"] = "parked" if dead.reason == "window" else "dead"
@@ -342,7 +342,7 @@ class DeliveryResultProposer:
         if position < 0:
             position = self._ledger.dead_letters[dead_letter_number(position)].position
         return DeadLetterPayload(
-            position, state, dead.reason, dead.status, dead.error_text, dead.retry.attempts,
+            position, state, dead.reason, dead.status, dead.error_text, dead.message.attempts,
             first_us, last_us, stored,
         )  # fmt: skip
 
@@ -359,14 +359,14 @@ class DeliveryResultProposer:
                 position = letter.position
             first_us = _monotonic_s_to_log_time_us(retry.first_s, now_s, log_us)
             due_us = _monotonic_s_to_log_time_us(retry.due_s, now_s, log_us)
-            start_us = round(retry.age_clock_start_s * 1e6)
+            start_us = round(retry.stopwatch_start_s * 1e6)
             stored = StoredRetryState(
                 position, number, retry.attempts, first_us, due_us, retry.uncounted, start_us
             )
             retries.append(stored)
         retries.sort(key=lambda retry: (retry.position, retry.letter))
         # The next leader determines for itself how long the breaker stays open.
-        is_open, clock_us = int(state.breaker_open), round(state.age_clock_s * 1e6)
+        is_open, clock_us = int(state.breaker_open), round(state.stopwatch_s * 1e6)
         command = StoreRetryStates(self._consumer, is_open, 0, clock_us, tuple(retries))
         if self._leadership.propose(command):
             self._saved_revision = self._scheduler.revision
@@ -391,9 +391,9 @@ def restore_retry_state(
         return now_s + (time_us - log_time_us) / 1e6
 
     retries = tuple(
-        RetryState(
+        PendingMessage(
             at_s(retry.due_us),
-            dead_letter_position(retry.letter) if retry.letter else retry.position,
+            dead_letter_pseudo_position(retry.letter) if retry.letter else retry.position,
             retry.attempts,
             retry.uncounted_attempts,
             at_s(retry.first_us),

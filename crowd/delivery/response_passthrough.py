@@ -33,7 +33,7 @@ from crowd.delivery.client_response import (
     build_504_response_timed_out,
     client_result_from_attempt,
 )
-from crowd.delivery.scheduling.breaker_bypass import BreakerBypassPolicy
+from crowd.delivery.scheduling.breaker_bypass import CircuitBreakerBypassPolicy
 from crowd.delivery.scheduling.outcome import (
     Outcome,
     is_failure_returned_to_client,
@@ -108,7 +108,7 @@ class ResponseRelay:
         self._older_positions = deque([Position(0)] * LAG_FACTOR, LAG_FACTOR)
         self._is_behind = False
         self._is_stopped = False  # paused, or the breaker is open
-        self.bypass = BreakerBypassPolicy()
+        self.bypass = CircuitBreakerBypassPolicy()
         self._failing_keys: set[bytes] = set()
         """Ordering keys whose first message failed at its last attempt."""
         self._needs_recheck = False
@@ -157,7 +157,7 @@ class ResponseRelay:
         self._is_behind = False
         scheduler = self._scheduler
         if not (scheduler.breaker.is_open or scheduler.queue.is_catching_up_after_outage):
-            self.bypass.end_outage_backlog()
+            self.bypass.on_backlog_drained()
 
     def record_head_of_line_result(self, key: bytes, *, is_failing: bool) -> None:
         if not is_failing:
@@ -235,7 +235,7 @@ class ResponseRelay:
         """
         scheduler = self._scheduler
         is_delayed = self._is_stopped or self._is_behind
-        if not (is_delayed or self._failing_keys or self.bypass.has_outage_backlog):
+        if not (is_delayed or self._failing_keys or self.bypass.is_draining_after_outage):
             return False
         if position > self._ledger.last_position:
             self._needs_recheck = True

@@ -65,9 +65,9 @@ class Request:
         flight = plan._in_flight[self.place]
         self.letter = dead_letter_number(self.place)
         self.started_s = flight.started_s
-        self.probe, self.urgent = flight.is_probe, flight.is_bypass
+        self.probe, self.urgent = flight.is_probe, flight.bypasses_breaker
         self.held = plan.breaker.is_open
-        self.aged_s = plan.age_clock.elapsed_s(self.started_s)
+        self.aged_s = plan.retry_stopwatch.elapsed_s(self.started_s)
 
     @property
     def position(self):

@@ -34,7 +34,7 @@ DELIVERY = (
     Mutation(
         "unsent messages age", "a message's age starts at its first attempt",
         "crowd/delivery/scheduling/scheduler.py",
-        "if not retry.attempts and retry.first_s != now_s:", "if False:",
+        "if not message.attempts and message.first_s != now_s:", "if False:",
         test=OF_PLAN + "test_unsent_message_does_not_age",
     ),
     Mutation(
@@ -118,8 +118,8 @@ DELIVERY = (
     Mutation(
         "release a key on failure", "a retrying message blocks its ordering key",
         "crowd/delivery/scheduling/pending_queue.py",
-        "        if retry.position > 0 and retry.position not in self.skipped:\n            heappush(self.retries, retry)\n",
-        "        if retry.position > 0 and retry.position not in self.skipped:\n            heappush(self.retries, retry)\n            self.release_ordering_keys((retry.position,))\n",
+        "        if message.position > 0 and message.position not in self.skipped:\n            heappush(self.retries, message)\n",
+        "        if message.position > 0 and message.position not in self.skipped:\n            heappush(self.retries, message)\n            self.unblock_ordered_successors((message.position,))\n",
         profile="orders",
     ),
     Mutation(
@@ -141,14 +141,14 @@ DELIVERY = (
         "a key is blocked until its dead letter is committed",
         "crowd/delivery/scheduling/scheduler.py",
         "            self.uncommitted.add_dead_letter(dead)\n        else:\n",
-        "            self.uncommitted.add_dead_letter(dead)\n            queue.release_ordering_keys((retry.position,))\n        else:\n",
+        "            self.uncommitted.add_dead_letter(dead)\n            queue.unblock_ordered_successors((message.position,))\n        else:\n",
         profile="orders",
     ),
     Mutation(
         "send letters while their key is busy",
         "one message or letter per ordering key is in flight",
         "crowd/delivery/scheduling/scheduler.py",
-        "            if not self._defer_if_ordering_key_busy(retry):\n                return self._mark_in_flight(",
+        "            if not self._defer_if_ordering_key_busy(message):\n                return self._mark_in_flight(",
         "            if True:\n                return self._mark_in_flight(",
         profile="letters",
     ),
@@ -156,8 +156,8 @@ DELIVERY = (
         "send a key's letters concurrently",
         "letters with the same ordering key are sent one at a time",
         "crowd/delivery/scheduling/order.py",
-        "if self._key_queues.enqueue(retry.position, key):",
-        "if self._key_queues.enqueue(retry.position, None):",
+        "if self._key_queues.enqueue(message.position, key):",
+        "if self._key_queues.enqueue(message.position, None):",
         profile="letters",
     ),
     Mutation(
@@ -321,7 +321,7 @@ DELIVERY = (
     Mutation(
         "one message opens the breaker", "repeated failures of one message count once",
         "crowd/delivery/scheduling/circuit_breaker.py",
-        "is_new = position not in self._failed and not is_poison", "is_new = True",
+        "is_new = position not in self._failed and not is_poison_message", "is_new = True",
         test="tests/unit/delivery/scheduling/test_circuit_breaker.py::test_repeated_rejections_of_one_message_count_once",
     ),
     Mutation(
@@ -334,7 +334,7 @@ DELIVERY = (
         "dead-letter on uniform failures",
         "a failure is attributed to a message only if another one was delivered",
         "crowd/delivery/scheduling/dead_letter_policy.py",
-        "is_specific = retry.position < 0 or deliveries_now > max(0, deliveries_before)", "is_specific = True",
+        "is_specific = message.position < 0 or delivery_count > max(0, prior_delivery_count)", "is_specific = True",
         profile="trials",
     ),
     Mutation(
@@ -348,7 +348,7 @@ DELIVERY = (
     Mutation(
         "probe without a pause", "probes wait between rounds",
         "crowd/delivery/scheduling/circuit_breaker.py",
-        "now_s + max(self._first_s, min_s) if suspects_bad_message else self.next_probe_s", "now_s",
+        "now_s + max(self._first_s, min_s) if try_new_message_soon else self.next_probe_s", "now_s",
         profile="trials",
     ),
     Mutation(
@@ -380,7 +380,7 @@ DELIVERY = (
     Mutation(
         "rejected messages go first", "rejected messages alternate with new ones",
         "crowd/delivery/scheduling/feedback.py",
-        "interleave=self.breaker.reopened_at_once", "interleave=False",
+        "alternate_with_new=self.breaker.reopened_at_once", "alternate_with_new=False",
         test="tests/unit/delivery/test_refusals.py::test_burst_of_rejections_delays_other_messages_only_briefly[many at once-422]",
     ),
     Mutation(
@@ -400,8 +400,8 @@ DELIVERY = (
         "poison messages go first after an outage",
         "poison messages are retried after those that the outage delayed",
         "crowd/delivery/scheduling/pending_queue.py",
-        "if retry.not_before_s > now_s or retry.own_failures >= POISON_FAILURES\n",
-        "if retry.not_before_s > now_s\n",
+        "if message.not_before_s > now_s or message.own_failures >= POISON_FAILURES\n",
+        "if message.not_before_s > now_s\n",
         test="tests/unit/delivery/test_scenarios.py::test_scenario[poison-message-and-outage]",
     ),
     # --- Operator requests ------------------------------------------------------------------------
@@ -467,7 +467,7 @@ DELIVERY = (
             ),
             (
                 "crowd/delivery/scheduling/pending_queue.py",
-                "self._load_size, self.watermark + WINDOW - self.cursor)",
+                "self._load_size, window_left)",
                 "self._load_size)",
             ),
         ),
@@ -482,7 +482,7 @@ DELIVERY = (
     Mutation(
         "never park", "a straggler does not pin the watermark",
         "crowd/delivery/progress_reporter.py",
-        "        scheduler.park_retries_blocking_compaction(now_s, PARKED_MAX)\n", "",
+        "        scheduler.move_old_retries_out_of_log(now_s, PARKED_MAX)\n", "",
         profile="straggling",
         test="tests/unit/delivery/test_dispatcher.py::test_parked_message_records_its_last_failure",
     ),
@@ -561,11 +561,11 @@ DELIVERY = (
     Mutation(
         "queued letters age", "a letter's age starts at its first attempt",
         "crowd/delivery/scheduling/pending_queue.py",
-        "        return retry if retry.attempts else replace(retry, first_s=now_s, age_clock_start_s=clock_s)\n",
-        "        return retry\n",
+        "        return replace(message, first_s=now_s, stopwatch_start_s=clock_s)\n",
+        "        return message\n",
         also=((
             "crowd/delivery/scheduling/scheduler.py",
-            "if not retry.attempts and retry.first_s != now_s:", "if False:",
+            "if not message.attempts and message.first_s != now_s:", "if False:",
         ),),
         profile="letters",
         test="tests/unit/delivery/scheduling/test_scheduler.py"
@@ -581,8 +581,8 @@ DELIVERY = (
         "drop retry state of overflow messages",
         "a new leader knows the attempts of messages that wait for dead-letter capacity",
         "crowd/delivery/scheduling/scheduler.py",
-        "[*running, *self._retry_states_outside_queue(), *dead]",
-        "[*running, *self._retry_states_outside_queue()]",
+        "[*running, *self._dequeued_unsent_messages(), *dead]",
+        "[*running, *self._dequeued_unsent_messages()]",
         test=OF_PLAN + "test_new_leader_retries_an_overflow_message",
     ),
     Mutation(

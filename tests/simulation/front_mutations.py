@@ -80,17 +80,17 @@ FRONT = (
     ),
     Mutation(
         "no bypass", "one client's failures do not affect another", BYPASS,
-        "if streak is None or streak.indicates_outage_for(client_id):", "if True:",
+        "if streak is None or streak.is_consumer_down_for_client(client_id):", "if True:",
         test="tests/unit/delivery/test_breaker_bypass.py::test_anonymous_clients_behind_one_address_get_the_apis_response",
     ),
     Mutation(
         "bypass in an outage", "an API that fails for everybody is shielded", BYPASS,
-        "if streak is None or streak.indicates_outage_for(client_id):", "if streak is None:",
+        "if streak is None or streak.is_consumer_down_for_client(client_id):", "if streak is None:",
         test="tests/unit/delivery/test_breaker_bypass.py::test_api_that_fails_for_everybody_is_shielded",
     ),
     Mutation(
         "bypass without a limit", "concurrency applies to waiting clients", PLAN,
-        "        if sum(flight.is_bypass for flight in self._in_flight.values()) >= self.limiter.limit:\n",
+        "        if bypassing >= self.limiter.limit:\n",
         "        if False:\n", profile="front",
         also=((PLAN, "is_full = len(self._in_flight) >= self.settings.concurrency", "is_full = False"),),
     ),
@@ -105,11 +105,11 @@ FRONT = (
     ),
     Mutation(
         "backoff outlasts an outage", "the next leader does not wait for a backoff from an outage", PLAN,
-        "retries = tuple(_reset_outage_backoff(retry, now_s) for retry in retries)", "pass", test=FAILOVER,
+        "retries = tuple(_make_due_after_outage(message, now_s) for message in retries)", "pass", test=FAILOVER,
     ),
     Mutation(
         "a failover skips ahead", "after an outage the next leader starts with the oldest message", PLAN,
-        "= was_breaker_open and retry.position > 0", "= False and retry.position > 0", test=FAILOVER,
+        "= was_breaker_open and message.position > 0", "= False and message.position > 0", test=FAILOVER,
     ),
     Mutation(
         "the end of a burst waits", "messages are read as soon as there is capacity",

@@ -269,7 +269,7 @@ KEYED = (
     Mutation(
         "bulk keys are not shifted", "a bulk request's keys move to its offset in the batch",
         PACKED,
-        "    if not by or not packed:\n", "    if True:\n",
+        "    if not message_count or not packed:\n", "    if True:\n",
         profile="keys",
     ),
     Mutation(

@@ -45,7 +45,7 @@ class Bounded(Check):
             flying = sum(place > 0 for place in plan._in_flight)  # excludes letters
             window = pending_queue.WINDOW + len(plan.queue.blocking)  # dead messages are queued too
             held[f"positions of {pipeline.definition.name}"] = (
-                flying + plan.queue.retrying_count + plan.queue.queued_behind_key_count + len(plan.uncommitted.delivered), window,
+                flying + plan.queue.retrying_count + plan.queue.blocked_by_ordering_count + len(plan.uncommitted.delivered), window,
             )  # fmt: skip
         for consumer in engine.ledger.consumers.values():
             # Any two settled ranges are separated by an unsettled message.

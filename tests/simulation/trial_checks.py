@@ -367,6 +367,6 @@ class TrialsBounded(Check):
         if len(trial.counted) >= _attempt_limit(retry):
             trial.spent = request.pipeline, seen, f"{len(trial.counted)} attempts"
         elif trial.aged_s is not None:
-            age_s = request.pipeline.scheduler.age_clock.elapsed_s(seen[1]) - trial.aged_s
+            age_s = request.pipeline.scheduler.retry_stopwatch.elapsed_s(seen[1]) - trial.aged_s
             if age_s >= retry.for_us / 1e6:
                 trial.spent = request.pipeline, seen, f"{age_s:.3f} s old"

@@ -22,7 +22,7 @@ from crowd.delivery.scheduling.outcome import (
     describe_result,
     to_printable_line,
 )
-from crowd.delivery.scheduling.retry_state import dead_letter_position
+from crowd.delivery.scheduling.retry_state import dead_letter_pseudo_position
 from crowd.delivery.wait_reasons import MessageWithAttempts, WaitReason, explain_why_pending
 from crowd.ledger.message_status import WORST_FIRST, PerConsumerStatus, consumer_status_of
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
@@ -213,7 +213,9 @@ class MessageDeliveryExplainer:
         if reason is None:
             queried = MessageWithAttempts(position, position, attempts)
             if letter is not None:
-                queried = queried._replace(queue_position=dead_letter_position(letter.number))
+                queried = queried._replace(
+                    queue_position=dead_letter_pseudo_position(letter.number)
+                )
             reason = self._explain_why_pending(
                 consumer if letter is None else letter.target, queried
             )

@@ -12,7 +12,7 @@ import msgspec
 from crowd.config import options
 from crowd.config.key_format import strips_quotes_from_message_keys
 from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
-from crowd.delivery.scheduling.order import ALL, OrderingRule
+from crowd.delivery.scheduling.order import ALL, OrderingKeyExtractor
 from crowd.http.client.request import to_origin_form
 from crowd.model.message import producer_name
 from crowd.model.units import format_timestamp
@@ -63,7 +63,7 @@ def combine_repeated_headers(headers: Iterable[tuple[str, str]]) -> dict[str, st
 class RecordEncoder:
     def __init__(self, definition: ConsumerDefinition) -> None:
         """Set up a consumer's record encoding; raise ValueError if its ``order`` is invalid."""
-        self._order = OrderingRule.from_text(definition.order)
+        self._order = OrderingKeyExtractor.from_text(definition.order)
         self._has_text_keys = strips_quotes_from_message_keys(definition)
         self._passed_headers = {
             name.lower().encode() for name in options.PASS_HEADERS.value_in(definition)

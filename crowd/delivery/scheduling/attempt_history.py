@@ -57,13 +57,13 @@ class AttemptHistory:
             maxlen=DELIVERED_MAX
         )
 
-    def record(self, consumer: ConsumerId, position: Position, record: AttemptRecord) -> None:
-        if record.is_delivered:
-            self._delivered.append((consumer, position, record))
+    def record(self, consumer: ConsumerId, position: Position, attempt: AttemptRecord) -> None:
+        if attempt.is_delivered:
+            self._delivered.append((consumer, position, attempt))
             return
         key = consumer, position
         before = self._failed.pop(key, ())
-        self._failed[key] = (*before[1 - PER_MESSAGE_MAX :], record)
+        self._failed[key] = (*before[1 - PER_MESSAGE_MAX :], attempt)
         if len(self._failed) > FAILED_MAX:
             self._failed.popitem(last=False)
 

@@ -4,7 +4,7 @@ Delays grow exponentially or follow a fixed schedule. A fraction of each delay (
 it) is uniformly random, so that messages that failed together are not retried together (M. Brooker,
 "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
 
-A message ages only while the circuit breaker is closed; `RetryAgeClock` measures that time.
+A message ages only while the circuit breaker is closed; see `RetryDurationStopwatch`.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
         return "age" if age_s >= self.max_age_s else None
 
 
-class RetryAgeClock:
+class RetryDurationStopwatch:
     """Stopwatch that measures how long messages have been retried, for the `retry.for` limit.
 
     It stops while the consumer is paused or suspended, or its circuit breaker is open.

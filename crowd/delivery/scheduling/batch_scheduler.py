@@ -46,13 +46,13 @@ if TYPE_CHECKING:
 
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
-    from crowd.delivery.scheduling.retry_state import RetryState
+    from crowd.delivery.scheduling.retry_state import PendingMessage
     from crowd.delivery.scheduling.settings import SchedulerSettings
     from crowd.model.definition import BatchLimits
     from crowd.model.message import Position, SkippedOrErasedMessages
 
 
-class Batcher:
+class BatchLimitTracker:
     """Tracker of the count, size and linger limits of the batch that is being filled.
 
     Invariant: at most `count` messages, and at most `bytes_max` bytes unless there is only one.
@@ -64,7 +64,7 @@ class Batcher:
         self.linger_ends_s: float | None = None
         """When a partly filled batch must be sent; None while it is empty."""
 
-    def try_add(self, size_bytes: int, now_s: float) -> bool:
+    def count_message_if_it_fits(self, size_bytes: int, now_s: float) -> bool:
         """Add a message if it fits; return whether it did."""
         if not self.count:
             self.linger_ends_s = now_s + self._limits.linger_us / 1e6
@@ -78,7 +78,7 @@ class Batcher:
     def is_full(self) -> bool:
         return self.count >= self._limits.count or self._bytes >= self._limits.bytes_max
 
-    def is_ready(self, now_s: float) -> bool:
+    def is_full_or_linger_expired(self, now_s: float) -> bool:
         return self.is_full or (self.linger_ends_s is not None and now_s >= self.linger_ends_s)
 
 
@@ -96,10 +96,12 @@ class BatchScheduler(DeliveryScheduler):
 
     def _reset_batch(self) -> None:
         assert self.settings.batch is not None
-        self._batcher = Batcher(self.settings.batch)
+        self._batcher = BatchLimitTracker(self.settings.batch)
         self._batch_limit = self.settings.batch.count  # the smallest size limit of any member
-        self._batched: dict[Position, RetryState] = {}
-        self._carried: tuple[RetryState, int] | None = None  # did not fit; starts the next batch
+        self._batched: dict[Position, PendingMessage] = {}
+        self._carried: tuple[PendingMessage, int] | None = (
+            None  # did not fit; starts the next batch
+        )
         self.is_full = False
 
     @property
@@ -121,37 +123,38 @@ class BatchScheduler(DeliveryScheduler):
 
     # --- Batching ---
 
-    def pop_batch_candidates(self, now_s: float) -> Iterator[RetryState]:
+    def pop_due_messages_for_batch(self, now_s: float) -> Iterator[PendingMessage]:
         """Dequeue and yield due messages until the current batch is full.
 
         The caller passes each message to `add_to_batch` before it takes the next. If a message
-        cannot be sent, the caller uses `mark_in_flight_alone` instead and ends that attempt.
+        cannot be sent, the caller uses `mark_in_flight_without_batch` instead and ends that
+        attempt.
         """
         is_suspended = now_s < self._suspended_until_s or self._is_stopped
         if self.breaker.is_open or self.is_full or is_suspended:
             return
-        for retry in self.queue.pop_due_messages(now_s, starts_batch=not self._batched):
-            yield retry
+        for message in self.queue.pop_due_messages(now_s, starts_batch=not self._batched):
+            yield message
             if self.is_full or self.uncommitted.is_full:
                 return
 
-    def add_to_batch(self, retry: RetryState, size_bytes: int, now_s: float) -> None:
+    def add_to_batch(self, message: PendingMessage, size_bytes: int, now_s: float) -> None:
         """Add a message to the current batch, or to the next one if it does not fit."""
-        exceeds_limit = self._batched and 0 < retry.batch_limit <= len(self._batched)
-        if exceeds_limit or not self._batcher.try_add(size_bytes, now_s):
-            self._carried = retry, size_bytes
+        exceeds_limit = self._batched and 0 < message.batch_limit <= len(self._batched)
+        if exceeds_limit or not self._batcher.count_message_if_it_fits(size_bytes, now_s):
+            self._carried = message, size_bytes
             self.is_full = True
         else:
-            self._add_message_to_batch(retry)
+            self._add_message_to_batch(message)
 
-    def _add_message_to_batch(self, retry: RetryState) -> None:
-        self._batched[retry.position] = retry
-        if retry.batch_limit:
-            self._batch_limit = min(self._batch_limit, retry.batch_limit)
+    def _add_message_to_batch(self, message: PendingMessage) -> None:
+        self._batched[message.position] = message
+        if message.batch_limit:
+            self._batch_limit = min(self._batch_limit, message.batch_limit)
         self.is_full = len(self._batched) >= self._batch_limit or self._batcher.is_full
 
-    def mark_in_flight_alone(self, retry: RetryState, now_s: float) -> None:
-        self._in_flight[retry.position] = InFlightAttempt(retry, now_s, self.breaker.delivered)
+    def mark_in_flight_without_batch(self, message: PendingMessage, now_s: float) -> None:
+        self._in_flight[message.position] = InFlightAttempt(message, now_s, self.breaker.delivered)
 
     def _requeue_batch(self) -> None:
         if self._batched:
@@ -161,70 +164,81 @@ class BatchScheduler(DeliveryScheduler):
             self._reset_batch()
             self.queue.requeue_unsent_messages(retries)
 
-    def _retry_states_outside_queue(self) -> Iterable[RetryState]:
+    def _dequeued_unsent_messages(self) -> Iterable[PendingMessage]:
         carried = [self._carried[0]] if self._carried is not None else []
-        return [*super()._retry_states_outside_queue(), *self._batched.values(), *carried]
+        return [*super()._dequeued_unsent_messages(), *self._batched.values(), *carried]
 
     # --- Attempts ---
 
     def next_batch(
         self,
         now_s: float,
-        select_finished: Callable[[Collection[Position]], Sequence[Position]],
+        find_no_longer_pending: Callable[[Collection[Position]], Sequence[Position]],
     ) -> list[ScheduledAttempt] | None:
         """Return a batch to send now and mark it as one request in flight, or return None.
 
-        `select_finished` returns the messages that no longer need delivery, for example because an
-        operator skipped them. They are omitted, so the batch may be empty.
+        `find_no_longer_pending` returns the messages that no longer need delivery, for example
+        because an operator skipped them. They are omitted, so the batch may be empty.
         """
-        if not (self.is_full or self._batcher.is_ready(now_s) or self._batch_blocks_ordering_key):
+        if not (
+            self.is_full
+            or self._batcher.is_full_or_linger_expired(now_s)
+            or self._has_messages_waiting_on_batch
+        ):
             return None
         if not self._may_start_attempt(now_s):
             return None
         batch, carried = self._batched, self._carried
         self._reset_batch()
         if carried is not None:
-            retry, size = carried
-            self._batcher.try_add(size, now_s)  # the first message always fits
-            self._add_message_to_batch(retry)
-        finished = select_finished(batch)
+            message, size = carried
+            self._batcher.count_message_if_it_fits(size, now_s)  # the first message always fits
+            self._add_message_to_batch(message)
+        finished = find_no_longer_pending(batch)
         for position in finished:
             del batch[position]
-        self.queue.release_ordering_keys(finished)
+        self.queue.unblock_ordered_successors(finished)
         batch = {
-            p: retry for p, retry in batch.items() if not self._defer_if_ordering_key_busy(retry)
+            p: message
+            for p, message in batch.items()
+            if not self._defer_if_ordering_key_busy(message)
         }
         if batch:
             if self.rate is not None:
                 self.rate.consume(now_s, len(batch))
             # Age counts from the first attempt, not from joining a batch.
-            clock_s = self.age_clock.elapsed_s(now_s)
+            clock_s = self.retry_stopwatch.elapsed_s(now_s)
             first, *others = (
-                retry
-                if retry.attempts
-                else replace(retry, first_s=now_s, age_clock_start_s=clock_s)
-                for retry in batch.values()
+                message
+                if message.attempts
+                else replace(message, first_s=now_s, stopwatch_start_s=clock_s)
+                for message in batch.values()
             )
             self._in_flight[first.position] = InFlightAttempt(
                 first, now_s, self.breaker.delivered, other_messages=tuple(others)
             )
-        return [ScheduledAttempt(retry.position, retry.attempts + 1) for retry in batch.values()]
+        return [
+            ScheduledAttempt(message.position, message.attempts + 1) for message in batch.values()
+        ]
 
     @property
-    def _batch_blocks_ordering_key(self) -> bool:
-        """Whether lingering is futile: later messages wait for the ordering keys in this batch."""
+    def _has_messages_waiting_on_batch(self) -> bool:
+        """Whether to send the batch unfilled, because later messages share its ordering keys."""
         key_queues = self.queue.key_queues
         if key_queues is None or not key_queues.queued_count or self._in_flight:
             return False
         return any(map(key_queues.has_message_queued_behind, self._batched))
 
     def next_dead_letter_attempt(self, now_s: float) -> ScheduledAttempt | None:
-        """Return a dead letter to send alone now, or None. Call only with the breaker closed."""
+        """Return an attempt to redeliver a dead letter, which is never batched, or None.
+
+        Call it only while the circuit breaker is closed.
+        """
         if not self.queue.dead_letters or not self._may_start_attempt(now_s):
             return None
-        while (retry := self.queue.pop_due_dead_letter(now_s)) is not None:
-            if not self._defer_if_ordering_key_busy(retry):
-                return self._mark_in_flight(retry, now_s)
+        while (message := self.queue.pop_due_dead_letter(now_s)) is not None:
+            if not self._defer_if_ordering_key_busy(message):
+                return self._mark_in_flight(message, now_s)
         return None
 
     def next_due_s(self) -> float | None:
@@ -243,7 +257,7 @@ class BatchScheduler(DeliveryScheduler):
         return None if due_s == math.inf else max(due_s, self._suspended_until_s)
 
     def _batch_due_s(self) -> float:
-        if self.is_full or self._batch_blocks_ordering_key:
+        if self.is_full or self._has_messages_waiting_on_batch:
             return -math.inf
         due_s = self._batcher.linger_ends_s
         return math.inf if due_s is None else due_s
@@ -279,21 +293,21 @@ class BatchScheduler(DeliveryScheduler):
             return [outcome]
         flight = self._end_attempt(first_position)
         retries = flight.all_messages
-        is_one_response, count = has_one_response_for_whole_batch(results), len(retries)
+        is_whole_batch_result, count = has_one_response_for_whole_batch(results), len(retries)
         if isinstance(results[0], AttemptFailure) and results[0].kind is FailureKind.FENCED:
             self.queue.requeue_unsent_messages(retries)  # nothing was sent
             return [Outcome.RETRY] * count
-        outcomes = self._classify_results(results, is_one_response=is_one_response)
+        outcomes = self._classify_results(results, is_whole_batch_result=is_whole_batch_result)
         was_breaker_open = self.breaker.is_open
         self._feedback.record_batch(results, outcomes, flight, now_s, len(self._in_flight))
-        batch_limit = (count + 1) // 2 if is_one_response else 0
-        for retry, result, outcome in zip(retries, results, outcomes, strict=True):
+        batch_limit = (count + 1) // 2 if is_whole_batch_result else 0
+        for message, result, outcome in zip(retries, results, outcomes, strict=True):
             if outcome is Outcome.DELIVERED:
-                self._mark_delivered(retry)
+                self._mark_delivered(message)
             else:
                 self._retry_or_dead_letter(
                     flight,
-                    retry,
+                    message,
                     result,
                     outcome,
                     now_s,
@@ -307,14 +321,14 @@ class BatchScheduler(DeliveryScheduler):
         return outcomes
 
     def _classify_results(
-        self, results: Sequence[AttemptResult], *, is_one_response: bool
+        self, results: Sequence[AttemptResult], *, is_whole_batch_result: bool
     ) -> list[Outcome]:
         """Return each message's outcome. If others were accepted, a 3xx or 4xx is not retried.
 
-        `is_one_response`: the consumer responded to the batch as a whole, not to each message.
+        `is_whole_batch_result`: the consumer gave one response, not one for each message.
         """
         overrides = self.settings.overrides
-        if is_one_response:
+        if is_whole_batch_result:
             return [outcome_of(results[0], overrides)] * len(results)
         outcomes = [outcome_of(result, overrides) for result in results]
         if Outcome.DELIVERED not in outcomes:

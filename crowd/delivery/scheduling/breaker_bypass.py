@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.scheduling.outcome import (
     Outcome,
-    equivalent_status,
+    http_status_or_equivalent,
     is_consumer_wide_failure,
-    is_failure_within_crowd,
+    is_sender_side_failure,
 )
 
 if TYPE_CHECKING:
@@ -48,47 +48,47 @@ class _TokenBucket:
         self._burst, self._per_s = burst, per_s
         self._tokens, self._at_s = float(burst), now_s
 
-    def tokens(self, now_s: float) -> float:
+    def available_tokens(self, now_s: float) -> float:
         return min(self._burst, self._tokens + (now_s - self._at_s) * self._per_s)
 
     def take(self, now_s: float) -> None:
-        self._tokens, self._at_s = max(0.0, self.tokens(now_s) - 1), now_s
+        self._tokens, self._at_s = max(0.0, self.available_tokens(now_s) - 1), now_s
 
 
-class _FailuresSinceLastDelivery:
+class _ConsumerFailureStreak:
     def __init__(self, now_s: float) -> None:
         self.is_unreachable = False
         self.unavailable_for: set[bytes] = set()
         self.shared = _TokenBucket(SHARED_BURST, SHARED_PER_S, now_s)
         self.buckets: dict[bytes, _TokenBucket] = {}
 
-    def indicates_outage_for(self, client_id: bytes) -> bool:
+    def is_consumer_down_for_client(self, client_id: bytes) -> bool:
         is_general = self.is_unreachable or len(self.unavailable_for) >= CLIENTS_FOR_OUTAGE
         return is_general or client_id in self.unavailable_for
 
 
-class BreakerBypassPolicy:
-    """Decides whose requests are still sent while a consumer's circuit breaker is open."""
+class CircuitBreakerBypassPolicy:
+    """Decides which clients' requests still reach a consumer whose circuit breaker is open."""
 
     def __init__(self) -> None:
-        self._streak: _FailuresSinceLastDelivery | None = None
-        self._draining: _FailuresSinceLastDelivery | None = None  # as of the breaker's closing
+        self._streak: _ConsumerFailureStreak | None = None
+        self._draining: _ConsumerFailureStreak | None = None  # as of the breaker's closing
 
     @property
-    def has_outage_backlog(self) -> bool:
-        """Whether the circuit breaker has closed, but messages that it delayed still wait."""
+    def is_draining_after_outage(self) -> bool:
+        """Whether the circuit breaker has closed, but the backlog from the outage remains."""
         return self._draining is not None
 
     def record_failure(
         self, client_id: bytes, result: AttemptResult, outcome: Outcome, now_s: float
     ) -> None:
-        if is_failure_within_crowd(result):
+        if is_sender_side_failure(result):
             return
-        streak = self._streak = self._streak or _FailuresSinceLastDelivery(now_s)
+        streak = self._streak = self._streak or _ConsumerFailureStreak(now_s)
         streak.is_unreachable = is_consumer_wide_failure(result) or outcome is Outcome.HOLD
         if streak.is_unreachable:
             return
-        status = equivalent_status(result)
+        status = http_status_or_equivalent(result)
         if not status or status in _UNAVAILABLE:
             if len(streak.unavailable_for) < CLIENTS_FOR_OUTAGE:
                 streak.unavailable_for.add(client_id)
@@ -101,20 +101,20 @@ class BreakerBypassPolicy:
         streak.shared.take(now_s)
 
     def record_success(self, *, was_breaker_open: bool) -> None:
-        """Forget the failures so far, because a message was delivered."""
+        """Record a delivery, which resets the failure counts of all clients."""
         if was_breaker_open:
             self._draining = self._streak
         self._streak = None
 
-    def end_outage_backlog(self) -> None:
-        """Stop sending clients ahead of the backlog: no message waits for its first attempt."""
+    def on_backlog_drained(self) -> None:
+        """Stop giving waiting clients priority: the backlog from the outage has been sent."""
         self._draining = None
 
     def may_bypass_breaker(self, client_id: bytes, now_s: float, *, is_breaker_open: bool) -> bool:
         """Return whether to send a client's request despite an open breaker or a backlog."""
         streak = self._streak if is_breaker_open else self._draining
-        if streak is None or streak.indicates_outage_for(client_id):
+        if streak is None or streak.is_consumer_down_for_client(client_id):
             return False
         bucket = streak.buckets.get(client_id)
-        has_token = bucket is None or bucket.tokens(now_s) >= 1
-        return not is_breaker_open or (has_token and streak.shared.tokens(now_s) >= 1)
+        has_token = bucket is None or bucket.available_tokens(now_s) >= 1
+        return not is_breaker_open or (has_token and streak.shared.available_tokens(now_s) >= 1)

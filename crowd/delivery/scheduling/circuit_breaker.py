@@ -136,7 +136,7 @@ class CircuitBreaker:
 
     # --- Results ---
 
-    def record_delivery(self, now_s: float) -> bool:
+    def close_on_delivery(self, now_s: float) -> bool:
         """Record a delivery, which closes the breaker; return whether it was open."""
         was_open = self.is_open
         self.delivered += 1
@@ -157,27 +157,27 @@ class CircuitBreaker:
 
     def record_failure(
         self, position: Position, now_s: float, reason: str, retry_after_s: float | None = None,
-        *, counts_repeats: bool = False, opens_at_once: bool = False, is_poison: bool = False,
-        is_application_error: bool = False,
+        *, count_repeat_failure: bool = False, opens_at_once: bool = False,
+        is_poison_message: bool = False, is_application_error: bool = False,
     ) -> bool:  # fmt: skip
         """Record a failed attempt; return whether it opened the breaker.
 
-        - `counts_repeats`: count it even if the same message has failed before, because any message
-          would have failed or no other could be tried.
-        - `is_poison`: the message failed earlier while others succeeded, so it adds no evidence.
+        - `count_repeat_failure`: count it even if the same message has failed before, because any
+          message would have failed or no other could be tried.
+        - `is_poison_message`: it failed earlier while others succeeded, so it adds no evidence.
         - `is_application_error`: the consumer itself responded, not a gateway in front of it.
         """
         if self.is_open:
             return False
         self._all_had_retry_after = self._all_had_retry_after and retry_after_s is not None
-        is_new = position not in self._failed and not is_poison
-        if counts_repeats or self.has_custom_threshold or self._is_totally_ordered or is_new:
+        is_new = position not in self._failed and not is_poison_message
+        if count_repeat_failure or self.has_custom_threshold or self._is_totally_ordered or is_new:
             self._streak += 1
         self._failed.add(position)
         if self._ratio < math.inf:
             self._samples.append(True)
         opens_at_once = opens_at_once or self.was_open
-        threshold = self._current_failure_threshold(now_s)
+        threshold = self._failures_needed_to_open(now_s)
         if not (opens_at_once or self._streak >= threshold or self._is_failure_ratio_reached):
             return False
         closed_recently = now_s < self._closed_s + REOPEN_WINDOW_S
@@ -186,10 +186,10 @@ class CircuitBreaker:
             self._adaptive_threshold_s = now_s
         self.is_open, self.reason, self.since_s, self.stride = True, reason, now_s, 1
         self.reopened_at_once = closed_recently and self.delivered == self._delivered_at_close
-        self._schedule_probe(now_s, retry_after_s, suspects_bad_message=True)
+        self._schedule_probe(now_s, retry_after_s, try_new_message_soon=True)
         return True
 
-    def _current_failure_threshold(self, now_s: float) -> float:
+    def _failures_needed_to_open(self, now_s: float) -> float:
         if self.has_custom_threshold or self._is_totally_ordered or not self._adaptive_threshold:
             return self._threshold
         half_lives = (now_s - self._adaptive_threshold_s) / REOPEN_WINDOW_S
@@ -207,9 +207,12 @@ class CircuitBreaker:
     def record_probe_failure(
         self, now_s: float, reason: str, retry_after_s: float | None = None,
         *, cause: ProbeFailureCause = ProbeFailureCause.UNREACHABLE,
-        has_other_message: bool = False,
+        can_try_other_message: bool = False,
     ) -> None:  # fmt: skip
-        """Schedule the next probe after a failed one, possibly at once with another message."""
+        """Record that a test request to the failing consumer failed, and schedule the next one.
+
+        It may follow at once if the message could be the `cause` and another message can be tried.
+        """
         if not self.is_open:
             return
         self.reason = reason
@@ -219,11 +222,11 @@ class CircuitBreaker:
             self.stride = 1
         elif is_second:
             self.stride = min(2 * self.stride, PROBE_SKIP_MAX)
-        suspects_bad_message = cause is ProbeFailureCause.MESSAGE or (
+        try_new_message_soon = cause is ProbeFailureCause.MESSAGE or (
             cause is ProbeFailureCause.HANDLER and is_early
         )
-        self._schedule_probe(now_s, retry_after_s, suspects_bad_message=suspects_bad_message)
-        if is_second or not has_other_message or cause is ProbeFailureCause.UNREACHABLE:
+        self._schedule_probe(now_s, retry_after_s, try_new_message_soon=try_new_message_soon)
+        if is_second or not can_try_other_message or cause is ProbeFailureCause.UNREACHABLE:
             return
         if self._all_had_retry_after and cause is ProbeFailureCause.CLIENT:
             self.is_second_probe = True  # after the pause that the consumer asked for
@@ -232,11 +235,11 @@ class CircuitBreaker:
             self.next_new_message_probe_s = self.next_probe_s = now_s
 
     def _schedule_probe(
-        self, now_s: float, retry_after_s: float | None, *, suspects_bad_message: bool
+        self, now_s: float, retry_after_s: float | None, *, try_new_message_soon: bool
     ) -> None:
-        """Schedule the next round of probes, after `PAUSE_SHARE` of the outage's duration so far.
+        """Set the time of the next test request. The interval grows with the outage's duration.
 
-        With `suspects_bad_message`, a message that has never been attempted may be sent after the
+        With `try_new_message_soon`, a message that has never been attempted may be sent after the
         shortest interval. Retry-After is honoured if all failures since the last delivery had one.
         """
         pause_s = max(self._first_s, min(self._max_s, (now_s - self.since_s) * PAUSE_SHARE))
@@ -244,12 +247,12 @@ class CircuitBreaker:
         self.is_second_probe = False
         self.next_probe_s = now_s + max(pause_s, min_s)
         self.next_new_message_probe_s = (
-            now_s + max(self._first_s, min_s) if suspects_bad_message else self.next_probe_s
+            now_s + max(self._first_s, min_s) if try_new_message_soon else self.next_probe_s
         )
 
     # --- Head-of-line blocking ---
 
-    def should_dead_letter_blocking_message(self, now_s: float, *, is_rejected: bool) -> bool:
+    def should_dead_letter_head_of_line(self, now_s: float, *, is_rejected: bool) -> bool:
         """Return whether to dead-letter a failing message so that the one behind it can be tried.
 
         Call only if others wait for its ordering key and no other message can be tried.

@@ -49,13 +49,13 @@ after about 50 samples for a baseline of 0.3, and about 25 for 0.5.
 """
 
 
-class _LimitBeforeHalving(NamedTuple):
+class _ConcurrencyHalvingExperiment(NamedTuple):
     """The concurrency limit and the rate of overload errors before an experimental halving."""
 
     limit: int
     overload_rate: float
 
-    def did_halving_help(self, overload_rate: float) -> bool:
+    def did_overload_rate_drop(self, overload_rate: float) -> bool:
         """Return whether `overload_rate`, measured at half the limit, is clearly lower.
 
         With a fixed capacity, a rate x falls to max(0, 2x - 1); with random failures it stays x.
@@ -73,13 +73,13 @@ class ConcurrencyLimiter:
         self._slow_start = False
         self._latency_min_s: float | None = None
         self._baseline = 0.0
-        self._experiment: _LimitBeforeHalving | None = None
+        self._experiment: _ConcurrencyHalvingExperiment | None = None
         self._since_s = float("-inf")  # earlier attempts ran under another limit
         self.reconfigure(limit_max, adaptive=adaptive)
         self._begin_sampling_window()
 
     def reconfigure(self, limit_max: int, *, adaptive: bool) -> None:
-        """Set the configured concurrency. Unless `adaptive`, it is the limit outside slow start."""
+        """Set the maximum concurrency. Overload lowers the actual limit only if `adaptive`."""
         assert limit_max >= 1
         is_below = (adaptive or self._slow_start) and self.limit < self._limit_max
         self.limit = min(self.limit, limit_max) if is_below else limit_max
@@ -138,13 +138,13 @@ class ConcurrencyLimiter:
             self._full
             and self.limit < self._limit_max
             and self._experiment is None
-            and not self._is_overload_above_normal
+            and not self._is_overload_rate_above_baseline
         ):
             self._raise_limit()
         self._begin_sampling_window()
 
     @property
-    def _is_overload_above_normal(self) -> bool:
+    def _is_overload_rate_above_baseline(self) -> bool:
         return self._failed > (self._baseline + OVERLOAD_MARGIN) * (self._failed + self._count)
 
     def _raise_limit(self) -> None:
@@ -184,7 +184,7 @@ class ConcurrencyLimiter:
     def _adjust_limit_for_overload(self, overload_rate: float, now_s: float) -> None:
         experiment = self._experiment
         if experiment is not None:
-            if experiment.did_halving_help(overload_rate):
+            if experiment.did_overload_rate_drop(overload_rate):
                 self._slow_start = False
                 self._experiment = None
             else:
@@ -193,5 +193,5 @@ class ConcurrencyLimiter:
         elif overload_rate > self._baseline + OVERLOAD_MARGIN and self.limit > 1:
             limit = self.limit
             self._set_limit(limit // 2, now_s)
-            self._experiment = _LimitBeforeHalving(limit, overload_rate)
+            self._experiment = _ConcurrencyHalvingExperiment(limit, overload_rate)
         self._baseline *= BASELINE_DECAY

@@ -13,19 +13,19 @@ from crowd.delivery.scheduling.outcome import (
     Outcome,
     is_auth_or_routing_error,
     is_consumer_wide_failure,
-    is_failure_within_crowd,
     is_response_from_consumer_itself,
-    retry_duration_for_error_s,
+    is_sender_side_failure,
+    retry_time_before_dead_letter_s,
 )
 from crowd.delivery.scheduling.retry_state import FROM_EARLIER_LEADER
 
 if TYPE_CHECKING:
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.delivery.scheduling.retry_state import DeadLetterReason, RetryState
+    from crowd.delivery.scheduling.retry_state import DeadLetterReason, PendingMessage
     from crowd.delivery.scheduling.settings import SchedulerSettings
 
 
-class FailureAttribution(NamedTuple):
+class MessageFaultVerdict(NamedTuple):
     """Whether a failed attempt was the message's own fault, and whether it uses up a retry."""
 
     is_caused_by_message: bool
@@ -33,55 +33,53 @@ class FailureAttribution(NamedTuple):
 
 
 def classify_failure(
-    settings: SchedulerSettings, retry: RetryState, result: AttemptResult, outcome: Outcome,
-    *, deliveries_before: int, deliveries_now: int, was_breaker_open: bool,
-) -> FailureAttribution:  # fmt: skip
+    settings: SchedulerSettings, message: PendingMessage, result: AttemptResult, outcome: Outcome,
+    *, prior_delivery_count: int, delivery_count: int, was_breaker_open: bool,
+) -> MessageFaultVerdict:  # fmt: skip
     """Decide whether a failed attempt is the message's own fault, and counts against its retries.
 
-    It is the message's fault if other messages were delivered since its previous failure, or since
-    its first attempt started: `deliveries_before` is the consumer's total at that time. For a
-    redelivered dead letter it always is. Such failures count, except authentication and routing
-    errors.
-
-    With a configured retry limit, all error responses from the consumer itself count while the
-    circuit breaker is closed. The exception is the first failure after a change of leader, because
-    the new leader has no history to compare it with.
+    - The message is at fault if the consumer accepted others since the message last failed, or was
+      first sent: `delivery_count` exceeds `prior_delivery_count`. A redelivered dead letter is
+      always at fault.
+    - Such a failure counts, unless it is an authentication or routing error.
+    - With a configured retry limit, every error from the consumer itself counts while the circuit
+      breaker is closed, except the first under a new leader, which has no history to compare.
     """
     if (
         outcome is Outcome.HOLD
         or is_consumer_wide_failure(result)
-        or is_failure_within_crowd(result)
+        or is_sender_side_failure(result)
     ):
-        return FailureAttribution(is_caused_by_message=False, counts=False)
-    is_specific = retry.position < 0 or deliveries_now > max(0, deliveries_before)
+        return MessageFaultVerdict(is_caused_by_message=False, counts=False)
+    is_specific = message.position < 0 or delivery_count > max(0, prior_delivery_count)
     if is_auth_or_routing_error(result):
-        return FailureAttribution(is_specific, counts=False)
+        return MessageFaultVerdict(is_specific, counts=False)
     if is_specific or was_breaker_open or not settings.backoff.is_bounded:
-        return FailureAttribution(is_specific, counts=is_specific)
-    is_inherited = retry.attempts > 0 and deliveries_before == FROM_EARLIER_LEADER
-    return FailureAttribution(
+        return MessageFaultVerdict(is_specific, counts=is_specific)
+    is_inherited = message.attempts > 0 and prior_delivery_count == FROM_EARLIER_LEADER
+    return MessageFaultVerdict(
         is_specific, counts=is_response_from_consumer_itself(result) and not is_inherited
     )
 
 
 def rejection_reason(result: AttemptResult) -> DeadLetterReason:
-    """Return a dead letter's reason: "answer" for an HTTP response, otherwise "undeliverable"."""
+    """Return the public reason code: "answer" for an HTTP error response, else "undeliverable"."""
     return "answer" if isinstance(result, ConsumerResponse) else "undeliverable"
 
 
 def dead_letter_reason(
-    settings: SchedulerSettings, retry: RetryState, result: AttemptResult, outcome: Outcome,
-    failure: FailureAttribution, age_s: float,
+    settings: SchedulerSettings, message: PendingMessage, result: AttemptResult, outcome: Outcome,
+    failure: MessageFaultVerdict, age_s: float,
 ) -> DeadLetterReason | None:  # fmt: skip
-    """Return why to dead-letter a message, or None to retry it. `retry` includes this failure."""
+    """Return why to dead-letter `message`, which includes this failure, or None to retry it."""
     if outcome is Outcome.DEAD:
         return rejection_reason(result)
     if not any(failure):
         return None
-    min_age_s = retry_duration_for_error_s(
-        result, settings.overrides, is_dead_letter=retry.position < 0
+    min_age_s = retry_time_before_dead_letter_s(
+        result, settings.overrides, is_dead_letter=message.position < 0
     )
     is_rejected = failure.is_caused_by_message and min_age_s is not None and age_s >= min_age_s
-    if is_rejected and (retry.own_failures >= REJECTIONS_MIN or not min_age_s):
+    if is_rejected and (message.own_failures >= REJECTIONS_MIN or not min_age_s):
         return rejection_reason(result)
-    return settings.backoff.reached_retry_limit(retry.attempts - retry.uncounted, age_s)
+    return settings.backoff.reached_retry_limit(message.attempts - message.uncounted, age_s)

@@ -10,11 +10,11 @@ from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
     Outcome,
     describe_result,
-    equivalent_status,
+    http_status_or_equivalent,
     is_consumer_wide_failure,
-    is_failure_within_crowd,
     is_overload,
     is_response_from_consumer_itself,
+    is_sender_side_failure,
     is_throttling,
 )
 from crowd.http.client.failure import FailureKind
@@ -62,22 +62,23 @@ class BreakerAndLimiterUpdater:
         """Report a success. If the breaker closes, begin slow start with the oldest messages."""
         self._overloaded.clear()
         self.is_unreachable = False
-        if self.breaker.record_delivery(now_s):
+        if self.breaker.close_on_delivery(now_s):
             self.limiter.enter_slow_start(now_s)
-            self._queue.prioritize_retries(now_s, interleave=self.breaker.reopened_at_once)
+            self._queue.prioritize_retries(now_s, alternate_with_new=self.breaker.reopened_at_once)
             self._on_breaker_change(now_s)
 
     def record_failure(
         self, result: AttemptResult, outcome: Outcome, flight: InFlightAttempt, now_s: float
     ) -> None:
-        """Report a failure to the circuit breaker and the concurrency limiter.
+        """Report a failed request to the circuit breaker and the concurrency limiter.
 
-        Failures within crowd are ignored. So are those of redelivered dead letters, which have
-        failed before, unless they test an open breaker. A status that is configured to dead-letter
-        counts as a success.
+        - A failure on crowd's side is ignored.
+        - So is that of a redelivered dead letter, which has failed before, unless it tests an open
+          breaker.
+        - A status that is configured to dead-letter the message counts as a success.
         """
-        breaker, queue, position = self.breaker, self._queue, flight.retry.position
-        if is_failure_within_crowd(result):
+        breaker, queue, position = self.breaker, self._queue, flight.message.position
+        if is_sender_side_failure(result):
             return
         if outcome is Outcome.DEAD:
             self.record_success(now_s)
@@ -89,10 +90,10 @@ class BreakerAndLimiterUpdater:
         self.is_unreachable = is_default and is_consumer_wide_failure(result)
         if flight.is_probe:
             self.last_probe, self.last_probe_retry_after_s = position, wait_s
-            has_other_message = queue.has_unattempted_messages or bool(queue.retries)
-            cause = self._probe_failure_cause(result)
+            can_try_other_message = queue.has_unattempted_messages or bool(queue.retries)
+            cause = self._classify_failed_probe(result)
             breaker.record_probe_failure(
-                now_s, reason, wait_s, cause=cause, has_other_message=has_other_message
+                now_s, reason, wait_s, cause=cause, can_try_other_message=can_try_other_message
             )
             queue.probe_failed_through = max(queue.probe_failed_through, position)
         elif position > 0:
@@ -101,9 +102,10 @@ class BreakerAndLimiterUpdater:
                 now_s,
                 reason,
                 wait_s,
-                counts_repeats=is_consumer_wide_failure(result) or queue.is_head_of_line_blocked,
+                count_repeat_failure=is_consumer_wide_failure(result)
+                or queue.is_head_of_line_blocked,
                 opens_at_once=outcome is Outcome.HOLD,
-                is_poison=all(retry.own_failures for retry in flight.all_messages),
+                is_poison_message=all(message.own_failures for message in flight.all_messages),
                 is_application_error=is_response_from_consumer_itself(result),
             )
             if has_opened:
@@ -113,16 +115,17 @@ class BreakerAndLimiterUpdater:
             if len(self._overloaded) < 2:
                 self._overloaded.add(position)
             throttled = is_throttling(result) and len(self._overloaded) > 1
-            if throttled or not flight.retry.attempts:
+            if throttled or not flight.message.attempts:
                 self.limiter.record_overload(now_s, flight.started_s, throttled=throttled)
 
     def record_batch(
         self, results: Sequence[AttemptResult], outcomes: Sequence[Outcome],
         flight: InFlightAttempt, now_s: float, others_in_flight: int,
     ) -> None:  # fmt: skip
-        """Report one batch request, given each message's result and outcome.
+        """Report the batch request `flight` as one result, given those of its messages.
 
         Any delivery makes it a success. Otherwise a result that opens the breaker takes precedence.
+        `others_in_flight` is the number of requests that are still running.
         """
         if Outcome.DELIVERED not in outcomes:
             index = outcomes.index(Outcome.HOLD) if Outcome.HOLD in outcomes else 0
@@ -137,10 +140,10 @@ class BreakerAndLimiterUpdater:
         else:
             self.limiter.record_success(now_s, flight.started_s, others_in_flight)
 
-    def _probe_failure_cause(self, result: AttemptResult) -> ProbeFailureCause:
+    def _classify_failed_probe(self, result: AttemptResult) -> ProbeFailureCause:
         if is_consumer_wide_failure(result):
             return ProbeFailureCause.UNREACHABLE
-        status = equivalent_status(result)
+        status = http_status_or_equivalent(result)
         if isinstance(result, AttemptFailure) and not status:
             is_timeout = result.kind is FailureKind.TIMEOUT
             return ProbeFailureCause.TIMEOUT if is_timeout else ProbeFailureCause.OVERLOAD

@@ -19,7 +19,7 @@ from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBo
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterator
 
-    from crowd.delivery.scheduling.retry_state import RetryState
+    from crowd.delivery.scheduling.retry_state import PendingMessage
     from crowd.model.message import Message, Position, SkippedOrErasedMessages
 
 KEY_BYTES: Final = 16
@@ -36,7 +36,7 @@ for its key, and for the attempt.
 """
 
 
-class OrderingRule(msgspec.Struct, frozen=True):
+class OrderingKeyExtractor(msgspec.Struct, frozen=True):
     """A consumer's `order` setting, which says how to derive each message's ordering key.
 
     `by` is ``none``, ``all`` (one key for all messages), ``path``, or the part of the request that
@@ -47,7 +47,7 @@ class OrderingRule(msgspec.Struct, frozen=True):
     argument: str = ""
 
     @classmethod
-    def from_text(cls, text: str) -> OrderingRule:
+    def from_text(cls, text: str) -> OrderingKeyExtractor:
         """Parse a consumer's `order` setting; raise ValueError if it is invalid."""
         if text in {"none", "all", "path", "json:"}:  # the last is the whole document
             return cls(text.removesuffix(":"))
@@ -77,9 +77,10 @@ class OrderingRule(msgspec.Struct, frozen=True):
         return None if value is None else blake2b(value, digest_size=KEY_BYTES).digest()
 
     def unhashed_ordering_key(self, message: Message) -> bytes | None:
-        """Return a key's value before hashing; None if absent, and for ``none`` and ``all``.
+        """Return the part of a message that is its ordering key, such as a header's value.
 
-        Queues partition by this value, so its bytes must not change between versions.
+        None if it is absent, or if `order` is ``none`` or ``all``. Message brokers partition by
+        this value, so its bytes must not change between versions.
         """
         if not self.key_depends_on_content:
             return None
@@ -143,8 +144,8 @@ class OrderingKeyQueues:
         """Return the ordering key of a message that is first in its key's queue, or else None."""
         return self._key_of.get(position)
 
-    def blocking_head(self, position: Position, key: bytes | None) -> Position | None:
-        """Return the oldest message with `key`, if `position` waits for it. Takes up to 10 ms."""
+    def oldest_message_ahead_of(self, position: Position, key: bytes | None) -> Position | None:
+        """Return the head of the queue for `key`, if `position` is behind it. Takes up to 10 ms."""
         queue = None if key is None else self._queues.get(key)
         if not queue or position not in queue:
             return None
@@ -167,7 +168,7 @@ class OrderingKeyQueues:
                 self.queued_count -= len(queue) - len(kept)
                 self._queues[key] = kept
 
-    def remove_head(self, position: Position) -> Position | None:
+    def remove_head_and_get_next(self, position: Position) -> Position | None:
         """Remove the first message of an ordering key's queue; return the next one, if any."""
         key = self._key_of.pop(position, None)
         if key is None:
@@ -182,7 +183,7 @@ class OrderingKeyQueues:
         return head
 
 
-class RedeliveryOrderingQueues:
+class DeadLetterQueuesByOrderingKey:
     """Per-key queues of the dead letters that are redelivered to an ordered consumer.
 
     They go one at a time per key, in the order of their original positions. Their numbers cannot be
@@ -192,42 +193,48 @@ class RedeliveryOrderingQueues:
     """
 
     def __init__(self) -> None:
-        self._unkeyed: list[tuple[Position, RetryState]] = []  # a heap, by original position
+        self._unkeyed: list[tuple[Position, PendingMessage]] = []  # a heap, by original position
         self._key_queues = OrderingKeyQueues()
-        self._behind: dict[Position, RetryState] = {}
+        self._behind: dict[Position, PendingMessage] = {}
         self.is_complete = True
         """Whether all dead letters have been added. Until then the next one is unknown."""
 
-    def add(self, original_position: Position, retry: RetryState) -> None:
-        """Add a dead letter, unless it already waits for its ordering key."""
-        if retry.position not in self._behind:
-            heappush(self._unkeyed, (original_position, retry))
+    def add(self, original_position: Position, dead_letter: PendingMessage) -> None:
+        """Add a dead letter whose message had `original_position`, unless a key's queue has it."""
+        if dead_letter.position not in self._behind:
+            heappush(self._unkeyed, (original_position, dead_letter))
 
     @property
-    def next_position_needing_key(self) -> Position | None:
-        """The (negative) position of the oldest dead letter whose key is not known yet, or None."""
+    def next_without_ordering_key(self) -> Position | None:
+        """The scheduler's id of the oldest dead letter whose ordering key is unread, or None."""
         if not self._unkeyed or not self.is_complete or len(self._behind) >= LETTERS_QUEUED_MAX:
             return None
         return self._unkeyed[0][1].position
 
-    def enqueue_next(self, key: bytes | None) -> RetryState | None:
-        """Give the oldest dead letter without a key its `key`; return it if it may be sent now."""
-        _, retry = heappop(self._unkeyed)
-        if self._key_queues.enqueue(retry.position, key):
-            return retry
-        self._behind[retry.position] = retry
+    def set_next_key_and_pop_if_first(self, key: bytes | None) -> PendingMessage | None:
+        """Queue the oldest dead letter whose ordering key was unread, now known to be `key`.
+
+        Returns the dead letter if it is first for that key, and so may be sent.
+        """
+        _, message = heappop(self._unkeyed)
+        if self._key_queues.enqueue(message.position, key):
+            return message
+        self._behind[message.position] = message
         return None
 
     def key_of(self, position: Position) -> bytes | None:
         return self._key_queues.key_of(position)
 
-    def release_key(self, position: Position) -> RetryState | None:
+    def remove_head_and_get_next(self, position: Position) -> PendingMessage | None:
         """Remove the oldest dead letter of an ordering key; return its successor, if any."""
-        head = self._key_queues.remove_head(position)
+        head = self._key_queues.remove_head_and_get_next(position)
         return None if head is None else self._behind.pop(head)
 
     def drop_all_except(self, dead_letter_numbers: Collection[int]) -> None:
-        """Drop other dead letters whose key is unknown. The caller drops the rest in their turn."""
+        """Drop the dead letters that are not listed, if their ordering key is still unread.
+
+        The caller drops those in a key's queue when they reach its head.
+        """
         self._unkeyed = [
             each
             for each in self._unkeyed
@@ -235,6 +242,6 @@ class RedeliveryOrderingQueues:
         ]
         heapify(self._unkeyed)
 
-    def queued_retry_states(self) -> Iterator[RetryState]:
-        yield from (retry for _, retry in self._unkeyed)
+    def queued_retry_states(self) -> Iterator[PendingMessage]:
+        yield from (message for _, message in self._unkeyed)
         yield from self._behind.values()

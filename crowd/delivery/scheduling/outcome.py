@@ -5,8 +5,8 @@ failures are independent of the message. Status codes follow RFC 9110, section 1
 follows section 10.2.3. The rules are tabulated in docs/deliver.md.
 
 Queues and tables have no rules of their own. An error in response to a message may concern that
-message or all of them, so it is treated as an HTTP status (`equivalent_status`), and the results of
-other messages decide.
+message or all of them, so it is treated as an HTTP status (`http_status_or_equivalent`), and the
+results of other messages decide.
 """
 
 from __future__ import annotations
@@ -111,28 +111,28 @@ replicas rejects everything, one message in 256 reaches this by chance.
 """
 
 
-class StatusOverrides(ResponseStatusRules, frozen=True):
+class OutcomesByStatus(ResponseStatusRules, frozen=True):
     """A consumer's configured outcomes for HTTP statuses, including which count as delivered."""
 
     done: tuple[str, ...] = ()
 
     @classmethod
-    def from_definition(cls, definition: ConsumerDefinition) -> StatusOverrides:
+    def from_definition(cls, definition: ConsumerDefinition) -> OutcomesByStatus:
         rules = definition.answers
         return cls(rules.retry, rules.hold, rules.dead, options.DONE.value_in(definition))
 
 
-_NO_OVERRIDES: Final = StatusOverrides()
+_NO_OVERRIDES: Final = OutcomesByStatus()
 
 
-def equivalent_status(result: AttemptResult) -> int:
+def http_status_or_equivalent(result: AttemptResult) -> int:
     """Return the HTTP status of a response or of a destination's rejection, or 0 for neither."""
     if isinstance(result, ConsumerResponse):
         return result.status
     return _EQUIVALENT_STATUS.get(result.kind, 0)
 
 
-def outcome_of(result: AttemptResult, overrides: StatusOverrides = _NO_OVERRIDES) -> Outcome:
+def outcome_of(result: AttemptResult, overrides: OutcomesByStatus = _NO_OVERRIDES) -> Outcome:
     """Return an attempt's effect on its message: delivered, retried or dead-lettered.
 
     `overrides` take precedence over the defaults, but a 2xx always delivers.
@@ -151,7 +151,7 @@ def outcome_of(result: AttemptResult, overrides: StatusOverrides = _NO_OVERRIDES
     return Outcome.UNKNOWN if result.kind in _MAY_HAVE_ARRIVED else Outcome.RETRY
 
 
-def _outcome_override_for_status(status: int, overrides: StatusOverrides) -> Outcome | None:
+def _outcome_override_for_status(status: int, overrides: OutcomesByStatus) -> Outcome | None:
     """Return the outcome configured for an HTTP status, if any; "404" overrides "4xx"."""
     if overrides is _NO_OVERRIDES:
         return None
@@ -168,8 +168,8 @@ def _outcome_override_for_status(status: int, overrides: StatusOverrides) -> Out
     return None
 
 
-def retry_duration_for_error_s(
-    result: AttemptResult, overrides: StatusOverrides, *, is_dead_letter: bool
+def retry_time_before_dead_letter_s(
+    result: AttemptResult, overrides: OutcomesByStatus, *, is_dead_letter: bool
 ) -> float | None:
     """Return how long a message that gets this error is retried before it is dead-lettered.
 
@@ -177,7 +177,7 @@ def retry_duration_for_error_s(
     wants a quick result: it fails at once on a content error, and after a minute on an
     authentication or routing error.
     """
-    status = equivalent_status(result)
+    status = http_status_or_equivalent(result)
     if _outcome_override_for_status(status, overrides) is Outcome.RETRY:
         return None
     if status in CONTENT_ERRORS:
@@ -187,7 +187,7 @@ def retry_duration_for_error_s(
     return None
 
 
-def is_failure_returned_to_client(result: AttemptResult, overrides: StatusOverrides) -> bool:
+def is_failure_returned_to_client(result: AttemptResult, overrides: OutcomesByStatus) -> bool:
     """Return whether a failure is passed on to a waiting client instead of being retried.
 
     True for 3xx and 4xx, except "try later" statuses and those with an override. A destination's
@@ -202,7 +202,7 @@ def is_failure_returned_to_client(result: AttemptResult, overrides: StatusOverri
     )
 
 
-def is_write_rejected_by_consumer(result: AttemptResult, overrides: StatusOverrides) -> bool:
+def is_write_rejected_by_consumer(result: AttemptResult, overrides: OutcomesByStatus) -> bool:
     """Return whether a response tells its client that the write was not done.
 
     A 302 or 303 usually follows a successful write, unless it leads to a login page.
@@ -217,7 +217,7 @@ def is_write_rejected_by_consumer(result: AttemptResult, overrides: StatusOverri
     return 300 <= result.status <= 499
 
 
-def may_have_been_processed(result: AttemptResult, overrides: StatusOverrides) -> bool:
+def may_have_been_processed(result: AttemptResult, overrides: OutcomesByStatus) -> bool:
     """Return whether the consumer may have done the work of a failed attempt (RFC 9110, 9.2.2).
 
     A status that `overrides` names has the meaning that the operator gave it.
@@ -236,7 +236,7 @@ def is_consumer_wide_failure(result: AttemptResult) -> bool:
     return isinstance(result, AttemptFailure) and result.kind in _CONSUMER_WIDE
 
 
-def is_failure_within_crowd(result: AttemptResult) -> bool:
+def is_sender_side_failure(result: AttemptResult) -> bool:
     """Return whether a failure is crowd's own, and so says nothing of the consumer's health."""
     return isinstance(result, AttemptFailure) and result.kind in _LOCAL_FAILURES
 
@@ -256,18 +256,18 @@ def is_throttling(result: AttemptResult) -> bool:
 
 def is_response_from_consumer_itself(result: AttemptResult) -> bool:
     """Return whether the consumer itself responded, with no gateway error or "try later"."""
-    status = equivalent_status(result)
+    status = http_status_or_equivalent(result)
     return status > 0 and status not in _UNAVAILABLE
 
 
-def is_caused_by_message(result: AttemptResult, overrides: StatusOverrides) -> bool:
+def is_caused_by_message(result: AttemptResult, overrides: OutcomesByStatus) -> bool:
     """Return whether a response is probably specific to the request's content."""
     if not isinstance(result, ConsumerResponse):  # tables apply permissions to each row
         return result.kind in _EQUIVALENT_STATUS
     return is_failure_returned_to_client(result, overrides) and not is_auth_or_routing_error(result)
 
 
-def may_be_content_error(result: AttemptResult) -> bool:
+def may_be_caused_by_one_message(result: AttemptResult) -> bool:
     """Return whether a batch may have failed because of one of its messages.
 
     False for "try later", authentication and routing errors, and requests that never arrived.
@@ -279,7 +279,7 @@ def may_be_content_error(result: AttemptResult) -> bool:
 
 def is_auth_or_routing_error(result: AttemptResult) -> bool:
     """Return whether a response is a redirect, or an authentication or routing error."""
-    status = equivalent_status(result)
+    status = http_status_or_equivalent(result)
     return status in AUTH_OR_ROUTING_ERRORS or 300 <= status <= 399
 
 

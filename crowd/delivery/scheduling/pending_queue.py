@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from crowd.delivery.scheduling.order import ALL, OrderingKeyQueues, RedeliveryOrderingQueues
+from crowd.delivery.scheduling.order import ALL, DeadLetterQueuesByOrderingKey, OrderingKeyQueues
 from crowd.delivery.scheduling.retry_state import (
-    RetryState,
+    PendingMessage,
     dead_letter_number,
-    dead_letter_position,
+    dead_letter_pseudo_position,
 )
 from crowd.model.command import RETRY_STATES_MAX
 from crowd.model.message import Position, SkippedOrErasedMessages
@@ -33,9 +33,9 @@ from crowd.model.message import Position, SkippedOrErasedMessages
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 
-    from crowd.delivery.scheduling.backoff import RetryAgeClock
+    from crowd.delivery.scheduling.backoff import RetryDurationStopwatch
     from crowd.delivery.scheduling.circuit_breaker import CircuitBreaker
-    from crowd.delivery.scheduling.order import OrderingRule
+    from crowd.delivery.scheduling.order import OrderingKeyExtractor
 
 WINDOW: Final = 1_000_000
 """Maximum distance from watermark to cursor. One failing message pins the watermark, and a new
@@ -118,12 +118,12 @@ class PendingMessageQueue:
 
     def __init__(
         self,
-        order: OrderingRule,
+        order: OrderingKeyExtractor,
         watermark: Position,
-        age_clock: RetryAgeClock,
-        inherited: Iterable[RetryState],
+        retry_stopwatch: RetryDurationStopwatch,
+        inherited: Iterable[PendingMessage],
     ) -> None:
-        self._age_clock = age_clock
+        self._retry_stopwatch = retry_stopwatch
         self.cursor = watermark
         self.watermark = watermark
         self.key_queues = OrderingKeyQueues() if order.is_ordered else None
@@ -133,18 +133,18 @@ class PendingMessageQueue:
         """Unattempted messages that breaker probes passed over. All precede those in `fresh`."""
         self.probe_failed_through = watermark
         """The highest position that failed as a probe."""
-        self.retries: list[RetryState] = []  # a heap
-        self.dead_letters: list[RetryState] = []  # a heap
+        self.retries: list[PendingMessage] = []  # a heap
+        self.dead_letters: list[PendingMessage] = []  # a heap
         self.loaded_dead_letters: set[int] = set()
-        self.dead_letter_order = RedeliveryOrderingQueues() if order.is_ordered else None
+        self.dead_letter_order = DeadLetterQueuesByOrderingKey() if order.is_ordered else None
         self.blocking: set[Position] = set()
         """Dead-lettered messages that block their keys, anywhere in a key queue."""
         self.replay_blocking_key: Callable[[bytes], object] | None = None
         """Returns a true value for an ordering key whose messages must wait for a replay."""
-        self.replay_blocked: dict[Position, RetryState] = {}  # least recently examined first
+        self.replay_blocked: dict[Position, PendingMessage] = {}  # least recently examined first
         # Load in full portions: a single free slot is not worth a query.
         self._load_size = READ_MAX if order.key_depends_on_content else FRESH_MAX
-        self._inherited = {retry.position: retry for retry in inherited}  # not loaded yet
+        self._inherited = {message.position: message for message in inherited}  # not loaded yet
         self._beyond = watermark  # the next pending position, if it was found past the window
         self._last_was_new = False
         self._interleaves = False  # whether `probe_skipped` alternates with new messages
@@ -155,23 +155,24 @@ class PendingMessageQueue:
 
     # --- Loading ---
 
-    def message_count_to_load(self, limit: int = 0, needed_through: int = 0) -> int:
-        """Return how many more messages to load from the ledger, at most `limit` unless that is 0.
+    def message_count_to_load(self, count_max: int = 0, required_through_position: int = 0) -> int:
+        """Return how many more undelivered messages to read from the ledger into this queue.
 
-        While new messages are queued, none are loaded. Up to position `needed_through`, neither
-        that rule nor `limit` applies.
+        Normally that is 0 while unattempted messages are queued, and at most a non-zero
+        `count_max`. Both rules are suspended until `required_through_position` has been loaded.
         """
-        if needed_through > self.cursor:
-            limit = 0
+        if required_through_position > self.cursor:
+            count_max = 0
         elif self.fresh:
             return 0
-        if self.exceeded_limit_text:
+        if self.queue_full_reason:
             return 0
-        return min(limit or self._load_size, self._load_size, self.watermark + WINDOW - self.cursor)
+        window_left = self.watermark + WINDOW - self.cursor
+        return min(count_max or self._load_size, self._load_size, window_left)
 
     @property
-    def exceeded_limit_text(self) -> str:
-        """A description of the limit that prevents loading more messages, or ""."""
+    def queue_full_reason(self) -> str:
+        """A sentence on the limit that keeps this queue from taking more messages, or ""."""
         if len(self.retries) >= WAITING_MAX:
             return f"{WAITING_MAX:,} messages are awaiting a retry"
         if self.key_queues is not None and len(self.key_queues) + self._load_size > KEY_QUEUED_MAX:
@@ -182,8 +183,11 @@ class PendingMessageQueue:
         return ""
 
     @property
-    def retries_block_compaction(self) -> bool:
-        """Whether old, unordered messages that keep failing prevent compaction of the Raft log."""
+    def old_retries_prevent_log_compaction(self) -> bool:
+        """Whether failing messages hold back Raft log compaction, and may be moved out of the log.
+
+        Always false for a consumer with ordered delivery.
+        """
         behind = max(self.cursor + 1, self._beyond) - self.watermark
         is_pinned = behind > PARK_AT and not self.probe_skipped
         return is_pinned and bool(self.retries) and self.key_queues is None
@@ -197,17 +201,17 @@ class PendingMessageQueue:
         return len(self.retries)
 
     @property
-    def queued_behind_key_count(self) -> int:
+    def blocked_by_ordering_count(self) -> int:
         return 0 if self.key_queues is None else self.key_queues.queued_count
 
     @property
     def is_head_of_line_blocked(self) -> bool:
         """Whether all unattempted messages wait for earlier ones with the same ordering key."""
-        return self.queued_behind_key_count > 0 and not (
+        return self.blocked_by_ordering_count > 0 and not (
             self.has_unattempted_messages or self.replay_blocked
         )
 
-    def load_positions(
+    def enqueue_messages(
         self, positions: Iterable[Position], ordering_keys: Sequence[bytes | None] = (),
         filtered_out: Collection[Position] = (),
     ) -> None:  # fmt: skip
@@ -239,91 +243,101 @@ class PendingMessageQueue:
         else:
             self.fresh.append(position)
 
-    def drop_previous_leader_retries(self, positions: Iterable[Position]) -> None:
+    def forget_inherited_retry_states(self, positions: Iterable[Position]) -> None:
         """Drop the previous leader's retry states of messages that will never be loaded."""
         for position in positions if self._inherited else ():
             self._inherited.pop(position, None)
 
-    def release_ordering_keys(self, positions: Iterable[Position]) -> None:
-        """Remove messages or dead letters from their key queues, and queue their successors."""
+    def unblock_ordered_successors(self, positions: Iterable[Position]) -> None:
+        """Mark messages as finished, so that the next with each one's ordering key can be sent."""
         if self.key_queues is not None:
             for position in positions:
                 if position < 0:
-                    self._release_dead_letter_key(position)
+                    self._unblock_next_dead_letter(position)
                     continue
-                head = self.key_queues.remove_head(position)
+                head = self.key_queues.remove_head_and_get_next(position)
                 if head is not None and head not in self.blocking:
                     self._enqueue(head)
 
-    def _release_dead_letter_key(self, position: Position) -> None:
+    def _unblock_next_dead_letter(self, position: Position) -> None:
         assert self.dead_letter_order is not None
-        while (retry := self.dead_letter_order.release_key(position)) is not None:
-            position = retry.position
+        while (message := self.dead_letter_order.remove_head_and_get_next(position)) is not None:
+            position = message.position
             if dead_letter_number(position) in self.loaded_dead_letters:
-                heappush(self.dead_letters, retry)
+                heappush(self.dead_letters, message)
                 return
 
-    def block_ordering_key(self, position: Position, key: bytes | None) -> None:
+    def block_ordering_key(
+        self, dead_letter_position: Position, ordering_key: bytes | None
+    ) -> None:
         """Make the dead-lettered message at `position` block later messages with the same `key`.
 
         Call it before any message is loaded, so that it is first in its key's queue.
         """
         assert self.key_queues is not None
-        if key is not None:
-            self.key_queues.enqueue(position, key)
-            self.blocking.add(position)
+        if ordering_key is not None:
+            self.key_queues.enqueue(dead_letter_position, ordering_key)
+            self.blocking.add(dead_letter_position)
 
     def unblock_ordering_key(self, position: Position) -> None:
         self.blocking.discard(position)
-        self.release_ordering_keys((position,))
+        self.unblock_ordered_successors((position,))
 
-    def is_blocked_by_replay(self, position: Position) -> bool:
+    def must_wait_for_replay_of_key(self, position: Position) -> bool:
         key, blocking_replay = self.key_of(position), self.replay_blocking_key
         return key is not None and blocking_replay is not None and bool(blocking_replay(key))
 
     def requeue_messages_blocked_by_replay(self) -> None:
-        """Requeue messages whose ordering key a replay has finished; checks `UNBLOCK_MAX`."""
+        """Requeue messages that no longer wait for a replay to send their ordering key first.
+
+        One call examines at most `UNBLOCK_MAX` messages.
+        """
         for position in list(islice(self.replay_blocked, UNBLOCK_MAX)):
-            retry = self.replay_blocked.pop(position)
-            if position not in self.skipped and self.is_blocked_by_replay(position):
-                self.replay_blocked[position] = retry
+            message = self.replay_blocked.pop(position)
+            if position not in self.skipped and self.must_wait_for_replay_of_key(position):
+                self.replay_blocked[position] = message
             else:
-                self.schedule_retry(retry)
+                self.schedule_retry(message)
 
     def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> None:
         """Drop the messages, but not the dead letters, that an operator skipped. Takes a few ms."""
         self.skipped = skipped
         if self.key_queues is not None:
             self.key_queues.drop_skipped_messages(skipped, self.blocking)
-        queued = (*self.probe_skipped, *self.fresh, *(retry.position for retry in self.retries))
+        queued = (*self.probe_skipped, *self.fresh, *(message.position for message in self.retries))
         removed = [position for position in queued if position in skipped]
         self.fresh = deque(each for each in self.fresh if each not in skipped)
         self.probe_skipped = deque(each for each in self.probe_skipped if each not in skipped)
-        self.retries = _heap_of(retry for retry in self.retries if retry.position not in skipped)
-        self._inherited = {p: retry for p, retry in self._inherited.items() if p not in skipped}
-        self.release_ordering_keys(removed)
+        self.retries = _heap_of(
+            message for message in self.retries if message.position not in skipped
+        )
+        self._inherited = {p: message for p, message in self._inherited.items() if p not in skipped}
+        self.unblock_ordered_successors(removed)
 
-    def sync_dead_letters(
-        self, numbers: Iterable[int], now_s: float, in_flight: Container[Position],
-        original_position_of: Callable[[int], Position],
+    def set_dead_letters_to_redeliver(
+        self, dead_letter_numbers: Iterable[int], now_s: float, in_flight: Container[Position],
+        message_position_of: Callable[[int], Position],
     ) -> bool:  # fmt: skip
-        """Add and remove queued dead letters to match `numbers`, all that are to be redelivered.
+        """Replace the set of dead letters to redeliver; return whether all of them are queued.
 
-        Those whose position is `in_flight` keep their ordering key until the attempt ends. Returns
-        whether all were added. If not, call again soon: no new one is attempted until then.
+        On False, call again soon: no new one is attempted until then. A removed dead letter that is
+        `in_flight` blocks its ordering key until the attempt ends. `message_position_of` maps a
+        dead letter's number to its message's position.
         """
-        wanted = set(islice(numbers, DEAD_LETTERS_MAX))
+        wanted = set(islice(dead_letter_numbers, DEAD_LETTERS_MAX))
         removed = self.loaded_dead_letters - wanted
         if removed:
             self.loaded_dead_letters &= wanted
             self.dead_letters = _heap_of(
-                retry for retry in self.dead_letters if dead_letter_number(retry.position) in wanted
+                message
+                for message in self.dead_letters
+                if dead_letter_number(message.position) in wanted
             )
             if self.dead_letter_order is not None:
                 self.dead_letter_order.drop_all_except(wanted)
-            self.release_ordering_keys(
+            self.unblock_ordered_successors(
                 position
-                for position in map(dead_letter_position, removed)
+                for position in map(dead_letter_pseudo_position, removed)
                 if position not in in_flight
             )
         new = sorted(wanted - self.loaded_dead_letters)
@@ -331,38 +345,40 @@ class PendingMessageQueue:
             self.dead_letter_order.is_complete = len(new) <= LETTER_LOOKUPS_MAX
             new = new[:LETTER_LOOKUPS_MAX]
         for number in new:
-            position = dead_letter_position(number)
+            position = dead_letter_pseudo_position(number)
             if position in in_flight:
                 continue  # removed and added again while in flight: load it later
             self.loaded_dead_letters.add(number)
-            retry = self._inherited.pop(position, None)
-            retry = retry or RetryState(now_s, position, 0, 0, now_s, 0.0)
+            message = self._inherited.pop(position, None)
+            message = message or PendingMessage(now_s, position, 0, 0, now_s, 0.0)
             if self.dead_letter_order is None:
-                heappush(self.dead_letters, retry)
+                heappush(self.dead_letters, message)
             else:
-                self.dead_letter_order.add(original_position_of(number), retry)
+                self.dead_letter_order.add(message_position_of(number), message)
         return self.dead_letter_order is None or self.dead_letter_order.is_complete
 
     @property
-    def next_dead_letter_needing_key(self) -> int:
-        """The number of the next dead letter whose payload must be read for its key, or 0."""
+    def dead_letter_awaiting_ordering_key(self) -> int:
+        """The number of the next dead letter whose ordering key must be read from storage, or 0."""
         order = self.dead_letter_order
-        position = None if order is None else order.next_position_needing_key
+        position = None if order is None else order.next_without_ordering_key
         return 0 if position is None else dead_letter_number(position)
 
-    def set_next_dead_letter_key(self, key: bytes | None) -> None:
-        """Give `next_dead_letter_needing_key` its ordering key, and queue it under that key."""
+    def set_dead_letter_ordering_key(self, ordering_key: bytes | None) -> None:
+        """Supply the ordering key of the oldest dead letter that lacks one, so it can be sent."""
         assert self.dead_letter_order is not None
-        if (first := self.dead_letter_order.enqueue_next(key)) is not None:
+        if (
+            first := self.dead_letter_order.set_next_key_and_pop_if_first(ordering_key)
+        ) is not None:
             heappush(self.dead_letters, first)
 
     # --- Selection ---
 
-    def initial_retry_state(self, position: Position, now_s: float) -> RetryState:
-        return RetryState(now_s, position, 0, 0, now_s, self._age_clock.elapsed_s(now_s))
+    def new_pending_message(self, position: Position, now_s: float) -> PendingMessage:
+        return PendingMessage(now_s, position, 0, 0, now_s, self._retry_stopwatch.elapsed_s(now_s))
 
-    def pop_new_message_if_no_retries(self) -> Position | None:
-        """Pop the next new message; None if there are retries or dead letters. A fast `pop_due`."""
+    def pop_unattempted_if_nothing_else(self) -> Position | None:
+        """Pop the next never-attempted message; None if retries or dead letters compete with it."""
         if not self.fresh or self.retries or self.probe_skipped or self.dead_letters:
             return None
         self._since_poison += 1
@@ -370,7 +386,7 @@ class PendingMessageQueue:
         self._last_was_new = True
         return self.fresh.popleft()
 
-    def pop_due(self, now_s: float) -> RetryState | None:
+    def pop_due(self, now_s: float) -> PendingMessage | None:
         """Pop the next due message. New messages and retries alternate, so that neither starves."""
         if self.is_catching_up_after_outage:
             return self._pop_oldest_due_message(now_s)
@@ -382,18 +398,18 @@ class PendingMessageQueue:
         self._since_letter += 1
         if self.fresh and not (due and self._last_was_new):
             self._last_was_new = True
-            return self.initial_retry_state(self.fresh.popleft(), now_s)
+            return self.new_pending_message(self.fresh.popleft(), now_s)
         if due:
             self._last_was_new = False
             return self._pop_oldest_due_message(now_s)
         return None
 
-    def _pop_oldest_due_message(self, now_s: float) -> RetryState:
-        """Pop the first due retry or the first of `probe_skipped`, whichever is older."""
+    def _pop_oldest_due_message(self, now_s: float) -> PendingMessage:
+        """Pop a due retry or a message that circuit breaker probes skipped, whichever is older."""
         due = _is_due(self.retries, now_s)
         if not self.probe_skipped or (due and self.retries[0].position < self.probe_skipped[0]):
             return heappop(self.retries)
-        return self.initial_retry_state(self.probe_skipped.popleft(), now_s)
+        return self.new_pending_message(self.probe_skipped.popleft(), now_s)
 
     def _defer_poison_messages(self, now_s: float) -> None:
         """Postpone repeatedly failing messages while new ones wait; see `POISON_DELAY_S`."""
@@ -409,12 +425,12 @@ class PendingMessageQueue:
             later = replace(self.retries[0], due_s=now_s + POISON_DELAY_S)
             heapreplace(self.retries, later)
 
-    def pop_oldest_as_breaker_probe(self, now_s: float) -> RetryState | None:
+    def pop_oldest_as_breaker_probe(self, now_s: float) -> PendingMessage | None:
         """Pop the message that tests an open circuit breaker first: normally the oldest.
 
         Messages that failed while others succeeded come last, followed by dead letters.
         """
-        ready = [retry for retry in self.retries if retry.not_before_s <= now_s]
+        ready = [message for message in self.retries if message.not_before_s <= now_s]
         oldest = min(
             ready, key=lambda t: (t.own_failures >= POISON_FAILURES, t.position), default=None
         )
@@ -422,36 +438,40 @@ class PendingMessageQueue:
         if new and (
             oldest is None or oldest.own_failures >= POISON_FAILURES or new[0] < oldest.position
         ):
-            return self.initial_retry_state(new.popleft(), now_s)
+            return self.new_pending_message(new.popleft(), now_s)
         if oldest is not None:
             return self._remove_retry(oldest)
         if not self.dead_letters or self.dead_letters[0].not_before_s > now_s:
             return None
         return self._pop_dead_letter(now_s)
 
-    def pop_alternative_breaker_probe(
-        self, now_s: float, distance: int, first_probe: Position
-    ) -> RetryState | None:
-        """Pop another message to test an open circuit breaker, in case `first_probe` was at fault.
+    def pop_other_message_as_probe(
+        self, now_s: float, nth_unattempted: int, failed_probe_position: Position
+    ) -> PendingMessage | None:
+        """Pop another message to test an open circuit breaker, in case the last one was at fault.
 
-        It is the new message `distance` places into the queue, or else another retry.
+        It is the nth unattempted message, counted from 1, or a retry if all have been attempted.
         """
         if self.has_unattempted_messages:
             if len(self.probe_skipped) < PROBE_SKIPPED_MAX:
                 self.probe_skipped += [
-                    self.fresh.popleft() for _ in range(min(distance, len(self.fresh)) - 1)
+                    self.fresh.popleft() for _ in range(min(nth_unattempted, len(self.fresh)) - 1)
                 ]
-            return self.initial_retry_state((self.fresh or self.probe_skipped).popleft(), now_s)
-        others = (t for t in self.retries if t.position != first_probe and t.not_before_s <= now_s)
+            return self.new_pending_message((self.fresh or self.probe_skipped).popleft(), now_s)
+        others = (
+            t
+            for t in self.retries
+            if t.position != failed_probe_position and t.not_before_s <= now_s
+        )
         other = min(others, default=None)
         return None if other is None else self._remove_retry(other)
 
-    def _remove_retry(self, retry: RetryState) -> RetryState:
-        self.retries = _heap_of(each for each in self.retries if each is not retry)
-        return retry
+    def _remove_retry(self, message: PendingMessage) -> PendingMessage:
+        self.retries = _heap_of(each for each in self.retries if each is not message)
+        return message
 
     def remove_unattempted_message(self, position: Position) -> bool:
-        """Remove a recently loaded, unattempted message; return whether it was found."""
+        """Remove an unattempted message, searching only the newest; return whether it was found."""
         for queue in (self.fresh, self.probe_skipped):
             for back, found in enumerate(islice(reversed(queue), RECENT_MAX), 1):
                 if found == position:
@@ -460,14 +480,14 @@ class PendingMessageQueue:
         return False
 
     def probe_due_s(self, breaker: CircuitBreaker) -> float | None:
-        """Return when a message may next test the open circuit breaker; None if there is none."""
+        """Return when to send the next probe of the open `breaker`; None if nothing is queued."""
         if self.has_unattempted_messages:
             return breaker.next_new_message_probe_s
         heaps = (self.retries, self.dead_letters)
         earliest_s = min((heap[0].not_before_s for heap in heaps if heap), default=None)
         return None if earliest_s is None else max(breaker.next_probe_s, earliest_s)
 
-    def pop_due_messages(self, now_s: float, *, starts_batch: bool) -> Iterator[RetryState]:
+    def pop_due_messages(self, now_s: float, *, starts_batch: bool) -> Iterator[PendingMessage]:
         """Dequeue and yield due messages for a batch, one at a time, without dead letters.
 
         It switches between new messages and retries only if it `starts_batch` or runs out of one
@@ -477,7 +497,7 @@ class PendingMessageQueue:
             self._since_letter += 1
             self._last_was_new = not self._last_was_new
             self._defer_poison_messages(now_s)
-        clock_s = self._age_clock.elapsed_s(now_s)
+        clock_s = self._retry_stopwatch.elapsed_s(now_s)
         while True:
             due = _is_due(self.retries, now_s) or bool(self.probe_skipped)
             if (
@@ -485,13 +505,13 @@ class PendingMessageQueue:
                 and not self.is_catching_up_after_outage
                 and not (due and self._last_was_new)
             ):
-                yield RetryState(now_s, self.fresh.popleft(), 0, 0, now_s, clock_s)
+                yield PendingMessage(now_s, self.fresh.popleft(), 0, 0, now_s, clock_s)
             elif due:
                 yield self._pop_oldest_due_message(now_s)
             else:
                 return
 
-    def pop_due_dead_letter(self, now_s: float) -> RetryState | None:
+    def pop_due_dead_letter(self, now_s: float) -> PendingMessage | None:
         """Pop a due dead letter, unless dead letters have used up their share of the requests."""
         if not _is_due(self.dead_letters, now_s):
             return None
@@ -499,15 +519,17 @@ class PendingMessageQueue:
             return None
         return self._pop_dead_letter(now_s)
 
-    def _pop_dead_letter(self, now_s: float) -> RetryState:
-        """Pop the first dead letter. Its age counts from its first attempt, not from loading."""
+    def _pop_dead_letter(self, now_s: float) -> PendingMessage:
+        """Pop the dead letter due soonest. Its first redelivery starts its retry time limit."""
         self._since_letter = 0
-        retry = heappop(self.dead_letters)
-        clock_s = self._age_clock.elapsed_s(now_s)
-        return retry if retry.attempts else replace(retry, first_s=now_s, age_clock_start_s=clock_s)
+        message = heappop(self.dead_letters)
+        if message.attempts:
+            return message
+        clock_s = self._retry_stopwatch.elapsed_s(now_s)
+        return replace(message, first_s=now_s, stopwatch_start_s=clock_s)
 
     def key_of(self, position: Position) -> bytes | None:
-        """Return the ordering key of a message or dead letter, if no other is ahead of it."""
+        """Return a message's ordering key; None if it has none or waits for an earlier message."""
         queues = self.dead_letter_order if position < 0 else self.key_queues
         return None if queues is None else queues.key_of(position)
 
@@ -527,97 +549,106 @@ class PendingMessageQueue:
             return -math.inf
         return self.retries[0].due_s if self.retries else math.inf
 
-    def requeue_unsent_messages(self, retries: Sequence[RetryState]) -> None:
-        """Put back messages that were popped but not sent, keeping their order."""
-        self.release_ordering_keys(
-            retry.position for retry in retries if retry.position in self.skipped
+    def requeue_unsent_messages(self, messages: Sequence[PendingMessage]) -> None:
+        """Put back `messages`, which were dequeued but never sent, keeping their order."""
+        self.unblock_ordered_successors(
+            message.position for message in messages if message.position in self.skipped
         )
-        left = [retry for retry in retries if retry.position not in self.skipped]
-        new = [retry.position for retry in left if not retry.attempts]
+        left = [message for message in messages if message.position not in self.skipped]
+        new = [message.position for message in left if not message.attempts]
         is_old = bool(new and self.probe_skipped) and new[0] < self.probe_skipped[0]
         (self.probe_skipped if is_old else self.fresh).extendleft(reversed(new))
-        for retry in left:
-            if retry.attempts:
-                heappush(self.retries, retry)
+        for message in left:
+            if message.attempts:
+                heappush(self.retries, message)
 
-    def schedule_retry(self, retry: RetryState) -> None:
+    def schedule_retry(self, message: PendingMessage) -> None:
         """Queue a retry, unless the message was skipped or the dead letter no longer exists."""
-        if retry.position > 0 and retry.position not in self.skipped:
-            heappush(self.retries, retry)
-        elif retry.position < 0 and dead_letter_number(retry.position) in self.loaded_dead_letters:
-            heappush(self.dead_letters, retry)
+        if message.position > 0 and message.position not in self.skipped:
+            heappush(self.retries, message)
+        elif (
+            message.position < 0
+            and dead_letter_number(message.position) in self.loaded_dead_letters
+        ):
+            heappush(self.dead_letters, message)
         else:
-            self.release_ordering_keys((retry.position,))
+            self.unblock_ordered_successors((message.position,))
 
-    def prioritize_dead_letters(self, positions: Container[Position], now_s: float) -> None:
+    def move_dead_letters_to_front(self, positions: Container[Position], now_s: float) -> None:
         """Attempt these dead letters next, before their payloads are evicted from the cache."""
-        first_s = min([now_s, *(retry.due_s for retry in self.dead_letters)]) - _PRIORITY_LEAD_S
+        first_s = min([now_s, *(message.due_s for message in self.dead_letters)]) - _PRIORITY_LEAD_S
         self.dead_letters = _heap_of(
-            replace(retry, due_s=first_s, not_before_s=first_s)
-            if retry.position in positions
-            else retry
-            for retry in self.dead_letters
+            replace(message, due_s=first_s, not_before_s=first_s)
+            if message.position in positions
+            else message
+            for message in self.dead_letters
         )
 
-    def prioritize_retries(self, now_s: float, *, interleave: bool) -> None:
-        """Put retries before all other messages, oldest first, after the consumer recovers.
+    def prioritize_retries(self, now_s: float, *, alternate_with_new: bool) -> None:
+        """Make the retries due now, oldest first, because the consumer has recovered.
 
-        With `interleave`, they alternate with new messages instead. That is for a consumer whose
-        last recovery made no progress.
+        They go before all unattempted messages, unless `alternate_with_new` is set for a consumer
+        whose last recovery made no progress.
 
         Exempt are retries under a Retry-After, those beyond `PRIORITIZED_MAX`, and messages that
         failed while others succeeded: ten of those in a row would reopen the circuit breaker after
         every delivery.
         """
-        self._interleaves = interleave
+        self._interleaves = alternate_with_new
         while (
-            interleave and self.probe_skipped and self.probe_skipped[-1] > self.probe_failed_through
+            alternate_with_new
+            and self.probe_skipped
+            and self.probe_skipped[-1] > self.probe_failed_through
         ):
             self.fresh.appendleft(self.probe_skipped.pop())  # the rejected run ends among these
-        due_s = now_s if interleave else PRIORITY_DUE_S
+        due_s = now_s if alternate_with_new else PRIORITY_DUE_S
         self.retries[:PRIORITIZED_MAX] = [
-            retry
-            if retry.not_before_s > now_s or retry.own_failures >= POISON_FAILURES
-            else replace(retry, due_s=due_s)
-            for retry in self.retries[:PRIORITIZED_MAX]
+            message
+            if message.not_before_s > now_s or message.own_failures >= POISON_FAILURES
+            else replace(message, due_s=due_s)
+            for message in self.retries[:PRIORITIZED_MAX]
         ]
         heapify(self.retries)
 
     @property
     def is_catching_up_after_outage(self) -> bool:
-        """Whether messages that an outage delayed are being sent ahead of all new ones."""
+        """Whether the consumer has recovered, and the messages it missed go before newer ones."""
         if self.probe_skipped and not self._interleaves:
             return True
         return bool(self.retries) and self.retries[0].due_s <= PRIORITY_DUE_S
 
-    def pop_oldest_retries(self, limit: int) -> list[RetryState]:
-        """Pop up to `limit` retries that are within `PARK_SPAN` of the oldest pending message."""
+    def pop_oldest_retries(self, limit: int) -> list[PendingMessage]:
+        """Pop up to `limit` failing messages near the start of the backlog, oldest first."""
         last = self.watermark + PARK_SPAN
-        near = (retry for retry in self.retries if retry.position <= last)
-        oldest = nsmallest(limit, near, key=lambda retry: retry.position)
-        removed = {retry.position for retry in oldest}
-        self.retries = _heap_of(retry for retry in self.retries if retry.position not in removed)
+        near = (message for message in self.retries if message.position <= last)
+        oldest = nsmallest(limit, near, key=lambda message: message.position)
+        removed = {message.position for message in oldest}
+        self.retries = _heap_of(
+            message for message in self.retries if message.position not in removed
+        )
         return oldest
 
-    def retry_states(self, retries_max: int | None = None) -> Iterator[RetryState]:
-        """Yield all retry states, but at most `retries_max` of the messages awaiting a retry."""
+    def retry_states(self, retries_max: int | None = None) -> Iterator[PendingMessage]:
+        """Yield up to `retries_max` queued retries, then dead letters and inherited retries."""
         order = self.dead_letter_order
         key_queued = () if order is None else order.queued_retry_states()
         retries = islice(self.retries, retries_max)
         return chain(retries, self.dead_letters, key_queued, self._inherited.values())
 
-    def retry_states_to_save(self, unqueued: Iterable[RetryState]) -> tuple[RetryState, ...]:
-        """Return the oldest retry states, from here and `unqueued`, to pass to the next leader."""
-        states = chain(unqueued, self.retry_states(SAVED_RETRIES_SCAN_MAX))
-        attempted = (retry for retry in states if retry.attempts)
-        return tuple(nsmallest(SAVED_RETRIES_MAX, attempted, key=lambda retry: retry.position))
+    def retry_states_to_save(
+        self, dequeued_messages: Iterable[PendingMessage]
+    ) -> tuple[PendingMessage, ...]:
+        """Return the oldest failed messages, queued or dequeued, to pass to the next leader."""
+        states = chain(dequeued_messages, self.retry_states(SAVED_RETRIES_SCAN_MAX))
+        attempted = (message for message in states if message.attempts)
+        return tuple(nsmallest(SAVED_RETRIES_MAX, attempted, key=lambda message: message.position))
 
 
-def _heap_of(retries: Iterable[RetryState]) -> list[RetryState]:
+def _heap_of(retries: Iterable[PendingMessage]) -> list[PendingMessage]:
     heap = list(retries)
     heapify(heap)
     return heap
 
 
-def _is_due(heap: list[RetryState], now_s: float) -> bool:
+def _is_due(heap: list[PendingMessage], now_s: float) -> bool:
     return bool(heap) and heap[0].due_s <= now_s

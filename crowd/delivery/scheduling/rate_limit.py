@@ -47,7 +47,7 @@ class AttemptRateLimiter:
         return self.next_allowed_s() <= now_s
 
     def consume(self, now_s: float, count: int = 1) -> None:
-        """Count attempts against the limit. Only the first must be allowed; the rest are a debt."""
+        """Count attempts against the limit. One must be allowed; any excess delays later ones."""
         assert self.is_available(now_s), (
             "is_available() must be true before an attempt is counted against the rate limit"
         )

@@ -55,7 +55,11 @@ _ERROR: Final = _compile_word_pattern(ERROR_WORDS)
 
 
 class Redirect(NamedTuple):
-    """A redirect's URL in visible ASCII ("" if invalid), and why the delivery failed, if it did."""
+    """A consumer's redirect response, classified as a successful or failed delivery.
+
+    `redirect_target` is its URL in visible ASCII, or "" if invalid. `failure_reason` is "" for a
+    success.
+    """
 
     redirect_target: str
     failure_reason: str
@@ -70,29 +74,31 @@ class _RequestedUrl(NamedTuple):
 
 
 def classify_redirect(
-    status: int, locations: Sequence[bytes], destination: HTTPAddress, target: bytes,
+    status: int, location_headers: Sequence[bytes], destination: HTTPAddress, request_target: bytes,
     message: Message | None = None,
 ) -> Redirect:  # fmt: skip
-    """Decide whether a redirect in response to `target` is a success. A batch has no `message`."""
-    targets = {_decode_utf8(location).strip() for location in locations} - {""}
+    """Decide whether a consumer's redirect means that it processed the request.
+
+    `request_target` is the path and query that crowd requested. `message` is None for a batch.
+    """
+    targets = {_decode_utf8(location).strip() for location in location_headers} - {""}
     if len(targets) != 1:
         return Redirect(
             "", "it has several Location headers" if targets else "it has no Location header"
         )
-    base = f"{destination.scheme}://{_decode_utf8(destination.authority)}{_decode_utf8(target)}"
+    target = _decode_utf8(request_target)
+    base = f"{destination.scheme}://{_decode_utf8(destination.authority)}{target}"
     try:
         location = urlsplit(urljoin(base, targets.pop().replace("\\", "/")))  # as browsers read it
-        url = _format_url(location)
+        url = _url_without_credentials_or_query(location)
     except ValueError:
         return Redirect("", "its Location is not a valid URL")
     if status not in _DONE:
         return Redirect(url, "only a 302 or 303 indicates success")
     if message is None or not _is_form_post(message):
         return Redirect(url, "the request is not an HTML form post")
-    request_urls = [
-        _RequestedUrl(destination.scheme, _normalize_host(destination.host), _decode_utf8(target))
-    ]
-    request_urls += _urls_seen_by_producer(message)
+    request_urls = [_RequestedUrl(destination.scheme, _normalize_host(destination.host), target)]
+    request_urls += _request_urls_from_host_headers(message)
     return Redirect(url, _redirect_failure_reason(location, request_urls))
 
 
@@ -138,7 +144,7 @@ def _has_same_path_and_query(location: SplitResult, target: str) -> bool:
     return location.path == path and location.query in {"", query}
 
 
-def _urls_seen_by_producer(message: Message) -> Iterator[_RequestedUrl]:
+def _request_urls_from_host_headers(message: Message) -> Iterator[_RequestedUrl]:
     """Yield the request's URL under each host name in its Host and X-Forwarded-Host headers."""
     scheme, hosts = message.scheme, []
     for name, value in message.headers:
@@ -160,7 +166,7 @@ def _urls_seen_by_producer(message: Message) -> Iterator[_RequestedUrl]:
             )
 
 
-def _format_url(location: SplitResult) -> str:
+def _url_without_credentials_or_query(location: SplitResult) -> str:
     """Format a URL without user, query and fragment; raise ValueError if it is invalid."""
     host, port = location.hostname or "", location.port
     if location.scheme not in _PORTS or not host:

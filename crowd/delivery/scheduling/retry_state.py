@@ -13,19 +13,19 @@ from crowd.model.message import Position
 _LETTERS: Final = -(2**62)  # larger in magnitude than any dead letter number
 
 FROM_EARLIER_LEADER: Final = -1
-"""Sentinel for `RetryState.deliveries_at_failure` if that failure was under an earlier leader."""
+"""Value of `PendingMessage.deliveries_at_failure` for a failure under an earlier leader."""
 
 DeadLetterReason: TypeAlias = Literal["answer", "attempts", "age", "undeliverable", "window"]
 
 
-def dead_letter_position(number: int) -> Position:
+def dead_letter_pseudo_position(number: int) -> Position:
     """Encode a dead letter's number as a negative position, so it is scheduled like a message."""
     return Position(_LETTERS + number)
 
 
-def dead_letter_number(position: Position) -> int:
-    """Invert `dead_letter_position`; return 0 for the position of an ordinary message."""
-    return position - _LETTERS if position < 0 else 0
+def dead_letter_number(pseudo_position: Position) -> int:
+    """Return the dead letter's number that a negative position encodes; 0 for a positive one."""
+    return pseudo_position - _LETTERS if pseudo_position < 0 else 0
 
 
 class ScheduledAttempt(msgspec.Struct, frozen=True, gc=False):
@@ -35,12 +35,12 @@ class ScheduledAttempt(msgspec.Struct, frozen=True, gc=False):
     number: int
 
 
-class RetryState(msgspec.Struct, order=True, frozen=True, gc=False):
+class PendingMessage(msgspec.Struct, order=True, frozen=True, gc=False):
     """A message's attempts so far, and when the next is due. Instances sort by due time.
 
     - `attempts`: attempts made, of which `uncounted` do not count towards a limit.
     - `first_s`: the time of the first attempt.
-    - `age_clock_start_s`: the reading of the `RetryAgeClock` at that time.
+    - `stopwatch_start_s`: the reading of the `RetryDurationStopwatch` at that time.
     - `batch_limit`: maximum size of the message's next batch; 0 for no limit.
     - `own_failures`: failures while other messages were delivered, as seen by this leader.
     - `deliveries_at_failure`: the consumer's total of deliveries when it last failed this message.
@@ -52,7 +52,7 @@ class RetryState(msgspec.Struct, order=True, frozen=True, gc=False):
     attempts: int
     uncounted: int
     first_s: float
-    age_clock_start_s: float
+    stopwatch_start_s: float
     batch_limit: int = 0
     own_failures: int = 0
     deliveries_at_failure: int = 0
@@ -60,35 +60,36 @@ class RetryState(msgspec.Struct, order=True, frozen=True, gc=False):
 
 
 class InFlightAttempt(msgspec.Struct, frozen=True, gc=False):
-    """A request in flight, with the retry states that its messages had before it.
+    """A delivery request in flight, with its messages' retry states from before it started.
 
-    - `deliveries_at_start`: the consumer's total of deliveries when the request started.
+    - `deliveries_at_start`: how many messages the consumer had accepted by then. If more are
+      accepted while this one fails, the message is probably at fault.
     - `is_probe`: it tests an open circuit breaker.
-    - `is_bypass`: it went ahead of an open breaker or a backlog, because its client is waiting.
+    - `bypasses_breaker`: it skipped an open breaker or the backlog, because its client is waiting.
     - `other_messages`: the rest of the batch.
     """
 
-    retry: RetryState
+    message: PendingMessage
     started_s: float
     deliveries_at_start: int
     is_probe: bool = False
-    is_bypass: bool = False
-    other_messages: tuple[RetryState, ...] = ()
+    bypasses_breaker: bool = False
+    other_messages: tuple[PendingMessage, ...] = ()
 
     @property
-    def all_messages(self) -> tuple[RetryState, ...]:
-        return (self.retry, *self.other_messages)
+    def all_messages(self) -> tuple[PendingMessage, ...]:
+        return (self.message, *self.other_messages)
 
 
-class PendingDeadLetter(msgspec.Struct, frozen=True, gc=False):
+class MessageToDeadLetter(msgspec.Struct, frozen=True, gc=False):
     """A failed message that is about to be written to the Raft log as a dead letter.
 
-    With the `reason` ``window``, it is only *parked*: copied out of the log to allow compaction,
-    and still retried. Its last response is then unknown here. If the dead-letter queue is full, a
+    The `reason` ``window`` means that retries continue: the message is only copied so that the log
+    can be compacted, and its last response is unknown here. If the dead-letter queue is full, a
     message that is `safe_to_resend` is retried instead.
     """
 
-    retry: RetryState
+    message: PendingMessage
     reason: DeadLetterReason
     status: int
     error_text: str
@@ -97,19 +98,19 @@ class PendingDeadLetter(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def position(self) -> Position:
-        return self.retry.position
+        return self.message.position
 
-    def to_retry_state(self, not_before_s: float) -> RetryState:
+    def to_pending_message(self, not_before_s: float) -> PendingMessage:
         """Return the state with which the message is retried if it cannot be dead-lettered."""
-        due_s = max(not_before_s, self.retry.not_before_s)
+        due_s = max(not_before_s, self.message.not_before_s)
         return replace(
-            self.retry, due_s=due_s, batch_limit=0, own_failures=0, deliveries_at_failure=0
+            self.message, due_s=due_s, batch_limit=0, own_failures=0, deliveries_at_failure=0
         )
 
 
 class SavedSchedulerState(msgspec.Struct, frozen=True):
-    """Scheduler state passed to the next leader. Times are on the local scheduler's clock."""
+    """Retry and circuit breaker state for the next leader. Times are on the local clock."""
 
-    age_clock_s: float
-    retries: tuple[RetryState, ...]
+    stopwatch_s: float
+    retries: tuple[PendingMessage, ...]
     breaker_open: bool = False

@@ -13,7 +13,7 @@ number). From then on it is in exactly one state:
 A *fresh* message has never been attempted. A message *behind its key* waits for an earlier one with
 the same ordering key. The earlier one releases the key when it is delivered, or when the ledger
 shows it as a dead letter. If the leader fails before that, its successor retries the message, and
-nothing has overtaken it. Dead letters that are to be redelivered have negative positions here.
+nothing has overtaken it. Dead letters that are to be redelivered have negative *pseudo-positions*.
 
 Invariant: a message is removed only when the ledger shows that it needs no more delivery. The
 scheduler is discarded on loss of leadership; the next leader starts from its ledger and the
@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from crowd.delivery.scheduling.backoff import RetryAgeClock
+from crowd.delivery.scheduling.backoff import RetryDurationStopwatch
 from crowd.delivery.scheduling.dead_letter_policy import (
     classify_failure,
     dead_letter_reason,
@@ -45,9 +45,9 @@ from crowd.delivery.scheduling.outcome import (
     dead_letter_error_text,
     is_caused_by_message,
     is_failure_returned_to_client,
-    is_failure_within_crowd,
     is_response_from_consumer_itself,
-    may_be_content_error,
+    is_sender_side_failure,
+    may_be_caused_by_one_message,
     may_have_been_processed,
     outcome_of,
 )
@@ -60,16 +60,16 @@ from crowd.delivery.scheduling.pending_queue import (
 from crowd.delivery.scheduling.retry_state import (
     FROM_EARLIER_LEADER,
     InFlightAttempt,
-    PendingDeadLetter,
-    RetryState,
+    MessageToDeadLetter,
+    PendingMessage,
     SavedSchedulerState,
     ScheduledAttempt,
     dead_letter_number,
-    dead_letter_position,
+    dead_letter_pseudo_position,
 )
 from crowd.delivery.scheduling.uncommitted_results import (
     DEAD_MAX,
-    DeadLetterQueueOverflow,
+    MessagesAwaitingDeadLetterSpace,
     UncommittedDeliveryResults,
 )
 from crowd.http.client.failure import FailureKind
@@ -94,7 +94,10 @@ class DeliveryScheduler:
         now_s: float = 0.0,
         saved: SavedSchedulerState | None = None,
     ) -> None:
-        """Schedule the messages after `watermark`, resuming a previous leader's `saved` state."""
+        """Schedule the messages after position `watermark`; all earlier ones are finished.
+
+        `saved` is the retry state that the previous leader replicated.
+        """
         self.settings = settings
         self.rate = rate
         saved = saved or SavedSchedulerState(0.0, ())
@@ -103,10 +106,10 @@ class DeliveryScheduler:
             _restore_retry_state(each, now_s, was_breaker_open=was_breaker_open)
             for each in saved.retries
         ]
-        self.age_clock = RetryAgeClock(saved.age_clock_s)
-        self.queue = PendingMessageQueue(settings.order, watermark, self.age_clock, retries)
+        self.retry_stopwatch = RetryDurationStopwatch(saved.stopwatch_s)
+        self.queue = PendingMessageQueue(settings.order, watermark, self.retry_stopwatch, retries)
         self.uncommitted = UncommittedDeliveryResults()
-        self.overflow = DeadLetterQueueOverflow(self.uncommitted)
+        self.overflow = MessagesAwaitingDeadLetterSpace(self.uncommitted)
         self._feedback = BreakerAndLimiterUpdater(settings, self.queue, self._on_breaker_change)
         self.breaker, self.limiter = self._feedback.breaker, self._feedback.limiter
         self.breaker.was_open = was_breaker_open
@@ -116,10 +119,10 @@ class DeliveryScheduler:
         self.revision = 0
         """Incremented on every change to the state that is saved for the next leader."""
         self._in_flight: dict[Position, InFlightAttempt] = {}
-        self._deferred: list[RetryState] = []  # their ordering key is in flight
+        self._deferred: list[PendingMessage] = []  # their ordering key is in flight
         self._suspended_until_s = -math.inf
         self._suspend_reason = ""
-        self._update_age_clock(now_s)
+        self._pause_or_resume_retry_stopwatch(now_s)
 
     # --- State ---
 
@@ -133,10 +136,10 @@ class DeliveryScheduler:
 
     @property
     def is_pending_queue_full(self) -> bool:
-        return not self.queue.has_unattempted_messages and bool(self.queue.exceeded_limit_text)
+        return not self.queue.has_unattempted_messages and bool(self.queue.queue_full_reason)
 
     def suspension_reason_and_end_s(self, now_s: float) -> tuple[str, float | None]:
-        """Return why delivery is suspended ("" if it is not) and until when, if known."""
+        """Return why no message is being sent ("" if delivery runs) and until when, if known."""
         breaker = self.breaker
         if breaker.is_open:
             until_s = self.queue.probe_due_s(breaker)
@@ -145,18 +148,18 @@ class DeliveryScheduler:
             return self._suspend_reason, self._suspended_until_s
         if len(self.overflow.unrepeatable) >= DEAD_MAX:
             return "the dead-letter queue is full", None
-        return self.queue.exceeded_limit_text if self.is_pending_queue_full else "", None
+        return self.queue.queue_full_reason if self.is_pending_queue_full else "", None
 
     def is_in_flight(self, position: Position) -> bool:
         flights = self._in_flight.values()
         return any(
-            retry.position == position for flight in flights for retry in flight.all_messages
+            message.position == position for flight in flights for message in flight.all_messages
         )
 
-    def retry_state_of(self, position: Position) -> RetryState | None:
+    def retry_state_of(self, position: Position) -> PendingMessage | None:
         """Return a queued message's retry state, or None. Scans all queues: up to about 10 ms."""
-        retries = chain(self.queue.retry_states(), self._retry_states_outside_queue())
-        return next((retry for retry in retries if retry.position == position), None)
+        retries = chain(self.queue.retry_states(), self._dequeued_unsent_messages())
+        return next((message for message in retries if message.position == position), None)
 
     def reconfigure(self, settings: SchedulerSettings) -> None:
         assert settings.order == self.settings.order
@@ -166,48 +169,50 @@ class DeliveryScheduler:
     def set_paused(self, now_s: float, *, paused: bool) -> None:
         if paused != self.paused:
             self.paused = paused
-            self._update_age_clock(now_s)
+            self._pause_or_resume_retry_stopwatch(now_s)
 
     def suspend_until(self, until_s: float, reason: str, now_s: float) -> None:
         self._suspended_until_s, self._suspend_reason = until_s, reason
-        self._update_age_clock(now_s)
+        self._pause_or_resume_retry_stopwatch(now_s)
 
     def _on_breaker_change(self, now_s: float) -> None:
         if not self.breaker.is_open:
             self.revision += 1
-        self._update_age_clock(now_s)
+        self._pause_or_resume_retry_stopwatch(now_s)
 
-    def _update_age_clock(self, now_s: float) -> None:
+    def _pause_or_resume_retry_stopwatch(self, now_s: float) -> None:
         """Stop the `retry.for` clock while delivery is paused, suspended or the breaker is open."""
         is_stopped = self.paused or self.breaker.is_open
-        self.age_clock.pause_until(math.inf if is_stopped else self._suspended_until_s, now_s)
+        self.retry_stopwatch.pause_until(math.inf if is_stopped else self._suspended_until_s, now_s)
 
     # --- Input from the ledger ---
 
     def message_count_to_load(self) -> int:
         stride = self.breaker.stride if self.breaker.is_open else 0
-        needed_through = max(self.bypass_queue) if self.bypass_queue else 0
-        return self.queue.message_count_to_load(stride, needed_through)
+        required_through_position = max(self.bypass_queue) if self.bypass_queue else 0
+        return self.queue.message_count_to_load(stride, required_through_position)
 
-    def load_positions(
+    def enqueue_messages(
         self, positions: Iterable[Position], ordering_keys: Sequence[bytes | None] = (),
         filtered_out: Sequence[Position] = (), now_s: float = 0.0,
     ) -> None:  # fmt: skip
         """Queue undelivered messages. Those in `filtered_out` count as delivered, unsent."""
         queue, before = self.queue, self.queue.cursor
-        queue.load_positions(positions, ordering_keys, filtered_out)
+        queue.enqueue_messages(positions, ordering_keys, filtered_out)
         if self._feedback.is_unreachable and queue.cursor > before and not self.breaker.is_open:
-            queue.prioritize_retries(now_s, interleave=False)  # new messages must not overtake them
+            queue.prioritize_retries(
+                now_s, alternate_with_new=False
+            )  # new messages must not overtake them
         self.uncommitted.delivered += [each for each in filtered_out if each <= queue.cursor]
 
     def on_entries_applied(
-        self, watermark: Position, is_settled: Callable[[Position], bool]
+        self, backlog_starts_after: Position, has_left_backlog: Callable[[Position], bool]
     ) -> None:
-        self.queue.watermark = watermark
-        self._on_dead_lettered(self.uncommitted.drop_applied_proposals(is_settled))
+        self.queue.watermark = backlog_starts_after
+        self._on_dead_lettered(self.uncommitted.drop_applied_proposals(has_left_backlog))
 
-    def retry_dead_letter_proposal(self, is_settled: Callable[[Position], bool]) -> None:
-        self._on_dead_lettered(self.uncommitted.retry_dead_letter_proposal(is_settled))
+    def requeue_unstored_dead_letters(self, has_left_backlog: Callable[[Position], bool]) -> None:
+        self._on_dead_lettered(self.uncommitted.requeue_unstored_dead_letters(has_left_backlog))
 
     def _on_dead_lettered(self, positions: Sequence[Position]) -> None:
         """Release the ordering keys of new dead letters, or block them if `on_dead` is ``hold``."""
@@ -216,48 +221,52 @@ class DeliveryScheduler:
         if self.settings.dead_letters_block and queue.key_queues is not None:
             queue.blocking.update(filter(queue.key_queues.is_head, positions))
         else:
-            queue.release_ordering_keys(positions)
+            queue.unblock_ordered_successors(positions)
 
     def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> None:
         """Drop the messages that an operator skipped. Attempts in flight finish first."""
         self.revision += 1
         self.queue.drop_skipped_messages(skipped)
         self.overflow.positions = {each for each in self.overflow.positions if each not in skipped}
-        self.overflow.retry_dead_lettering()
-        self.queue.release_ordering_keys(self.uncommitted.drop_skipped_messages(skipped))
+        self.overflow.requeue_as_dead_letters()
+        self.queue.unblock_ordered_successors(self.uncommitted.drop_skipped_messages(skipped))
 
-    def sync_dead_letters(
-        self, numbers: Collection[int], now_s: float,
-        original_position_of: Callable[[int], Position] = Position,
+    def set_dead_letters_to_redeliver(
+        self, dead_letter_numbers: Collection[int], now_s: float,
+        message_position_of: Callable[[int], Position] = Position,
     ) -> bool:  # fmt: skip
-        """Make the dead letters queued for redelivery match `numbers`; return whether all are.
+        """Replace the set of dead letters to redeliver; on False, call again to queue the rest.
 
-        A dead letter is queued again if the result of its redelivery never took effect in the
-        ledger.
+        `message_position_of` maps a dead letter's number to its message's position. A dead letter
+        is queued again if the result of its last redelivery never took effect in the ledger.
         """
-        overdue = self.uncommitted.pop_overdue_dead_letters(numbers, now_s)
+        overdue = self.uncommitted.pop_timed_out_dead_letters(dead_letter_numbers, now_s)
         self.queue.loaded_dead_letters.difference_update(overdue)
-        self.queue.release_ordering_keys(map(dead_letter_position, overdue))
-        return self.queue.sync_dead_letters(numbers, now_s, self._in_flight, original_position_of)
+        self.queue.unblock_ordered_successors(map(dead_letter_pseudo_position, overdue))
+        return self.queue.set_dead_letters_to_redeliver(
+            dead_letter_numbers, now_s, self._in_flight, message_position_of
+        )
 
-    def park_retries_blocking_compaction(self, now_s: float, limit: int) -> None:
+    def move_old_retries_out_of_log(self, now_s: float, limit: int) -> None:
         """Copy the oldest failing messages to the dead-letter store, so the log can be compacted.
 
         Such *parked* messages are still retried. Nothing is parked during an outage or for an
         ordered consumer.
         """
         is_allowed = not (self.breaker.is_open or self.uncommitted.dead or self.overflow.positions)
-        if is_allowed and self.queue.retries_block_compaction:
-            for retry in self.queue.pop_oldest_retries(limit):
-                self.uncommitted.add_dead_letter(PendingDeadLetter(retry, "window", 0, "", now_s))
+        if is_allowed and self.queue.old_retries_prevent_log_compaction:
+            for message in self.queue.pop_oldest_retries(limit):
+                self.uncommitted.add_dead_letter(
+                    MessageToDeadLetter(message, "window", 0, "", now_s)
+                )
 
     # --- Starting attempts ---
 
     def next_attempt(self, now_s: float) -> ScheduledAttempt | None:
-        """Return an attempt to start now and mark it as in flight, or return None.
+        """Return an attempt to start now and mark it as in flight, or None if none may start.
 
-        This adds a fast path to `select_next_attempt`, with the same result and new state: a
-        healthy consumer without ordering, retries or a rate limit just gets its next new message.
+        A healthy consumer without ordering, retries or a rate limit just gets its next unattempted
+        message. This is only a shortcut: `select_next_attempt` would do the same.
         """
         breaker, queue = self.breaker, self.queue
         if (
@@ -265,26 +274,31 @@ class DeliveryScheduler:
             or queue.key_queues is not None
             or len(self._in_flight) >= self.limiter.limit
             or now_s < self._suspended_until_s or self._is_stopped
-            or (position := queue.pop_new_message_if_no_retries()) is None
+            or (position := queue.pop_unattempted_if_nothing_else()) is None
         ):  # fmt: skip
             return self.select_next_attempt(now_s)
         breaker.probing = False
-        retry = RetryState(now_s, position, 0, 0, now_s, self.age_clock.elapsed_s(now_s))
-        self._in_flight[position] = InFlightAttempt(retry, now_s, breaker.delivered)
+        message = PendingMessage(
+            now_s, position, 0, 0, now_s, self.retry_stopwatch.elapsed_s(now_s)
+        )
+        self._in_flight[position] = InFlightAttempt(message, now_s, breaker.delivered)
         return ScheduledAttempt(position, 1)
 
     def select_next_attempt(self, now_s: float) -> ScheduledAttempt | None:
         """Choose a due message, mark it as in flight and return its attempt, or return None."""
-        if self.bypass_queue and (retry := self._pop_breaker_bypass_message(now_s)) is not None:
-            return self._mark_in_flight(retry, now_s, is_bypass=True)
+        if (
+            self.bypass_queue
+            and (message := self._pop_message_of_waiting_client(now_s)) is not None
+        ):
+            return self._mark_in_flight(message, now_s, bypasses_breaker=True)
         if not self._may_start_attempt(now_s):
             return None
-        while (retry := self._pop_next_message_to_attempt(now_s)) is not None:
-            if not self._defer_if_ordering_key_busy(retry):
-                return self._mark_in_flight(retry, now_s)
+        while (message := self._pop_next_message_to_attempt(now_s)) is not None:
+            if not self._defer_if_ordering_key_busy(message):
+                return self._mark_in_flight(message, now_s)
         return None
 
-    def _pop_next_message_to_attempt(self, now_s: float) -> RetryState | None:
+    def _pop_next_message_to_attempt(self, now_s: float) -> PendingMessage | None:
         breaker, queue = self.breaker, self.queue
         if not breaker.is_open:
             return queue.pop_due(now_s)
@@ -293,75 +307,78 @@ class DeliveryScheduler:
             return None
         if not breaker.is_second_probe:
             return queue.pop_oldest_as_breaker_probe(now_s)
-        retry = queue.pop_alternative_breaker_probe(
-            now_s, breaker.stride, self._feedback.last_probe
-        )
-        if retry is None:  # the round of probes is over
+        message = queue.pop_other_message_as_probe(now_s, breaker.stride, self._feedback.last_probe)
+        if message is None:  # the round of probes is over
             wait_s = self._feedback.last_probe_retry_after_s
             breaker.record_probe_failure(now_s, breaker.reason, wait_s)
-        return retry
+        return message
 
-    def _pop_breaker_bypass_message(self, now_s: float) -> RetryState | None:
-        """Pop the next message that may bypass the circuit breaker, if the limits allow."""
-        while now_s >= self._breaker_bypass_due_s():
+    def _pop_message_of_waiting_client(self, now_s: float) -> PendingMessage | None:
+        """Pop a message that skips the backlog and an open breaker because its client waits."""
+        while now_s >= self._waiting_client_attempt_due_s():
             position = self.bypass_queue.popleft()
             if self.queue.remove_unattempted_message(position):
-                retry = self.queue.initial_retry_state(position, now_s)
-                if not self._defer_if_ordering_key_busy(retry):
-                    return retry
+                message = self.queue.new_pending_message(position, now_s)
+                if not self._defer_if_ordering_key_busy(message):
+                    return message
         return None
 
-    def _breaker_bypass_due_s(self) -> float:
-        """Return when a message may bypass the circuit breaker; infinity if it awaits an event.
+    def _waiting_client_attempt_due_s(self) -> float:
+        """Return when a waiting client's message may be sent; infinity if it awaits an event.
 
-        These requests are counted against the adaptive concurrency limit separately, so that other
-        clients' retries cannot crowd them out. `concurrency` limits all requests together.
+        Such requests have the adaptive concurrency limit to themselves, so that other clients'
+        retries cannot use it up. The configured `concurrency` limits all requests together.
         """
         is_full = len(self._in_flight) >= self.settings.concurrency
         if not self.bypass_queue or self._is_stopped or is_full:
             return math.inf
-        if self.bypass_queue[0] > self.queue.cursor and not self.queue.exceeded_limit_text:
+        if self.bypass_queue[0] > self.queue.cursor and not self.queue.queue_full_reason:
             return math.inf
-        if sum(flight.is_bypass for flight in self._in_flight.values()) >= self.limiter.limit:
+        bypassing = sum(flight.bypasses_breaker for flight in self._in_flight.values())
+        if bypassing >= self.limiter.limit:
             return math.inf
         allowed_s = -math.inf if self.rate is None else self.rate.next_allowed_s()
         return max(self._suspended_until_s, allowed_s)
 
-    def _defer_if_ordering_key_busy(self, retry: RetryState) -> bool:
-        """Set a message aside if its ordering key is in flight or in a replay.
+    def _defer_if_ordering_key_busy(self, message: PendingMessage) -> bool:
+        """Set a message aside, and return True, if another with its ordering key must go first.
 
-        Returns whether it did.
+        The other message is either in flight or still to be sent by a replay.
         """
         queue = self.queue
-        if queue.replay_blocking_key is not None and queue.is_blocked_by_replay(retry.position):
-            queue.replay_blocked[retry.position] = retry
+        if queue.replay_blocking_key is not None and queue.must_wait_for_replay_of_key(
+            message.position
+        ):
+            queue.replay_blocked[message.position] = message
             return True
-        key = queue.key_of(retry.position) if queue.loaded_dead_letters else None
+        key = queue.key_of(message.position) if queue.loaded_dead_letters else None
         if key is None or all(
             queue.key_of(each.position) != key
             for flight in self._in_flight.values()
             for each in flight.all_messages
         ):
             return False
-        self._deferred.append(retry)
-        if retry.position < 0:
+        self._deferred.append(message)
+        if message.position < 0:
             queue.give_next_turn_to_dead_letters()
         return True
 
     def _mark_in_flight(
-        self, retry: RetryState, now_s: float, *, is_bypass: bool = False
+        self, message: PendingMessage, now_s: float, *, bypasses_breaker: bool = False
     ) -> ScheduledAttempt:
-        if not retry.attempts and retry.first_s != now_s:
+        if not message.attempts and message.first_s != now_s:
             # Nothing was sent last time, and age counts from the first attempt.
-            retry = replace(retry, first_s=now_s, age_clock_start_s=self.age_clock.elapsed_s(now_s))
+            message = replace(
+                message, first_s=now_s, stopwatch_start_s=self.retry_stopwatch.elapsed_s(now_s)
+            )
         if self.rate is not None:
             self.rate.consume(now_s)
-        is_probe = self.breaker.is_open and not is_bypass
-        if not is_bypass:
+        is_probe = self.breaker.is_open and not bypasses_breaker
+        if not bypasses_breaker:
             self.breaker.probing = is_probe
-        flight = InFlightAttempt(retry, now_s, self.breaker.delivered, is_probe, is_bypass)
-        self._in_flight[retry.position] = flight
-        return ScheduledAttempt(retry.position, retry.attempts + 1)
+        flight = InFlightAttempt(message, now_s, self.breaker.delivered, is_probe, bypasses_breaker)
+        self._in_flight[message.position] = flight
+        return ScheduledAttempt(message.position, message.attempts + 1)
 
     def _may_start_attempt(self, now_s: float) -> bool:
         is_full = len(self._in_flight) >= self._in_flight_limit
@@ -384,7 +401,7 @@ class DeliveryScheduler:
     def next_due_s(self) -> float | None:
         """Return when the next attempt may start (possibly past), or None if it awaits an event."""
         due_s = self._queued_attempt_due_s()
-        if self.bypass_queue and (bypass_s := self._breaker_bypass_due_s()) < math.inf:
+        if self.bypass_queue and (bypass_s := self._waiting_client_attempt_due_s()) < math.inf:
             return bypass_s if due_s is None else min(due_s, bypass_s)
         return due_s
 
@@ -409,33 +426,33 @@ class DeliveryScheduler:
             self.breaker.probing = False
         if self._deferred:
             deferred, self._deferred = self._deferred, []
-            for retry in deferred:
-                self.queue.schedule_retry(retry)
+            for message in deferred:
+                self.queue.schedule_retry(message)
         return flight
 
     def postpone(self, position: Position, due_s: float) -> None:
         """Requeue an attempt that was not sent. It counts as neither attempt nor failure."""
-        retry = self._end_attempt(position).retry
-        self.queue.schedule_retry(replace(retry, due_s=due_s, not_before_s=due_s))
+        message = self._end_attempt(position).message
+        self.queue.schedule_retry(replace(message, due_s=due_s, not_before_s=due_s))
 
     def cancel_attempt(self, position: Position) -> None:
-        """End an unsent attempt whose message or dead letter no longer needs delivery."""
+        """End an attempt without sending it, because its message was skipped, erased or purged."""
         self._end_attempt(position)
         self._forget_message(position)
         self.queue.loaded_dead_letters.discard(dead_letter_number(position))
 
     def _forget_message(self, position: Position) -> None:
         self.overflow.positions.discard(position)
-        self.queue.release_ordering_keys((position,))
+        self.queue.unblock_ordered_successors((position,))
 
     def complete_attempt(
         self, position: Position, result: AttemptResult, now_s: float, random_fraction: float,
-        *, client_learns_outcome: bool = False, is_response_relayed: bool = False,
+        *, is_client_waiting: bool = False, is_response_relayed: bool = False,
         safe_to_resend: bool = True,
     ) -> Outcome:  # fmt: skip
         """Process an attempt's result and return its outcome. `random_fraction` is for jitter.
 
-        - `client_learns_outcome`: a 3xx or 4xx is reported to a waiting client, and is not retried.
+        - `is_client_waiting`: a 3xx or 4xx is reported to a waiting client, and is not retried.
         - `is_response_relayed`: the client gets the consumer's response itself, so such a status
           counts as a delivery, without affecting the circuit breaker.
         - `safe_to_resend`: if False, a request that may have been processed becomes a dead letter.
@@ -451,20 +468,20 @@ class DeliveryScheduler:
             self._feedback.is_unreachable = False
         else:
             self._feedback.record_failure(result, outcome, flight, now_s)
-            if client_learns_outcome and is_failure_returned_to_client(result, overrides):
+            if is_client_waiting and is_failure_returned_to_client(result, overrides):
                 outcome = Outcome.DEAD
             self._retry_or_dead_letter(
-                flight, flight.retry, result, outcome, now_s, random_fraction,
+                flight, flight.message, result, outcome, now_s, random_fraction,
                 was_breaker_open=was_breaker_open, safe_to_resend=safe_to_resend,
             )  # fmt: skip
             return outcome
         self.limiter.record_success(now_s, flight.started_s, len(self._in_flight))
-        self._mark_delivered(flight.retry)
+        self._mark_delivered(flight.message)
         return Outcome.DELIVERED
 
-    def _mark_delivered(self, retry: RetryState) -> None:
-        position = retry.position
-        if retry.attempts:
+    def _mark_delivered(self, message: PendingMessage) -> None:
+        position = message.position
+        if message.attempts:
             self.revision += 1
         if position < 0:
             number = dead_letter_number(position)
@@ -475,42 +492,42 @@ class DeliveryScheduler:
         self._forget_message(position)
 
     def _retry_or_dead_letter(  # noqa: PLR0913  the last three are keywords
-        self, flight: InFlightAttempt, retry: RetryState, result: AttemptResult, outcome: Outcome,
-        now_s: float, random_fraction: float, *, was_breaker_open: bool, batch_limit: int = 0,
-        safe_to_resend: bool = True,
+        self, flight: InFlightAttempt, message: PendingMessage, result: AttemptResult,
+        outcome: Outcome, now_s: float, random_fraction: float, *, was_breaker_open: bool,
+        batch_limit: int = 0, safe_to_resend: bool = True,
     ) -> None:  # fmt: skip
-        """Schedule a retry of the failed message `retry`, sent in `flight`, or dead-letter it.
+        """Schedule a retry of `message`, which failed in request `flight`, or dead-letter it.
 
-        `batch_limit` is positive if a whole batch shared the response. The message is then not
-        dead-lettered, and if one member may be at fault, it limits the size of its next batch. The
-        other parameters are those of `complete_attempt`.
+        A positive `batch_limit` means that the result is for a whole batch. The message is then
+        always retried, and if one message may have caused the failure, in a batch of at most that
+        size. For the other parameters, see `complete_attempt`.
         """
         self.revision += 1
         settings, queue, delivered = self.settings, self.queue, self.breaker.delivered
-        if retry.position in queue.skipped:
-            self._forget_message(retry.position)
+        if message.position in queue.skipped:
+            self._forget_message(message.position)
             return
-        before = retry.deliveries_at_failure if retry.attempts else flight.deliveries_at_start
+        before = message.deliveries_at_failure if message.attempts else flight.deliveries_at_start
         failure = classify_failure(
             settings,
-            retry,
+            message,
             result,
             outcome,
-            deliveries_before=before,
-            deliveries_now=delivered,
+            prior_delivery_count=before,
+            delivery_count=delivered,
             was_breaker_open=was_breaker_open,
         )
         is_split = batch_limit > 0 and not was_breaker_open
         is_split = is_split and (
             outcome is Outcome.DEAD or is_caused_by_message(result, settings.overrides)
         )
-        if is_failure_within_crowd(result):  # no evidence: keep comparing with the earlier count
+        if is_sender_side_failure(result):  # no evidence: keep comparing with the earlier count
             delivered = before
-        retry = replace(
-            retry,
-            attempts=retry.attempts + 1,
-            uncounted=retry.uncounted + (is_split or not failure.counts),
-            own_failures=retry.own_failures + (failure.is_caused_by_message and not is_split),
+        message = replace(
+            message,
+            attempts=message.attempts + 1,
+            uncounted=message.uncounted + (is_split or not failure.counts),
+            own_failures=message.own_failures + (failure.is_caused_by_message and not is_split),
             deliveries_at_failure=delivered,
             not_before_s=now_s + (settings.backoff.retry_after_s(result) or 0.0),
         )
@@ -519,37 +536,40 @@ class DeliveryScheduler:
         if not may_repeat:
             reason = "answer" if isinstance(result, ConsumerResponse) else "attempts"
             batch_limit = 0
-        elif not batch_limit and self._should_dead_letter_blocking_message(result, outcome, now_s):
+        elif not batch_limit and self._should_dead_letter_head_of_line(result, outcome, now_s):
             reason = rejection_reason(result)
         else:
-            age_s = self.age_clock.elapsed_s(now_s) - retry.age_clock_start_s
-            reason = dead_letter_reason(settings, retry, result, outcome, failure, age_s)
+            age_s = self.retry_stopwatch.elapsed_s(now_s) - message.stopwatch_start_s
+            reason = dead_letter_reason(settings, message, result, outcome, failure, age_s)
         if reason is None or batch_limit:
-            delay_s = settings.backoff.jittered_delay_s(retry.attempts, random_fraction)
+            delay_s = settings.backoff.jittered_delay_s(message.attempts, random_fraction)
             if not batch_limit or (
-                reason is None and (was_breaker_open or not may_be_content_error(result))
+                reason is None and (was_breaker_open or not may_be_caused_by_one_message(result))
             ):
-                batch_limit = retry.batch_limit
-            due_s = max(retry.not_before_s, now_s if is_split else now_s + delay_s)
-            queue.schedule_retry(replace(retry, due_s=due_s, batch_limit=batch_limit))
-        elif retry.position > 0 or dead_letter_number(retry.position) in queue.loaded_dead_letters:
+                batch_limit = message.batch_limit
+            due_s = max(message.not_before_s, now_s if is_split else now_s + delay_s)
+            queue.schedule_retry(replace(message, due_s=due_s, batch_limit=batch_limit))
+        elif (
+            message.position > 0
+            or dead_letter_number(message.position) in queue.loaded_dead_letters
+        ):
             status = result.status if isinstance(result, ConsumerResponse) else 0
             text = dead_letter_error_text(result)
-            dead = PendingDeadLetter(retry, reason, status, text, now_s, may_repeat)
+            dead = MessageToDeadLetter(message, reason, status, text, now_s, may_repeat)
             self.uncommitted.add_dead_letter(dead)
         else:
-            queue.release_ordering_keys((retry.position,))
+            queue.unblock_ordered_successors((message.position,))
 
-    def _should_dead_letter_blocking_message(
+    def _should_dead_letter_head_of_line(
         self, result: AttemptResult, outcome: Outcome, now_s: float
     ) -> bool:
         """Return whether to dead-letter a rejected message that blocks all other attempts."""
         if outcome is Outcome.DEAD or not self.queue.is_head_of_line_blocked:
             return False
         is_rejected = outcome is Outcome.RETRY and is_response_from_consumer_itself(result)
-        return self.breaker.should_dead_letter_blocking_message(now_s, is_rejected=is_rejected)
+        return self.breaker.should_dead_letter_head_of_line(now_s, is_rejected=is_rejected)
 
-    def defer_dead_letter(self, dead: PendingDeadLetter, now_s: float) -> None:
+    def on_dead_letter_queue_full(self, dead: MessageToDeadLetter, now_s: float) -> None:
         """Keep a failed message pending because the dead-letter queue is full.
 
         The delay grows with the number of such messages, so that about one per second is retried.
@@ -560,9 +580,11 @@ class DeliveryScheduler:
             self.overflow.unrepeatable.append(dead)
             return
         delay_s = min(self.settings.backoff.max_delay_s, 1.0 + len(self.overflow.positions))
-        retry = dead.to_retry_state(now_s + delay_s)
+        message = dead.to_pending_message(now_s + delay_s)
         self.queue.schedule_retry(
-            replace(retry, deliveries_at_failure=self.breaker.delivered, not_before_s=retry.due_s)
+            replace(
+                message, deliveries_at_failure=self.breaker.delivered, not_before_s=message.due_s
+            )
         )
 
     # --- State for the next leader ---
@@ -570,34 +592,39 @@ class DeliveryScheduler:
     def export_state(self, now_s: float) -> SavedSchedulerState:
         flights = self._in_flight.values()
         running = [
-            replace(retry, due_s=now_s) for flight in flights for retry in flight.all_messages
+            replace(message, due_s=now_s) for flight in flights for message in flight.all_messages
         ]
         # Unproposed dead letters are included, because the dead-letter queue may be full.
-        dead = [each.to_retry_state(now_s) for each in self.uncommitted.dead]
-        unqueued = [*running, *self._retry_states_outside_queue(), *dead]
+        dead = [each.to_pending_message(now_s) for each in self.uncommitted.dead]
+        unqueued = [*running, *self._dequeued_unsent_messages(), *dead]
         retries = self.queue.retry_states_to_save(unqueued)
         if self.breaker.is_open:
-            retries = tuple(_reset_outage_backoff(retry, now_s) for retry in retries)
+            retries = tuple(_make_due_after_outage(message, now_s) for message in retries)
         is_open = self.breaker.is_open or self.breaker.was_open
-        return SavedSchedulerState(self.age_clock.elapsed_s(now_s), retries, is_open)
+        return SavedSchedulerState(self.retry_stopwatch.elapsed_s(now_s), retries, is_open)
 
-    def _retry_states_outside_queue(self) -> Iterable[RetryState]:
+    def _dequeued_unsent_messages(self) -> Iterable[PendingMessage]:
         """Return the retry states of messages that were dequeued, but are not in flight."""
         return chain(self._deferred, islice(self.queue.replay_blocked.values(), SAVED_RETRIES_MAX))
 
 
-def _reset_outage_backoff(retry: RetryState, now_s: float) -> RetryState:
-    """Drop a backoff that grew during an outage, keeping only its Retry-After.
+def _make_due_after_outage(message: PendingMessage, now_s: float) -> PendingMessage:
+    """Drop a retry delay that grew during an outage, keeping only its Retry-After.
 
-    Dead letters and poison messages keep their backoff.
+    Dead letters, and messages that failed while others were delivered, keep their delay.
     """
-    if retry.position < 0 or retry.own_failures >= POISON_FAILURES:
-        return retry
-    return replace(retry, due_s=max(now_s, retry.not_before_s))
+    if message.position < 0 or message.own_failures >= POISON_FAILURES:
+        return message
+    return replace(message, due_s=max(now_s, message.not_before_s))
 
 
-def _restore_retry_state(retry: RetryState, now_s: float, *, was_breaker_open: bool) -> RetryState:
-    """Adopt a previous leader's retry state. After an outage, a due message precedes new ones."""
-    is_delayed_by_outage = was_breaker_open and retry.position > 0 and retry.due_s <= now_s
-    due_s = PRIORITY_DUE_S if is_delayed_by_outage else retry.due_s
-    return replace(retry, deliveries_at_failure=FROM_EARLIER_LEADER, due_s=due_s)
+def _restore_retry_state(
+    message: PendingMessage, now_s: float, *, was_breaker_open: bool
+) -> PendingMessage:
+    """Adapt the retry state that a previous leader saved for use by this leader.
+
+    If the circuit breaker was open, a message that is already due goes before unattempted ones.
+    """
+    is_delayed_by_outage = was_breaker_open and message.position > 0 and message.due_s <= now_s
+    due_s = PRIORITY_DUE_S if is_delayed_by_outage else message.due_s
+    return replace(message, deliveries_at_failure=FROM_EARLIER_LEADER, due_s=due_s)

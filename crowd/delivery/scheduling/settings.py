@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from crowd.config import options
 from crowd.delivery.scheduling.backoff import Backoff
-from crowd.delivery.scheduling.order import OrderingRule
-from crowd.delivery.scheduling.outcome import StatusOverrides
+from crowd.delivery.scheduling.order import OrderingKeyExtractor
+from crowd.delivery.scheduling.outcome import OutcomesByStatus
 from crowd.model.definition import BatchLimits
 from crowd.model.definition import BreakerSettings as BreakerDefinition
 
@@ -30,8 +30,8 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
     concurrency: int
     adaptive: bool = False
     breaker: BreakerDefinition = BreakerDefinition()
-    overrides: StatusOverrides = StatusOverrides()
-    order: OrderingRule = OrderingRule()
+    overrides: OutcomesByStatus = OutcomesByStatus()
+    order: OrderingKeyExtractor = OrderingKeyExtractor()
     dead_letters_block: bool = False
     batch: BatchLimits | None = None
     idempotent: bool = True
@@ -39,7 +39,7 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
     @classmethod
     def from_definition(cls, definition: ConsumerDefinition) -> SchedulerSettings:
         """Return a definition's settings; raise ValueError if its order is invalid."""
-        order, batch = OrderingRule.from_text(definition.order), definition.batch
+        order, batch = OrderingKeyExtractor.from_text(definition.order), definition.batch
         if batch is not None and order.by == "all":
             batch = replace(batch, count=1)
         return cls(
@@ -47,7 +47,7 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
             definition.concurrency,
             definition.adaptive,
             definition.breaker,
-            StatusOverrides.from_definition(definition),
+            OutcomesByStatus.from_definition(definition),
             order,
             definition.on_dead == "hold",
             batch,

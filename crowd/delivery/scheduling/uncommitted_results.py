@@ -16,7 +16,7 @@ from crowd.delivery.scheduling.retry_state import dead_letter_number
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from crowd.delivery.scheduling.retry_state import PendingDeadLetter
+    from crowd.delivery.scheduling.retry_state import MessageToDeadLetter
     from crowd.model.message import Position, SkippedOrErasedMessages
 
 SETTLE_MAX: Final = 4_096
@@ -35,14 +35,14 @@ class UncommittedDeliveryResults:
     def __init__(self) -> None:
         self.delivered: list[Position] = []
         """Delivered messages that are not proposed yet."""
-        self.dead: list[PendingDeadLetter] = []
+        self.dead: list[MessageToDeadLetter] = []
         """Unproposed failures: dead letters that failed again first, then messages in order of
         failure.
         """
         self.redelivered: list[int] = []
         """Numbers of the dead letters that were delivered and are not proposed yet."""
         self._proposed: deque[tuple[Position, ...]] = deque()
-        self._proposed_letters: dict[Position, PendingDeadLetter] = {}
+        self._proposed_letters: dict[Position, MessageToDeadLetter] = {}
         self._proposed_at_s: dict[int, float] = {}  # by dead letter number
 
     @property
@@ -53,7 +53,7 @@ class UncommittedDeliveryResults:
     def is_full(self) -> bool:
         return len(self.dead) >= DEAD_MAX
 
-    def add_dead_letter(self, dead: PendingDeadLetter) -> None:
+    def add_dead_letter(self, dead: MessageToDeadLetter) -> None:
         """Queue a failed message to be proposed as a dead letter.
 
         A redelivered dead letter goes first: its payload is already stored, so it needs no space.
@@ -64,10 +64,10 @@ class UncommittedDeliveryResults:
             self.dead.append(dead)
 
     def delivered_ranges_to_propose(self) -> tuple[tuple[Position, Position], ...]:
-        """Return the next inclusive ranges of delivered positions, without removing them."""
+        """Return the inclusive position ranges of the deliveries to write to the Raft log next."""
         return positions_to_ranges(sorted(self.delivered[:SETTLE_MAX]))
 
-    def on_deliveries_proposed(self) -> None:
+    def on_delivered_ranges_proposed(self) -> None:
         self._proposed.append(tuple(self.delivered[:SETTLE_MAX]))
         del self.delivered[:SETTLE_MAX]
 
@@ -81,40 +81,44 @@ class UncommittedDeliveryResults:
         self._proposed_at_s |= {number: now_s for number in letters if number}
         del self.dead[:count]
 
-    def on_redeliveries_proposed(self, count: int, now_s: float) -> None:
-        """Record that the removal of the first `count` delivered dead letters was proposed."""
-        self._proposed_at_s |= dict.fromkeys(self.redelivered[:count], now_s)
-        del self.redelivered[:count]
+    def on_dead_letter_removals_proposed(self, removed_count: int, now_s: float) -> None:
+        """Record that a Raft proposal deletes the oldest `removed_count` delivered dead letters."""
+        self._proposed_at_s |= dict.fromkeys(self.redelivered[:removed_count], now_s)
+        del self.redelivered[:removed_count]
 
-    def drop_applied_proposals(self, is_settled: Callable[[Position], bool]) -> list[Position]:
+    def drop_applied_proposals(
+        self, has_left_backlog: Callable[[Position], bool]
+    ) -> list[Position]:
         """Forget the proposals that were applied; return the messages that became dead letters."""
         dead_lettered: list[Position] = []
-        while self._proposed and is_settled(self._proposed[0][-1]):
+        while self._proposed and has_left_backlog(self._proposed[0][-1]):
             positions = self._proposed.popleft()
             if self._proposed_letters and positions[-1] in self._proposed_letters:
                 dead_lettered += positions
         for position in dead_lettered:
             del self._proposed_letters[position]
-        if len(self._proposed) > 1 and is_settled(self._proposed[1][-1]):
+        if len(self._proposed) > 1 and has_left_backlog(self._proposed[1][-1]):
             # A later proposal took effect, so this one lacked capacity. Propose it again.
-            dead_lettered += self.retry_dead_letter_proposal(is_settled)
+            dead_lettered += self.requeue_unstored_dead_letters(has_left_backlog)
         return dead_lettered
 
     def is_being_dead_lettered(self, position: Position) -> bool:
         """Return whether a message is in a dead-letter proposal that is not applied yet."""
         return position in self._proposed_letters
 
-    def retry_dead_letter_proposal(self, is_settled: Callable[[Position], bool]) -> list[Position]:
-        """Undo the oldest proposal if it was to create dead letters, and took only partial effect.
+    def requeue_unstored_dead_letters(
+        self, has_left_backlog: Callable[[Position], bool]
+    ) -> list[Position]:
+        """Requeue the messages that the oldest proposal failed to store as dead letters.
 
-        Returns the messages that did become dead letters. The others are proposed again.
+        That happens if the dead-letter queue is full. Returns the messages that it did store.
         """
         if not self._proposed or self._proposed[0][-1] not in self._proposed_letters:
             return []
         positions = self._proposed.popleft()
         dead = {position: self._proposed_letters.pop(position) for position in positions}
-        self.dead.extend(dead[position] for position in positions if not is_settled(position))
-        return [position for position in positions if is_settled(position)]
+        self.dead.extend(dead[position] for position in positions if not has_left_backlog(position))
+        return [position for position in positions if has_left_backlog(position)]
 
     def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> list[Position]:
         """Drop the results of skipped messages; return those that would have been dead-lettered."""
@@ -125,23 +129,27 @@ class UncommittedDeliveryResults:
         return removed
 
     def drop_stale_dead_letters(self, is_still_assigned: Callable[[int], bool]) -> None:
-        """Drop leading failures of dead letters since purged or replayed to another consumer."""
+        """Forget failed redeliveries of dead letters that were purged or reassigned meanwhile.
+
+        Stops at the first dead letter whose number `is_still_assigned` to this consumer.
+        """
         while self.dead and self.dead[0].position < 0:
             if is_still_assigned(dead_letter_number(self.dead[0].position)):
                 break
             del self.dead[0]
 
     def next_redelivery_timeout_s(self) -> float | None:
-        """Return when `pop_overdue_dead_letters` may next find one, or None if none is proposed."""
+        """Return when the oldest proposed result of a redelivery times out; None without one."""
         times_s = self._proposed_at_s
         return min(times_s.values()) + LETTER_RESULT_TIMEOUT_S if times_s else None
 
-    def pop_overdue_dead_letters(
+    def pop_timed_out_dead_letters(
         self, dead_letters_to_redeliver: Collection[int], now_s: float
     ) -> list[int]:
-        """Pop the dead letters to attempt again, because the last result never took effect.
+        """Return the numbers of dead letters to send again, because their last result was lost.
 
-        These are still among `dead_letters_to_redeliver`, `LETTER_RESULT_TIMEOUT_S` after it was proposed.
+        A result counts as lost if its dead letter is still among `numbers_to_deliver`,
+        `LETTER_RESULT_TIMEOUT_S` after the result was proposed to the Raft log.
         """
         if not self._proposed_at_s:
             return []
@@ -155,19 +163,19 @@ class UncommittedDeliveryResults:
         return overdue
 
 
-class DeadLetterQueueOverflow:
+class MessagesAwaitingDeadLetterSpace:
     """Failed messages that stay pending because the dead-letter queue is full."""
 
     def __init__(self, uncommitted: UncommittedDeliveryResults) -> None:
         self._uncommitted = uncommitted
         self.positions: set[Position] = set()
-        self.unrepeatable: list[PendingDeadLetter] = []
+        self.unrepeatable: list[MessageToDeadLetter] = []
         """Failed messages that must not be sent again. The others are retried meanwhile."""
         self.reason = ""
         """A description of the limit that was reached."""
 
-    def retry_dead_lettering(self) -> None:
-        """Queue the `unrepeatable` messages as dead letters again: there may be space now."""
+    def requeue_as_dead_letters(self) -> None:
+        """Try again to dead-letter the messages that are unsafe to resend: there may be space."""
         for dead in self.unrepeatable:
             self._uncommitted.add_dead_letter(dead)
         self.unrepeatable = []

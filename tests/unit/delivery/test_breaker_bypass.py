@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.scheduling.breaker_bypass import CLIENTS_FOR_OUTAGE, BreakerBypassPolicy
+from crowd.delivery.scheduling.breaker_bypass import CLIENTS_FOR_OUTAGE, CircuitBreakerBypassPolicy
 from crowd.delivery.scheduling.outcome import AttemptFailure, Outcome
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import PauseOrResumeConsumer
@@ -150,7 +150,7 @@ def test_oldest_messages_that_always_fail_do_not_block_the_rest_forever(failure)
     [(FailureKind.REFUSED, False), (FailureKind.DENIED, False), (FailureKind.BUSY, True)],
 )
 def test_rows_that_a_table_rejects_are_not_an_outage(kind, is_outage):
-    bypass = BreakerBypassPolicy()
+    bypass = CircuitBreakerBypassPolicy()
     for client in range(CLIENTS_FOR_OUTAGE):
         bypass.record_failure(b"%d" % client, AttemptFailure(kind, "no"), Outcome.RETRY, 0.0)
     assert bypass.may_bypass_breaker(b"other", 0.0, is_breaker_open=True) != is_outage

@@ -821,7 +821,7 @@ def test_i7_skipped_messages_are_dropped_from_memory(order, batch):
         return (
             len(backlog.fresh)
             + scheduler.queue.retrying_count
-            + scheduler.queue.queued_behind_key_count
+            + scheduler.queue.blocked_by_ordering_count
             + getattr(scheduler, "batched_count", 0)
         )
 

@@ -7,7 +7,7 @@ import pytest
 from crowd.delivery.health import failure_cause_and_advice
 from crowd.delivery.pipeline import TAKEOVER_DELAY_S
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
-from crowd.delivery.scheduling.retry_state import dead_letter_position
+from crowd.delivery.scheduling.retry_state import dead_letter_pseudo_position
 from crowd.delivery.wait_reasons import MessageWithAttempts, explain_why_pending
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import ReplayDeadLetters
@@ -22,7 +22,7 @@ def reason(node, position, *, letter=0, of=1):
     """Return why the message at `position` waits for consumer `of`."""
     tried = node.dispatcher.attempts.attempts_for(position).get(1, ())
     queried = MessageWithAttempts(
-        dead_letter_position(letter) if letter else position, position, tried
+        dead_letter_pseudo_position(letter) if letter else position, position, tried
     )
     known = node.cluster.ledger.consumers[of]
     return explain_why_pending(

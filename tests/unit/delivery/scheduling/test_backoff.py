@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.scheduling.backoff import Backoff, RetryAgeClock
+from crowd.delivery.scheduling.backoff import Backoff, RetryDurationStopwatch
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.definition import RetryPolicy
 
@@ -90,7 +90,7 @@ def test_retry_after_is_honoured_up_to_its_cap():
 
 @given(st.lists(st.tuples(st.floats(0, 100), st.sampled_from(["stand", "run", "later"]))))
 def test_age_clock_excludes_time_with_the_breaker_open(steps):
-    clock, now_s, counted_s, runs_from_s = RetryAgeClock(), 0.0, 0.0, math.inf
+    clock, now_s, counted_s, runs_from_s = RetryDurationStopwatch(), 0.0, 0.0, math.inf
     for seconds, what in steps:
         counted_s += max(0.0, now_s + seconds - max(now_s, runs_from_s))
         now_s += seconds

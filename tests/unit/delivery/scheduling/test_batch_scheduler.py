@@ -8,11 +8,11 @@ from hypothesis.stateful import initialize, invariant, rule
 
 from crowd.delivery.scheduling.backoff import Backoff
 from crowd.delivery.scheduling.batch_scheduler import BatchScheduler
-from crowd.delivery.scheduling.order import OrderingRule
-from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, StatusOverrides
+from crowd.delivery.scheduling.order import OrderingKeyExtractor
+from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, OutcomesByStatus
 from crowd.delivery.scheduling.pending_queue import WINDOW
 from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
-from crowd.delivery.scheduling.retry_state import dead_letter_position
+from crowd.delivery.scheduling.retry_state import dead_letter_pseudo_position
 from crowd.delivery.scheduling.settings import SchedulerSettings
 from crowd.model.definition import BatchLimits
 from crowd.model.definition import BreakerSettings as BreakerDefinition
@@ -32,7 +32,7 @@ BACKOFF = Backoff(1.0, 2.0, 300.0)
 
 
 def make_scheduler(concurrency=4, batch=BATCH, rate=None, *, backoff=BACKOFF, **options):
-    options = {"overrides": StatusOverrides(retry=("422",), dead=("400",))} | options
+    options = {"overrides": OutcomesByStatus(retry=("422",), dead=("400",))} | options
     return BatchScheduler(
         SchedulerSettings(backoff, concurrency, batch=batch, **options), Position(0), rate
     )
@@ -41,7 +41,7 @@ def make_scheduler(concurrency=4, batch=BATCH, rate=None, *, backoff=BACKOFF, **
 def gathered(scheduler, now_s=0.0, size=1):
     """Add every eligible message to the open batch; return their positions."""
     found = []
-    for retry in scheduler.pop_batch_candidates(now_s):
+    for retry in scheduler.pop_due_messages_for_batch(now_s):
         scheduler.add_to_batch(retry, size, now_s)
         found.append(retry.position)
     return found
@@ -55,7 +55,7 @@ def sent(scheduler, now_s=0.0):
 
 def test_next_batch_fills_while_requests_are_in_flight():
     scheduler = make_scheduler(concurrency=1)
-    scheduler.load_positions(positions(1, 20))
+    scheduler.enqueue_messages(positions(1, 20))
     assert gathered(scheduler) == [1, 2, 3, 4]
     assert sent(scheduler) == [1, 2, 3, 4]
     assert gathered(scheduler) == [5, 6, 7, 8]
@@ -68,7 +68,7 @@ def test_next_batch_fills_while_requests_are_in_flight():
 def test_batch_is_sent_when_next_message_is_past_the_window():
     """A message past the window cannot be loaded until the batch completes, so waiting is futile."""
     scheduler = make_scheduler(batch=BatchLimits("bulk", 4, 100, 0))
-    scheduler.load_positions([*positions(1, 2), Position(WINDOW + 1)])
+    scheduler.enqueue_messages([*positions(1, 2), Position(WINDOW + 1)])
     assert gathered(scheduler) == [1, 2]
     assert not scheduler.message_count_to_load()
     assert sent(scheduler) == [1, 2]
@@ -78,7 +78,7 @@ def test_message_does_not_age_while_waiting_in_a_batch():
     scheduler = BatchScheduler(
         SchedulerSettings(Backoff(1.0, 2.0, 300.0, max_age_s=10.0), 1, batch=BATCH), Position(0)
     )
-    scheduler.load_positions(positions(1, 8))
+    scheduler.enqueue_messages(positions(1, 8))
     assert gathered(scheduler) == [1, 2, 3, 4]
     assert sent(scheduler) == [1, 2, 3, 4]
     assert gathered(scheduler) == [5, 6, 7, 8]
@@ -92,7 +92,7 @@ def test_message_does_not_age_while_waiting_in_a_batch():
 def test_next_due_is_immediate_with_new_messages_then_linger_deadline():
     scheduler = make_scheduler()
     assert scheduler.next_due_s() is None
-    scheduler.load_positions(positions(1, 2))
+    scheduler.enqueue_messages(positions(1, 2))
     assert scheduler.next_due_s() < 5.0
     gathered(scheduler, 5.0)
     assert scheduler.next_due_s() == 6.0
@@ -102,7 +102,7 @@ def test_next_due_is_immediate_with_new_messages_then_linger_deadline():
 
 def test_retry_after_on_open_breaker_delays_a_ready_batch():
     scheduler = make_scheduler(concurrency=2, breaker=BreakerDefinition(2))
-    scheduler.load_positions(positions(1, 20))
+    scheduler.enqueue_messages(positions(1, 20))
     for _ in range(2):
         gathered(scheduler)
         sent(scheduler)
@@ -115,7 +115,7 @@ def test_retry_after_on_open_breaker_delays_a_ready_batch():
 
 def test_rejected_batch_is_bisected_until_the_poison_message_is_alone():
     scheduler = make_scheduler(concurrency=1)
-    scheduler.load_positions(positions(1, 4))
+    scheduler.enqueue_messages(positions(1, 4))
     seen = []
     for _ in range(6):
         gathered(scheduler)
@@ -126,13 +126,15 @@ def test_rejected_batch_is_bisected_until_the_poison_message_is_alone():
         answer = BAD if 3 in batch else OK
         scheduler.complete_batch(Position(batch[0]), [answer] * len(batch), 0.0, 0.5)
     assert seen == [[1, 2, 3, 4], [1, 2], [3, 4], [3], [4]]
-    assert [(dead.position, dead.retry.attempts) for dead in scheduler.uncommitted.dead] == [(3, 3)]
+    assert [(dead.position, dead.message.attempts) for dead in scheduler.uncommitted.dead] == [
+        (3, 3)
+    ]
 
 
 def test_partly_accepted_batch_keeps_the_breaker_closed():
     """The response accepted other items, so a 4xx item is at fault and becomes a dead letter."""
     scheduler = make_scheduler(breaker=BreakerDefinition(1))
-    scheduler.load_positions(positions(1, 4))
+    scheduler.enqueue_messages(positions(1, 4))
     gathered(scheduler)
     sent(scheduler)
     answers = [OK, ConsumerResponse(500), ConsumerResponse(429), ConsumerResponse(404)]
@@ -144,8 +146,8 @@ def test_partly_accepted_batch_keeps_the_breaker_closed():
 
 def test_bulk_response_rejecting_all_items_makes_no_dead_letters():
     """If every item is rejected, the index may be at fault."""
-    scheduler = make_scheduler(overrides=StatusOverrides())
-    scheduler.load_positions(positions(1, 4))
+    scheduler = make_scheduler(overrides=OutcomesByStatus())
+    scheduler.enqueue_messages(positions(1, 4))
     gathered(scheduler)
     sent(scheduler)
     outcomes = scheduler.complete_batch(
@@ -156,8 +158,8 @@ def test_bulk_response_rejecting_all_items_makes_no_dead_letters():
 
 
 def test_item_status_in_answers_hold_is_the_breaker_reason():
-    scheduler = make_scheduler(overrides=StatusOverrides(hold=("401",)))
-    scheduler.load_positions(positions(1, 2))
+    scheduler = make_scheduler(overrides=OutcomesByStatus(hold=("401",)))
+    scheduler.enqueue_messages(positions(1, 2))
     gathered(scheduler)
     sent(scheduler, 1.0)
     scheduler.complete_batch(Position(1), [ConsumerResponse(500), ConsumerResponse(401)], 1.0, 0.5)
@@ -166,9 +168,9 @@ def test_item_status_in_answers_hold_is_the_breaker_reason():
 
 def test_letters_are_sent_singly_between_batches():
     scheduler = make_scheduler(concurrency=1_000)
-    scheduler.sync_dead_letters([3, 7], 0.0)
-    assert scheduler.next_dead_letter_attempt(0.0).position == dead_letter_position(3)
-    scheduler.load_positions(positions(1, 100))
+    scheduler.set_dead_letters_to_redeliver([3, 7], 0.0)
+    assert scheduler.next_dead_letter_attempt(0.0).position == dead_letter_pseudo_position(3)
+    scheduler.enqueue_messages(positions(1, 100))
     requests = 0
     while scheduler.next_dead_letter_attempt(0.0) is None:
         gathered(scheduler)
@@ -177,25 +179,25 @@ def test_letters_are_sent_singly_between_batches():
         assert requests < 20
     assert requests > 4
     assert scheduler.next_dead_letter_attempt(0.0) is None
-    scheduler.complete_attempt(dead_letter_position(3), OK, 0.0, 0.5)
+    scheduler.complete_attempt(dead_letter_pseudo_position(3), OK, 0.0, 0.5)
     assert list(scheduler.uncommitted.redelivered) == [3]
 
 
 def test_letter_in_batch_plan_ages_from_its_first_attempt():
     backoff = Backoff(1.0, 2.0, 60.0, max_age_s=3_600.0)
-    scheduler = make_scheduler(backoff=backoff, overrides=StatusOverrides(retry=("422",)))
-    scheduler.sync_dead_letters([3], 0.0)
-    assert scheduler.next_dead_letter_attempt(7_200.0).position == dead_letter_position(3)
-    scheduler.complete_attempt(dead_letter_position(3), REFUSED, 7_200.0, 0.5)
+    scheduler = make_scheduler(backoff=backoff, overrides=OutcomesByStatus(retry=("422",)))
+    scheduler.set_dead_letters_to_redeliver([3], 0.0)
+    assert scheduler.next_dead_letter_attempt(7_200.0).position == dead_letter_pseudo_position(3)
+    scheduler.complete_attempt(dead_letter_pseudo_position(3), REFUSED, 7_200.0, 0.5)
     assert not scheduler.uncommitted.dead
     assert scheduler.next_dead_letter_attempt(7_300.0).number == 2
-    scheduler.complete_attempt(dead_letter_position(3), REFUSED, 10_800.0, 0.5)
+    scheduler.complete_attempt(dead_letter_pseudo_position(3), REFUSED, 10_800.0, 0.5)
     assert [dead.reason for dead in scheduler.uncommitted.dead] == ["age"]
 
 
 def test_retry_state_includes_messages_in_the_open_batch():
     scheduler = make_scheduler()
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     gathered(scheduler)
     sent(scheduler, 1.0)
     scheduler.complete_batch(Position(1), [ConsumerResponse(500)], 1.0, 0.0)
@@ -225,8 +227,8 @@ class BatchMachine(PlanMachine):
             Backoff(1.0, 2.0, 300.0, attempts_max=attempts, is_bounded=bool(attempts)),
             concurrency,
             breaker=BreakerDefinition(4, 0.9),
-            overrides=StatusOverrides(retry=("422",), dead=("400",)),
-            order=OrderingRule("none" if keys is None else "path"),
+            overrides=OutcomesByStatus(retry=("422",), dead=("400",)),
+            order=OrderingKeyExtractor("none" if keys is None else "path"),
             dead_letters_block=holds,
             batch=BatchLimits("bulk", count, 100, 1_000_000),
         )
@@ -254,7 +256,7 @@ class BatchMachine(PlanMachine):
             attempt = scheduler.next_attempt(now_s)
             self.begun([] if attempt is None else [attempt.position])
             return attempt is not None
-        retry = next(scheduler.pop_batch_candidates(now_s), None)
+        retry = next(scheduler.pop_due_messages_for_batch(now_s), None)
         if retry is not None:
             scheduler.add_to_batch(retry, retry.position * 7 % 60, now_s)
             return True
@@ -316,7 +318,7 @@ class BatchMachine(PlanMachine):
         places = [
             [retry.position for retry in scheduler.queue.retries],
             list(scheduler.queue.fresh),
-            [retry.position for retry in scheduler._retry_states_outside_queue()],
+            [retry.position for retry in scheduler._dequeued_unsent_messages()],
             *self.in_flight.values(),
             [p for batch, _ in self.log for a, b in batch for p in range(a, b + 1)],
             list(scheduler.uncommitted.delivered),

@@ -1,4 +1,4 @@
-"""Batcher: count, byte and linger limits."""
+"""Count, byte and linger limits of a batch."""
 
 from __future__ import annotations
 
@@ -8,20 +8,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.scheduling.batch_scheduler import Batcher
+from crowd.delivery.scheduling.batch_scheduler import BatchLimitTracker
 from crowd.model.definition import BatchLimits
 
 
 def gathering(count=3, bytes_max=100, linger_us=50_000):
-    return Batcher(BatchLimits("ndjson", count, bytes_max, linger_us))
+    return BatchLimitTracker(BatchLimits("ndjson", count, bytes_max, linger_us))
 
 
 def test_batch_is_ready_at_its_count_limit():
     made = gathering()
-    full = [made.try_add(1, 7.0) and made.is_ready(7.0) for _ in range(3)]
+    full = [
+        made.count_message_if_it_fits(1, 7.0) and made.is_full_or_linger_expired(7.0)
+        for _ in range(3)
+    ]
     assert full == [False, False, True]
     assert made.is_full
-    assert not made.try_add(1, 7.0)
+    assert not made.count_message_if_it_fits(1, 7.0)
     assert made.count == 3
 
 
@@ -29,44 +32,44 @@ def test_batch_is_ready_when_its_first_message_has_lingered():
     """Later messages do not extend the deadline."""
     made = gathering()
     assert made.linger_ends_s is None
-    assert not made.is_ready(9.0)
-    assert made.try_add(1, 7.0)
+    assert not made.is_full_or_linger_expired(9.0)
+    assert made.count_message_if_it_fits(1, 7.0)
     assert made.linger_ends_s == pytest.approx(7.05)
-    assert made.try_add(1, 7.04)
+    assert made.count_message_if_it_fits(1, 7.04)
     assert made.linger_ends_s == pytest.approx(7.05)
-    assert not made.is_ready(7.049)
-    assert made.is_ready(7.051)
+    assert not made.is_full_or_linger_expired(7.049)
+    assert made.is_full_or_linger_expired(7.051)
     assert not made.is_full
 
 
 def test_zero_linger_makes_batch_ready_immediately():
     made = gathering(linger_us=0)
-    assert made.try_add(1, 7.0)
-    assert made.is_ready(7.0)
-    assert made.try_add(1, 7.0)
-    assert made.is_ready(7.0)
+    assert made.count_message_if_it_fits(1, 7.0)
+    assert made.is_full_or_linger_expired(7.0)
+    assert made.count_message_if_it_fits(1, 7.0)
+    assert made.is_full_or_linger_expired(7.0)
 
 
 def test_byte_limit_closes_batch_and_oversized_message_goes_alone():
     made = gathering()
-    assert made.try_add(60, 7.0)
-    assert not made.try_add(41, 7.0)
-    assert made.try_add(40, 7.0)
+    assert made.count_message_if_it_fits(60, 7.0)
+    assert not made.count_message_if_it_fits(41, 7.0)
+    assert made.count_message_if_it_fits(40, 7.0)
     assert made.is_full
     alone = gathering()
-    assert alone.try_add(1_000, 7.0)
+    assert alone.count_message_if_it_fits(1_000, 7.0)
     assert alone.is_full
-    assert not alone.try_add(0, 7.0)
+    assert not alone.count_message_if_it_fits(0, 7.0)
 
 
 @given(st.lists(st.integers(0, 150), max_size=30), st.integers(1, 5))
 def test_batches_respect_limits_and_are_not_closed_early(sizes, count):
     batch = BatchLimits("json", count, 100, 10**6)
-    made, batches = Batcher(batch), [[]]
+    made, batches = BatchLimitTracker(batch), [[]]
     for size in sizes:
-        if not made.try_add(size, 1.0):
-            made = Batcher(batch)
-            assert made.try_add(size, 1.0)
+        if not made.count_message_if_it_fits(size, 1.0):
+            made = BatchLimitTracker(batch)
+            assert made.count_message_if_it_fits(size, 1.0)
             batches.append([])
         batches[-1].append(size)
         assert made.is_full == (len(batches[-1]) == count or sum(batches[-1]) >= 100)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from crowd.delivery.scheduling.order import OrderingRule
+from crowd.delivery.scheduling.order import OrderingKeyExtractor
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
 from crowd.delivery.scheduling.scheduler import DeliveryScheduler
@@ -43,7 +43,7 @@ def disturb(scheduler, rng, now_s):
     elif event == 2 and queue.fresh:
         scheduler.bypass_queue.append(queue.fresh[-1])
     elif event == 3 and queue.key_queues is None:
-        scheduler.sync_dead_letters([queue.cursor + 1], now_s)
+        scheduler.set_dead_letters_to_redeliver([queue.cursor + 1], now_s)
     elif event == 4:
         scheduler.rate = AttemptRateLimiter.from_text("3/s", now_s)
     elif event == 5 and queue.key_queues is not None:
@@ -59,7 +59,7 @@ def disturb(scheduler, rng, now_s):
 def run_scheduler(seed, method):
     """Return every attempt and the state after it, and the number of attempts by path."""
     rng, now_s, in_flight, trace = random.Random(seed), 0.0, [], []
-    order = OrderingRule.from_text("header:K" if seed % 5 == 0 else "none")
+    order = OrderingKeyExtractor.from_text("header:K" if seed % 5 == 0 else "none")
     settings = make_scheduler(
         rng.choice([1, 4, 16]), order=order, adaptive=seed % 2 == 0,
         breaker=BreakerSettings(failures=rng.choice([1, 3, 10])),
@@ -78,7 +78,7 @@ def run_scheduler(seed, method):
             queue.requeue_messages_blocked_by_replay()
         if not queue.fresh:
             new = positions(queue.cursor + 1, queue.cursor + rng.randrange(9))
-            scheduler.load_positions(new, [b"%d" % rng.randrange(50) for _ in new], now_s=now_s)
+            scheduler.enqueue_messages(new, [b"%d" % rng.randrange(50) for _ in new], now_s=now_s)
         for _ in range(rng.randrange(4)):
             attempt = getattr(scheduler, method)(now_s)
             in_flight += [attempt.position] if attempt else []

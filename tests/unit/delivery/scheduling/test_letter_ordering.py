@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from crowd.delivery.pipeline import TAKEOVER_DELAY_S
-from crowd.delivery.scheduling.order import ALL, LETTERS_QUEUED_MAX, OrderingRule
+from crowd.delivery.scheduling.order import ALL, LETTERS_QUEUED_MAX, OrderingKeyExtractor
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.scheduling.pending_queue import LETTER_LOOKUPS_MAX
 from crowd.delivery.scheduling.retry_state import dead_letter_number
@@ -16,16 +16,16 @@ COUNT = 2 * LETTER_LOOKUPS_MAX + 1
 
 def test_no_letter_is_attempted_until_all_are_sorted_by_position():
     """The oldest message may have the highest letter number."""
-    scheduler = make_scheduler(4, order=OrderingRule("all"))
+    scheduler = make_scheduler(4, order=OrderingKeyExtractor("all"))
     numbers = range(1, COUNT + 1)
     position_of = lambda number: COUNT + 1 - number  # noqa: E731
     for is_complete in (False, False, True):
-        assert scheduler.queue.next_dead_letter_needing_key == 0
-        assert scheduler.sync_dead_letters(numbers, 0.0, position_of) == is_complete
+        assert scheduler.queue.dead_letter_awaiting_ordering_key == 0
+        assert scheduler.set_dead_letters_to_redeliver(numbers, 0.0, position_of) == is_complete
     attempted = []
     while len(attempted) < COUNT:
-        while scheduler.queue.next_dead_letter_needing_key:
-            scheduler.queue.set_next_dead_letter_key(ALL)
+        while scheduler.queue.dead_letter_awaiting_ordering_key:
+            scheduler.queue.set_dead_letter_ordering_key(ALL)
         attempt = scheduler.next_attempt(0.0)
         attempted.append(dead_letter_number(attempt.position))
         assert scheduler.next_attempt(0.0) is None, "one at a time"
@@ -34,12 +34,12 @@ def test_no_letter_is_attempted_until_all_are_sorted_by_position():
 
 
 def test_letters_queued_behind_one_key_are_limited():
-    scheduler = make_scheduler(4, order=OrderingRule("path"))
-    while not scheduler.sync_dead_letters(range(1, 2 * LETTERS_QUEUED_MAX), 0.0):
+    scheduler = make_scheduler(4, order=OrderingKeyExtractor("path"))
+    while not scheduler.set_dead_letters_to_redeliver(range(1, 2 * LETTERS_QUEUED_MAX), 0.0):
         pass
     opened = 0
-    while scheduler.queue.next_dead_letter_needing_key:
-        scheduler.queue.set_next_dead_letter_key(b"one key")
+    while scheduler.queue.dead_letter_awaiting_ordering_key:
+        scheduler.queue.set_dead_letter_ordering_key(b"one key")
         opened += 1
     assert opened == LETTERS_QUEUED_MAX + 1
 

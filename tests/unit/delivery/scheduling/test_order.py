@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.scheduling.order import ALL, KEY_BYTES, OrderingKeyQueues, OrderingRule
+from crowd.delivery.scheduling.order import ALL, KEY_BYTES, OrderingKeyExtractor, OrderingKeyQueues
 from crowd.model.message import Message, Position
 
 FORM = ((b"Content-Type", b"application/x-www-form-urlencoded"),)
@@ -22,13 +22,13 @@ def message(target=b"/leads", headers=(), body=b""):
 
 def same(text, one, other):
     """Return whether two messages share an ordering key, or None if either has no key."""
-    order = OrderingRule.from_text(text)
+    order = OrderingKeyExtractor.from_text(text)
     keys = order.key_of(one), order.key_of(other)
     return None if None in keys else keys[0] == keys[1]
 
 
 def test_order_all_gives_every_message_one_key():
-    assert OrderingRule.from_text("all").key_of(message()) == ALL
+    assert OrderingKeyExtractor.from_text("all").key_of(message()) == ALL
 
 
 def test_path_key_ignores_query_and_target_form():
@@ -87,7 +87,9 @@ def test_query_form_and_producer_are_keys():
 )
 def test_mislabelled_json_keeps_the_key_that_released_versions_gave_it(header):
     labelled = message(headers=(header,), body='{"id": "é"}'.encode())
-    assert OrderingRule.from_text("json:/id").unhashed_ordering_key(labelled) == '"é"'.encode()
+    assert (
+        OrderingKeyExtractor.from_text("json:/id").unhashed_ordering_key(labelled) == '"é"'.encode()
+    )
 
 
 def test_compressed_json_has_the_key_of_the_plain_body():
@@ -100,14 +102,14 @@ def test_compressed_json_has_the_key_of_the_plain_body():
     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
 ).map(lambda value: json.dumps(value).encode()), st.sampled_from(["/a", "", "/0/0", "/~0"]))  # fmt: skip
 def test_any_body_has_a_fixed_size_key_or_none(body, pointer):
-    key = OrderingRule.from_text(f"json:{pointer}").key_of(message(body=body))
+    key = OrderingKeyExtractor.from_text(f"json:{pointer}").key_of(message(body=body))
     assert key is None or len(key) == KEY_BYTES
 
 
 @pytest.mark.parametrize("text", ["", "some", "path:", "header:", "json:a", "all:all"])
 def test_invalid_order_is_rejected(text):
     with pytest.raises(ValueError, match="invalid order"):
-        OrderingRule.from_text(text)
+        OrderingKeyExtractor.from_text(text)
 
 
 @given(st.lists(st.tuples(st.sampled_from([None, b"a", b"b", b"c"]), st.booleans()), max_size=60))
@@ -123,7 +125,7 @@ def test_each_key_releases_one_message_at_a_time_in_order(steps):
             gone, key_gone = heads.pop(0)
             queued[key_gone].remove(gone)
             seen.setdefault(key_gone, []).append(gone)
-            head = lines.remove_head(gone)
+            head = lines.remove_head_and_get_next(gone)
             if head is not None:
                 heads.append((head, key_gone))
         named = [k for _, k in heads if k is not None]

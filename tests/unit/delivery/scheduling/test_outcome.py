@@ -15,17 +15,17 @@ from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
     ConsumerResponse,
     Outcome,
-    StatusOverrides,
+    OutcomesByStatus,
     dead_letter_error_text,
     describe_result,
     is_failure_returned_to_client,
     is_overload,
     is_response_from_consumer_itself,
     is_throttling,
-    may_be_content_error,
+    may_be_caused_by_one_message,
     outcome_of,
     parse_retry_after_s,
-    retry_duration_for_error_s,
+    retry_time_before_dead_letter_s,
 )
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import DETAIL_LENGTH_MAX
@@ -51,7 +51,7 @@ TABLE = """
     busy refused denied      retry       retry
     undeliverable            dead        dead
 """
-CONFIGURED = StatusOverrides(
+CONFIGURED = OutcomesByStatus(
     retry=("3xx", "403", "408", "425", "503"), hold=("404", "429"), dead=("4xx", "5xx")
 )
 
@@ -65,7 +65,7 @@ def table():
                 if what.isdigit()
                 else AttemptFailure(FailureKind(what), "why")
             )
-            yield pytest.param(answer, StatusOverrides(), Outcome(default), id=f"{what}-default")
+            yield pytest.param(answer, OutcomesByStatus(), Outcome(default), id=f"{what}-default")
             yield pytest.param(answer, CONFIGURED, Outcome(configured), id=f"{what}-configured")
 
 
@@ -100,7 +100,8 @@ def test_manual_documents_handling_of_each_error_status(status):
     answer = ConsumerResponse(status)
     kind, _ = failure_cause_and_advice(answer, "shop")
     assert (
-        row[2] == TRIED[retry_duration_for_error_s(answer, StatusOverrides(), is_dead_letter=False)]
+        row[2]
+        == TRIED[retry_time_before_dead_letter_s(answer, OutcomesByStatus(), is_dead_letter=False)]
     )
     assert row[4] == LOOK_AT[kind] + " |"
 
@@ -108,7 +109,7 @@ def test_manual_documents_handling_of_each_error_status(status):
 @given(
     st.integers(200, 999),
     st.builds(
-        StatusOverrides,
+        OutcomesByStatus,
         *[st.lists(st.sampled_from(["3xx", "4xx", "5xx", "404", "503"])).map(tuple)] * 3,
     ),
 )
@@ -123,7 +124,7 @@ def test_same_site_redirect_is_delivered_unless_configured_otherwise():
         303, redirect_target="http://shop.example/thanks", is_successful_redirect=True
     )
     assert outcome_of(done) is Outcome.DELIVERED
-    assert outcome_of(done, StatusOverrides(dead=("303",))) is Outcome.DEAD
+    assert outcome_of(done, OutcomesByStatus(dead=("303",))) is Outcome.DEAD
     elsewhere = ConsumerResponse(302, redirect_target="http://login.example/")
     assert outcome_of(elsewhere) is Outcome.RETRY
     assert describe_result(elsewhere) == "answered 302, redirect to http://login.example/"
@@ -131,11 +132,11 @@ def test_same_site_redirect_is_delivered_unless_configured_otherwise():
 
 def test_answers_done_marks_a_status_as_delivered():
     """Example: a consumer returns 409 for an order that it already has."""
-    answers = StatusOverrides(retry=("429",), dead=("4xx",), done=("409",))
+    answers = OutcomesByStatus(retry=("429",), dead=("4xx",), done=("409",))
     assert outcome_of(ConsumerResponse(409), answers) is Outcome.DELIVERED
     assert outcome_of(ConsumerResponse(404), answers) is Outcome.DEAD
     assert (
-        outcome_of(ConsumerResponse(429), StatusOverrides(retry=("429",), done=("4xx",)))
+        outcome_of(ConsumerResponse(429), OutcomesByStatus(retry=("429",), done=("4xx",)))
         is Outcome.RETRY
     )
     assert not is_failure_returned_to_client(ConsumerResponse(409), answers)
@@ -144,12 +145,12 @@ def test_answers_done_marks_a_status_as_delivered():
 def test_answers_done_does_not_apply_to_a_rejected_bulk_request():
     """`done = ["404"]` applies to a single message, not to a missing index."""
     refused = ConsumerResponse(404, is_bulk_rejected=True)
-    assert outcome_of(refused, StatusOverrides(done=("4xx",))) is Outcome.RETRY
-    assert outcome_of(refused, StatusOverrides(dead=("4xx",))) is Outcome.DEAD
+    assert outcome_of(refused, OutcomesByStatus(done=("4xx",))) is Outcome.RETRY
+    assert outcome_of(refused, OutcomesByStatus(dead=("4xx",))) is Outcome.DEAD
 
 
 def test_exact_status_takes_precedence_over_its_class():
-    answers = StatusOverrides(retry=("409",), dead=("4xx",))
+    answers = OutcomesByStatus(retry=("409",), dead=("4xx",))
     assert outcome_of(ConsumerResponse(409), answers) is Outcome.RETRY
     assert outcome_of(ConsumerResponse(404), answers) is Outcome.DEAD
 
@@ -157,15 +158,15 @@ def test_exact_status_takes_precedence_over_its_class():
 @pytest.mark.parametrize(
     ("answer", "answers", "message_s", "letter_s"),
     [
-        (ConsumerResponse(400), StatusOverrides(), 60, 0),
-        (ConsumerResponse(422), StatusOverrides(), 60, 0),
-        (ConsumerResponse(422), StatusOverrides(retry=("4xx",)), None, None),
-        (ConsumerResponse(404), StatusOverrides(), 3_600, 60),
-        (ConsumerResponse(301), StatusOverrides(), 3_600, 60),
-        (ConsumerResponse(402), StatusOverrides(), None, None),
-        (ConsumerResponse(429), StatusOverrides(), None, None),
-        (ConsumerResponse(500), StatusOverrides(), None, None),
-        (AttemptFailure(FailureKind.TIMEOUT, ""), StatusOverrides(), None, None),
+        (ConsumerResponse(400), OutcomesByStatus(), 60, 0),
+        (ConsumerResponse(422), OutcomesByStatus(), 60, 0),
+        (ConsumerResponse(422), OutcomesByStatus(retry=("4xx",)), None, None),
+        (ConsumerResponse(404), OutcomesByStatus(), 3_600, 60),
+        (ConsumerResponse(301), OutcomesByStatus(), 3_600, 60),
+        (ConsumerResponse(402), OutcomesByStatus(), None, None),
+        (ConsumerResponse(429), OutcomesByStatus(), None, None),
+        (ConsumerResponse(500), OutcomesByStatus(), None, None),
+        (AttemptFailure(FailureKind.TIMEOUT, ""), OutcomesByStatus(), None, None),
     ],
 )
 def test_retry_duration_of_a_rejected_message_by_status(answer, answers, message_s, letter_s):
@@ -173,15 +174,15 @@ def test_retry_duration_of_a_rejected_message_by_status(answer, answers, message
 
     The hour covers the gap of a deployment.
     """
-    assert retry_duration_for_error_s(answer, answers, is_dead_letter=False) == message_s
-    assert retry_duration_for_error_s(answer, answers, is_dead_letter=True) == letter_s
+    assert retry_time_before_dead_letter_s(answer, answers, is_dead_letter=False) == message_s
+    assert retry_time_before_dead_letter_s(answer, answers, is_dead_letter=True) == letter_s
 
 
 def test_only_non_retryable_responses_are_final_for_a_waiting_producer():
     final = [
         status
         for status in (302, 400, 401, 404, 402, 451)
-        if is_failure_returned_to_client(ConsumerResponse(status), StatusOverrides())
+        if is_failure_returned_to_client(ConsumerResponse(status), OutcomesByStatus())
     ]
     assert final == [302, 400, 401, 404, 402, 451]
     again = (
@@ -190,15 +191,17 @@ def test_only_non_retryable_responses_are_final_for_a_waiting_producer():
         ConsumerResponse(500),
         AttemptFailure(FailureKind.TIMEOUT, ""),
     )
-    assert not any(is_failure_returned_to_client(answer, StatusOverrides()) for answer in again)
-    assert not is_failure_returned_to_client(ConsumerResponse(409), StatusOverrides(retry=("409",)))
+    assert not any(is_failure_returned_to_client(answer, OutcomesByStatus()) for answer in again)
+    assert not is_failure_returned_to_client(
+        ConsumerResponse(409), OutcomesByStatus(retry=("409",))
+    )
 
 
 def test_batch_is_split_only_for_content_related_failures():
     """One message can cause a 400 or a 500, but not a 401 or a 503."""
     assert all(
         map(
-            may_be_content_error,
+            may_be_caused_by_one_message,
             (ConsumerResponse(400), ConsumerResponse(500), AttemptFailure(FailureKind.BROKEN, "")),
         )
     )
@@ -209,7 +212,7 @@ def test_batch_is_split_only_for_content_related_failures():
         ConsumerResponse(429),
         AttemptFailure(FailureKind.TLS, ""),
     )
-    assert not any(map(may_be_content_error, others))
+    assert not any(map(may_be_caused_by_one_message, others))
 
 
 @given(st.binary(max_size=3_000) | st.text(max_size=3_000).map(str.encode))

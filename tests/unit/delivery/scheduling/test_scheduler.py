@@ -13,13 +13,13 @@ from twisted.internet.task import Clock
 
 from crowd.delivery.scheduling import pending_queue
 from crowd.delivery.scheduling.backoff import Backoff
-from crowd.delivery.scheduling.order import OrderingRule
+from crowd.delivery.scheduling.order import OrderingKeyExtractor
 from crowd.delivery.scheduling.outcome import (
     REJECTIONS_MIN,
     AttemptFailure,
     ConsumerResponse,
     Outcome,
-    StatusOverrides,
+    OutcomesByStatus,
 )
 from crowd.delivery.scheduling.pending_queue import (
     FRESH_MAX,
@@ -30,7 +30,7 @@ from crowd.delivery.scheduling.pending_queue import (
     WINDOW,
 )
 from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
-from crowd.delivery.scheduling.retry_state import dead_letter_number, dead_letter_position
+from crowd.delivery.scheduling.retry_state import dead_letter_number, dead_letter_pseudo_position
 from crowd.delivery.scheduling.scheduler import DeliveryScheduler
 from crowd.delivery.scheduling.settings import SchedulerSettings
 from crowd.delivery.scheduling.uncommitted_results import DEAD_MAX, positions_to_ranges
@@ -49,7 +49,7 @@ FENCED = AttemptFailure(FailureKind.FENCED, "")
 
 
 def make_scheduler(concurrency, watermark=0, rate=None, *, backoff=BACKOFF, **options):
-    options = {"overrides": StatusOverrides(retry=("422",), dead=("400",))} | options
+    options = {"overrides": OutcomesByStatus(retry=("422",), dead=("400",))} | options
     return DeliveryScheduler(
         SchedulerSettings(backoff, concurrency, **options), Position(watermark), rate
     )
@@ -69,7 +69,7 @@ def started(scheduler, now_s=0.0):
 
 def test_at_most_concurrency_attempts_are_in_flight():
     scheduler = make_scheduler(3, 10)
-    scheduler.load_positions(positions(11, 20))
+    scheduler.enqueue_messages(positions(11, 20))
     assert started(scheduler) == [11, 12, 13]
     scheduler.complete_attempt(Position(12), OK, 0.0, 0.5)
     assert started(scheduler) == [14]
@@ -78,12 +78,12 @@ def test_at_most_concurrency_attempts_are_in_flight():
 def test_aborted_attempt_does_not_mask_an_earlier_rejection():
     """A delivery since the last rejection still counts as evidence after an aborted attempt."""
     scheduler = make_scheduler(2, backoff=Backoff(1.0, 2.0, 300.0, attempts_max=2, is_bounded=True))
-    scheduler.load_positions(positions(1, 2))
+    scheduler.enqueue_messages(positions(1, 2))
     busy, lost = ConsumerResponse(503), AttemptFailure(FailureKind.STOPPED, "aborted")
     assert started(scheduler) == [1, 2]
     scheduler.complete_attempt(Position(2), OK, 0.0, 0.5)
     scheduler.complete_attempt(Position(1), busy, 0.0, 0.5)
-    scheduler.load_positions(positions(3, 3))
+    scheduler.enqueue_messages(positions(3, 3))
     assert started(scheduler, 0.1) == [3]
     scheduler.complete_attempt(Position(3), OK, 0.1, 0.5)
     for now_s, answer in ((100.0, lost), (200.0, busy)):
@@ -95,7 +95,7 @@ def test_aborted_attempt_does_not_mask_an_earlier_rejection():
 
 def test_failed_message_is_retried_after_backoff_with_next_attempt_number():
     scheduler = make_scheduler(1, 0)
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     assert scheduler.next_attempt(0.0).number == 1
     scheduler.complete_attempt(Position(1), REFUSED, 0.0, 0.5)
     assert scheduler.next_attempt(0.4) is None
@@ -106,7 +106,7 @@ def test_failed_message_is_retried_after_backoff_with_next_attempt_number():
 
 def test_due_retry_goes_before_new_messages():
     scheduler = make_scheduler(1, 0)
-    scheduler.load_positions(positions(1, 5))
+    scheduler.enqueue_messages(positions(1, 5))
     started(scheduler)
     scheduler.complete_attempt(Position(1), REFUSED, 0.0, 0.0)
     assert started(scheduler) == [1]
@@ -114,7 +114,7 @@ def test_due_retry_goes_before_new_messages():
 
 def test_attempt_blocked_by_expired_lease_is_not_counted():
     scheduler = make_scheduler(1, 0)
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     for _ in range(50):
         assert scheduler.next_attempt(0.0).number == 1
         scheduler.complete_attempt(Position(1), AttemptFailure(FailureKind.FENCED, ""), 0.0, 0.9)
@@ -124,18 +124,18 @@ def test_attempt_blocked_by_expired_lease_is_not_counted():
 def test_unsent_message_does_not_age():
     """The lease expired while connecting; `retry.for` starts with the first real attempt."""
     scheduler = make_scheduler(1, 0)
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     scheduler.next_attempt(0.0)
     scheduler.complete_attempt(Position(1), AttemptFailure(FailureKind.FENCED, ""), 5.0, 0.9)
     scheduler.next_attempt(7.0)
     (flight,) = scheduler._in_flight.values()
-    assert flight.retry.first_s == 7.0
+    assert flight.message.first_s == 7.0
 
 
 def test_unknown_outcome_is_retried():
     """A timeout may have been a delivery; delivery is at least once."""
     scheduler = make_scheduler(1, 0)
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     started(scheduler)
     outcome = scheduler.complete_attempt(
         Position(1), AttemptFailure(FailureKind.TIMEOUT, ""), 0.0, 0.0
@@ -147,7 +147,7 @@ def test_unknown_outcome_is_retried():
 def test_attempts_and_retries_respect_the_rate_limit():
     clock, taken_s = Clock(), []
     scheduler = make_scheduler(100, 0, AttemptRateLimiter(10.0, 2, 0.0))
-    scheduler.load_positions(positions(1, 40))
+    scheduler.enqueue_messages(positions(1, 40))
     while len(scheduler.uncommitted.delivered) < 40:
         attempt = scheduler.next_attempt(clock.seconds())
         if attempt is None:
@@ -169,7 +169,7 @@ def test_attempts_and_retries_respect_the_rate_limit():
 def test_probes_respect_the_rate_limit():
     breaker = BreakerDefinition(10, 2.0, 1_000_000, 1_000_000)
     scheduler = make_scheduler(4, 0, AttemptRateLimiter(0.2, 1, 0.0), breaker=breaker)
-    scheduler.load_positions(positions(1, 20))
+    scheduler.enqueue_messages(positions(1, 20))
     taken_s = []
     for second in range(300):
         for position in started(scheduler, float(second)):
@@ -185,7 +185,7 @@ def test_probes_respect_the_rate_limit():
 def with_open_breaker(concurrency=4, **options):
     """Return a scheduler whose breaker has just opened, and the current time."""
     scheduler = make_scheduler(concurrency, **options)
-    scheduler.load_positions(positions(1, 200))
+    scheduler.enqueue_messages(positions(1, 200))
     now_s = 0.0
     while not scheduler.breaker.is_open:
         for position in started(scheduler, now_s):
@@ -212,7 +212,7 @@ def test_down_consumer_is_probed_not_flooded():
 def test_probe_interval_grows_with_the_outage():
     """The interval is a quarter of the outage so far, between a second and a minute."""
     scheduler = make_scheduler(4)
-    scheduler.load_positions(positions(1, 12))
+    scheduler.enqueue_messages(positions(1, 12))
     now_s, at_s = 0.0, []
     while now_s < 600:
         for position in started(scheduler, now_s):
@@ -245,7 +245,7 @@ def test_successful_probe_resumes_backlog_in_order_with_slow_start():
 
 def test_rejections_among_deliveries_keep_the_breaker_closed():
     scheduler = make_scheduler(4)
-    scheduler.load_positions(positions(1, 250))
+    scheduler.enqueue_messages(positions(1, 250))
     for _ in range(50):
         for position in started(scheduler):
             scheduler.complete_attempt(
@@ -257,14 +257,14 @@ def test_rejections_among_deliveries_keep_the_breaker_closed():
 
 def test_one_repeatedly_failing_message_keeps_the_breaker_closed():
     scheduler = make_scheduler(2)
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     now_s = 0.0
     for _ in range(30):
         assert started(scheduler, now_s) == [1]
         scheduler.complete_attempt(Position(1), ConsumerResponse(500), now_s, 0.5)
         now_s = max(now_s, scheduler.next_due_s())
     assert not scheduler.breaker.is_open
-    scheduler.load_positions(positions(2, 10))
+    scheduler.enqueue_messages(positions(2, 10))
     for position in started(scheduler, now_s) + started(scheduler, now_s):
         scheduler.complete_attempt(position, ConsumerResponse(500), now_s, 0.5)
     while not scheduler.breaker.is_open:
@@ -277,7 +277,7 @@ def test_one_repeatedly_failing_message_keeps_the_breaker_closed():
 def test_connection_failures_of_one_message_open_the_breaker():
     """Any other message would fail to connect too."""
     scheduler = make_scheduler(2)
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     now_s = 0.0
     for _ in range(10):
         assert not scheduler.breaker.is_open
@@ -289,7 +289,7 @@ def test_connection_failures_of_one_message_open_the_breaker():
 
 def test_unreadable_secret_opens_the_breaker_immediately():
     scheduler = make_scheduler(2)
-    scheduler.load_positions(positions(1, 2))
+    scheduler.enqueue_messages(positions(1, 2))
     started(scheduler)
     scheduler.complete_attempt(
         Position(1), AttemptFailure(FailureKind.UNSIGNED, "no file"), 0.0, 0.5
@@ -301,14 +301,14 @@ def test_open_breaker_makes_no_dead_letters_however_long():
     """A wrong password for a week loses no message, regardless of `attempts` and `for`."""
     backoff = Backoff(1.0, 2.0, 60.0, attempts_max=2, max_age_s=3_600.0, is_bounded=True)
     scheduler = make_scheduler(4, backoff=backoff)
-    scheduler.load_positions(positions(1, 10))
+    scheduler.enqueue_messages(positions(1, 10))
     now_s = 0.0
     while now_s < 7 * 86_400:
         for position in started(scheduler, now_s):
             scheduler.complete_attempt(position, ConsumerResponse(401), now_s, 0.5)
         now_s = max(now_s, scheduler.next_due_s())
     assert not scheduler.uncommitted.dead
-    scheduler.load_positions(positions(11, 12))
+    scheduler.enqueue_messages(positions(11, 12))
     for position in started(scheduler, now_s):
         scheduler.complete_attempt(position, OK, now_s, 0.5)
     assert not scheduler.breaker.is_open
@@ -316,7 +316,7 @@ def test_open_breaker_makes_no_dead_letters_however_long():
 
 def test_retry_after_delays_only_its_message_and_is_capped():
     scheduler = make_scheduler(1, backoff=Backoff(1.0, 2.0, 300.0, retry_after_max_s=60.0))
-    scheduler.load_positions(positions(1, 2))
+    scheduler.enqueue_messages(positions(1, 2))
     started(scheduler)
     scheduler.complete_attempt(Position(1), ConsumerResponse(429, 1e6), 0.0, 0.0)
     assert started(scheduler) == [2]
@@ -328,7 +328,7 @@ def test_retry_after_delays_probe_only_if_every_failure_had_it():
     """A failure without Retry-After had another cause, so the probe need not wait as long."""
     for first, due_s in ((ConsumerResponse(503, 30.0), 30.0), (ConsumerResponse(500), 1.0)):
         scheduler = make_scheduler(2, breaker=BreakerDefinition(2))
-        scheduler.load_positions(positions(1, 10))
+        scheduler.enqueue_messages(positions(1, 10))
         started(scheduler)
         scheduler.complete_attempt(Position(1), first, 0.0, 0.0)
         assert scheduler.suspension_reason_and_end_s(0.0) == ("", None)
@@ -347,24 +347,24 @@ def test_retry_after_delays_probe_only_if_every_failure_had_it():
 
 def test_message_is_dead_lettered_at_the_attempt_limit():
     scheduler = make_scheduler(1, backoff=Backoff(1.0, 2.0, 300.0, attempts_max=3, is_bounded=True))
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     for now_s in (0.0, 10.0, 20.0):
         assert started(scheduler, now_s) == [1]
         scheduler.complete_attempt(Position(1), ConsumerResponse(500, None, b"no\r\n"), now_s, 0.5)
     (dead,) = scheduler.uncommitted.dead
-    assert (dead.reason, dead.status, dead.error_text, dead.retry.attempts) == (
+    assert (dead.reason, dead.status, dead.error_text, dead.message.attempts) == (
         "attempts",
         500,
         "no",
         3,
     )
-    assert (dead.retry.first_s, dead.last_s) == (0.0, 20.0)
+    assert (dead.message.first_s, dead.last_s) == (0.0, 20.0)
     assert scheduler.next_due_s() is None
 
 
 def test_status_in_answers_dead_is_dead_lettered_immediately():
     scheduler = make_scheduler(1)
-    scheduler.load_positions(positions(1, 2))
+    scheduler.enqueue_messages(positions(1, 2))
     started(scheduler)
     assert scheduler.complete_attempt(Position(1), BAD, 0.0, 0.5) is Outcome.DEAD
     assert [(dead.position, dead.reason) for dead in scheduler.uncommitted.dead] == [(1, "answer")]
@@ -375,7 +375,7 @@ def test_message_does_not_age_while_delivery_is_suspended():
     scheduler = make_scheduler(
         3, backoff=Backoff(1.0, 2.0, 60.0, max_age_s=3_600.0, is_bounded=True)
     )
-    scheduler.load_positions(positions(1, 3))
+    scheduler.enqueue_messages(positions(1, 3))
     first, second, third = started(scheduler)
     scheduler.complete_attempt(first, REFUSED, 0.0, 0.5)
     scheduler.complete_attempt(second, ConsumerResponse(429, 3_000.0), 0.0, 0.5)
@@ -391,14 +391,14 @@ def test_message_does_not_age_while_delivery_is_suspended():
             now_s = max(now_s, scheduler.next_due_s())
     assert {dead.reason for dead in scheduler.uncommitted.dead} == {"age"}
     assert 90_000 + 2_600 <= now_s <= 90_000 + 2_600 + 60
-    assert scheduler.age_clock.elapsed_s(now_s) == pytest.approx(1_000 + now_s - 90_000)
+    assert scheduler.retry_stopwatch.elapsed_s(now_s) == pytest.approx(1_000 + now_s - 90_000)
 
 
 def test_probes_do_not_count_toward_the_attempt_limit():
     scheduler = make_scheduler(
         1, backoff=Backoff(0.0, 2.0, 0.0, attempts_max=2), breaker=BreakerDefinition(1)
     )
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     now_s, numbers = 0.0, []
     for _ in range(20):
         attempt = scheduler.next_attempt(now_s)
@@ -414,7 +414,7 @@ def test_uncommitted_dead_letters_are_limited():
     scheduler = make_scheduler(1_000)
     for _ in range(40):
         if scheduler.message_count_to_load():
-            scheduler.load_positions(
+            scheduler.enqueue_messages(
                 positions(
                     scheduler.queue.cursor + 1,
                     scheduler.queue.cursor + scheduler.message_count_to_load(),
@@ -424,7 +424,7 @@ def test_uncommitted_dead_letters_are_limited():
             scheduler.complete_attempt(position, BAD, 0.0, 0.5)
     assert DEAD_MAX <= len(scheduler.uncommitted.dead) <= DEAD_MAX + 1_000
     scheduler.uncommitted.on_dead_letters_proposed(len(scheduler.uncommitted.dead), 0.0)
-    scheduler.load_positions(
+    scheduler.enqueue_messages(
         positions(
             scheduler.queue.cursor + 1, scheduler.queue.cursor + scheduler.message_count_to_load()
         )
@@ -434,22 +434,22 @@ def test_uncommitted_dead_letters_are_limited():
 
 def test_overflow_message_respects_retry_after():
     scheduler = make_scheduler(1)
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     scheduler.complete_attempt(
         *started(scheduler), ConsumerResponse(400, retry_after_s=50.0), 0.0, 0.5
     )
-    scheduler.defer_dead_letter(scheduler.uncommitted.dead.pop(), 0.1)
+    scheduler.on_dead_letter_queue_full(scheduler.uncommitted.dead.pop(), 0.1)
     assert scheduler.next_due_s() == 50.0
 
 
 def test_overflow_messages_wait_without_blocking_others():
     """About one per second is retried; it becomes a dead letter once there is capacity."""
     scheduler = make_scheduler(1)
-    scheduler.load_positions(positions(1, 5))
+    scheduler.enqueue_messages(positions(1, 5))
     for position in positions(1, 3):
         assert started(scheduler) == [position]
         scheduler.complete_attempt(position, BAD, 0.0, 0.5)
-        scheduler.defer_dead_letter(scheduler.uncommitted.dead.pop(), 0.0)
+        scheduler.on_dead_letter_queue_full(scheduler.uncommitted.dead.pop(), 0.0)
     assert scheduler.overflow.positions == {1, 2, 3}
     assert started(scheduler) == [4]
     scheduler.complete_attempt(Position(4), OK, 0.0, 0.5)
@@ -468,12 +468,12 @@ def test_poison_message_is_dead_lettered_after_enough_rejections_and_time():
     """422: eight attempts and a minute. 404 and redirects: an hour. 402: `retry.for`."""
     for status, least_s in ((422, 60), (404, 3_600), (302, 3_600), (402, 86_400)):
         scheduler = make_scheduler(
-            2, overrides=StatusOverrides(), backoff=Backoff(1.0, 2.0, 300.0, max_age_s=86_400.0)
+            2, overrides=OutcomesByStatus(), backoff=Backoff(1.0, 2.0, 300.0, max_age_s=86_400.0)
         )
-        scheduler.load_positions(positions(1, 1))
+        scheduler.enqueue_messages(positions(1, 1))
         now_s, others = 0.0, 1
         while not scheduler.uncommitted.dead:
-            scheduler.load_positions(positions(others + 1, others + 1))
+            scheduler.enqueue_messages(positions(others + 1, others + 1))
             others += 1
             for position in started(scheduler, now_s):
                 scheduler.complete_attempt(
@@ -482,23 +482,23 @@ def test_poison_message_is_dead_lettered_after_enough_rejections_and_time():
             if not scheduler.uncommitted.dead:
                 now_s = max(now_s + 0.001, scheduler.next_due_s())
         assert least_s <= now_s <= least_s + 300
-        assert scheduler.uncommitted.dead[0].retry.attempts >= REJECTIONS_MIN
+        assert scheduler.uncommitted.dead[0].message.attempts >= REJECTIONS_MIN
 
 
 def test_rejection_returned_to_the_producer_is_final():
     """The producer acts on the 404, so the message must not be resent. A 500 is retried."""
-    scheduler = make_scheduler(2, overrides=StatusOverrides())
-    scheduler.load_positions(positions(1, 2))
+    scheduler = make_scheduler(2, overrides=OutcomesByStatus())
+    scheduler.enqueue_messages(positions(1, 2))
     started(scheduler)
     assert (
         scheduler.complete_attempt(
-            Position(1), ConsumerResponse(404), 0.0, 0.5, client_learns_outcome=True
+            Position(1), ConsumerResponse(404), 0.0, 0.5, is_client_waiting=True
         )
         is Outcome.DEAD
     )
     assert (
         scheduler.complete_attempt(
-            Position(2), ConsumerResponse(500), 0.0, 0.5, client_learns_outcome=True
+            Position(2), ConsumerResponse(500), 0.0, 0.5, is_client_waiting=True
         )
         is Outcome.RETRY
     )
@@ -510,7 +510,7 @@ def test_rejection_returned_to_the_producer_is_final():
 
 def test_new_messages_and_retries_alternate():
     scheduler = make_scheduler(1)
-    scheduler.load_positions(positions(1, 100))
+    scheduler.enqueue_messages(positions(1, 100))
     for _ in range(9):
         (position,) = started(scheduler)
         scheduler.complete_attempt(position, REFUSED, 0.0, 0.0)  # due again at once
@@ -524,7 +524,7 @@ def test_new_messages_and_retries_alternate():
 
 def test_poison_messages_use_at_most_a_ninth_of_a_busy_consumer():
     scheduler = make_scheduler(1)
-    scheduler.load_positions(positions(1, 400))
+    scheduler.enqueue_messages(positions(1, 400))
     now_s, refusals = 0.0, []
     for _ in range(360):
         now_s += 0.5
@@ -538,8 +538,8 @@ def test_poison_messages_use_at_most_a_ninth_of_a_busy_consumer():
 
 def test_letters_get_one_attempt_in_nine_under_load():
     scheduler = make_scheduler(1)
-    scheduler.load_positions(positions(1, 200))
-    scheduler.sync_dead_letters(range(1, 6), 0.0)
+    scheduler.enqueue_messages(positions(1, 200))
+    scheduler.set_dead_letters_to_redeliver(range(1, 6), 0.0)
     kinds = []
     for _ in range(60):
         attempt = scheduler.next_attempt(0.0)
@@ -553,37 +553,37 @@ def test_letters_get_one_attempt_in_nine_under_load():
 
 def test_failed_letters_are_retried_and_removed_letters_are_not():
     scheduler = make_scheduler(4)
-    scheduler.sync_dead_letters([3, 7], 0.0)
-    assert started(scheduler) == [dead_letter_position(3), dead_letter_position(7)]
-    scheduler.complete_attempt(dead_letter_position(3), DOWN, 0.0, 0.5)
-    scheduler.complete_attempt(dead_letter_position(7), DOWN, 0.0, 0.5)
-    scheduler.sync_dead_letters([7], 0.0)
-    assert started(scheduler, 1.0) == [dead_letter_position(7)]
-    scheduler.sync_dead_letters([], 1.0)
-    scheduler.complete_attempt(dead_letter_position(7), OK, 1.0, 0.5)
+    scheduler.set_dead_letters_to_redeliver([3, 7], 0.0)
+    assert started(scheduler) == [dead_letter_pseudo_position(3), dead_letter_pseudo_position(7)]
+    scheduler.complete_attempt(dead_letter_pseudo_position(3), DOWN, 0.0, 0.5)
+    scheduler.complete_attempt(dead_letter_pseudo_position(7), DOWN, 0.0, 0.5)
+    scheduler.set_dead_letters_to_redeliver([7], 0.0)
+    assert started(scheduler, 1.0) == [dead_letter_pseudo_position(7)]
+    scheduler.set_dead_letters_to_redeliver([], 1.0)
+    scheduler.complete_attempt(dead_letter_pseudo_position(7), OK, 1.0, 0.5)
     assert list(scheduler.uncommitted.redelivered) == []
 
 
 def test_letter_probes_as_soon_as_its_payload_is_available():
     """Otherwise each letter would wait out the fetch delay and be evicted before its turn."""
     scheduler = make_scheduler(1, breaker=BreakerDefinition(failures=1, ratio=2.0))
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     started(scheduler)
     scheduler.complete_attempt(Position(1), DOWN, 0.0, 0.5)
     scheduler.drop_skipped_messages(SkippedOrErasedMessages(Position(1)))
-    scheduler.sync_dead_letters([3, 7, 9], 0.0)
+    scheduler.set_dead_letters_to_redeliver([3, 7, 9], 0.0)
     assert dead_letter_number(scheduler.next_attempt(1.0).position) == 3
-    scheduler.postpone(dead_letter_position(3), 2.5)  # its payload has to be read
+    scheduler.postpone(dead_letter_pseudo_position(3), 2.5)  # its payload has to be read
     assert dead_letter_number(scheduler.next_attempt(1.0).position) == 7
-    scheduler.postpone(dead_letter_position(7), 2.5)
-    scheduler.queue.prioritize_dead_letters({dead_letter_position(7)}, 1.0)
+    scheduler.postpone(dead_letter_pseudo_position(7), 2.5)
+    scheduler.queue.move_dead_letters_to_front({dead_letter_pseudo_position(7)}, 1.0)
     assert scheduler.next_due_s() <= 1.0
     assert dead_letter_number(scheduler.next_attempt(1.0).position) == 7
 
 
 def test_rejected_replays_keep_the_breaker_closed():
-    scheduler = make_scheduler(4, overrides=StatusOverrides())
-    scheduler.sync_dead_letters(range(1, 31), 0.0)
+    scheduler = make_scheduler(4, overrides=OutcomesByStatus())
+    scheduler.set_dead_letters_to_redeliver(range(1, 31), 0.0)
     for position in [each for _ in range(9) for each in started(scheduler)]:
         scheduler.complete_attempt(position, ConsumerResponse(422), 0.0, 0.5)
     assert not scheduler.breaker.is_open
@@ -592,50 +592,53 @@ def test_rejected_replays_keep_the_breaker_closed():
 
 def test_letter_that_fails_again_is_reported_before_messages_that_need_capacity():
     scheduler = make_scheduler(4)
-    scheduler.load_positions(positions(1, 1))
-    scheduler.sync_dead_letters([3], 0.0)
-    assert started(scheduler) == [1, dead_letter_position(3)]
-    for position in (Position(1), dead_letter_position(3)):
+    scheduler.enqueue_messages(positions(1, 1))
+    scheduler.set_dead_letters_to_redeliver([3], 0.0)
+    assert started(scheduler) == [1, dead_letter_pseudo_position(3)]
+    for position in (Position(1), dead_letter_pseudo_position(3)):
         scheduler.complete_attempt(position, BAD, 0.0, 0.5)
-    assert [dead.position for dead in scheduler.uncommitted.dead] == [dead_letter_position(3), 1]
+    assert [dead.position for dead in scheduler.uncommitted.dead] == [
+        dead_letter_pseudo_position(3),
+        1,
+    ]
 
 
 def test_letter_ages_from_its_first_attempt():
     scheduler = make_scheduler(4, backoff=Backoff(1.0, 2.0, 60.0, max_age_s=3_600.0))
-    scheduler.sync_dead_letters([3], 0.0)
-    assert started(scheduler, 7_200.0) == [dead_letter_position(3)]
-    scheduler.complete_attempt(dead_letter_position(3), REFUSED, 7_200.0, 0.5)
-    assert started(scheduler, 9_000.0) == [dead_letter_position(3)]
-    scheduler.complete_attempt(dead_letter_position(3), REFUSED, 10_800.0, 0.5)
+    scheduler.set_dead_letters_to_redeliver([3], 0.0)
+    assert started(scheduler, 7_200.0) == [dead_letter_pseudo_position(3)]
+    scheduler.complete_attempt(dead_letter_pseudo_position(3), REFUSED, 7_200.0, 0.5)
+    assert started(scheduler, 9_000.0) == [dead_letter_pseudo_position(3)]
+    scheduler.complete_attempt(dead_letter_pseudo_position(3), REFUSED, 10_800.0, 0.5)
     (dead,) = scheduler.uncommitted.dead
-    assert (dead.reason, dead.retry.attempts, dead.retry.first_s) == ("age", 2, 7_200.0)
+    assert (dead.reason, dead.message.attempts, dead.message.first_s) == ("age", 2, 7_200.0)
 
 
 def test_replayed_letter_can_be_dead_lettered_again():
     scheduler = make_scheduler(4)
-    scheduler.sync_dead_letters([3], 0.0)
+    scheduler.set_dead_letters_to_redeliver([3], 0.0)
     started(scheduler)
-    scheduler.complete_attempt(dead_letter_position(3), BAD, 0.0, 0.5)
+    scheduler.complete_attempt(dead_letter_pseudo_position(3), BAD, 0.0, 0.5)
     assert [(dead.position, dead.reason) for dead in scheduler.uncommitted.dead] == [
-        (dead_letter_position(3), "answer")
+        (dead_letter_pseudo_position(3), "answer")
     ]
     scheduler.uncommitted.on_dead_letters_proposed(1, 0.0)
-    scheduler.sync_dead_letters([3], 0.1)
+    scheduler.set_dead_letters_to_redeliver([3], 0.1)
     assert (scheduler.uncommitted.proposals_in_flight, started(scheduler, 9.0)) == (0, [])
-    scheduler.sync_dead_letters([], 0.2)
-    scheduler.sync_dead_letters([4], 0.3)
-    assert started(scheduler, 9.0) == [dead_letter_position(4)]
+    scheduler.set_dead_letters_to_redeliver([], 0.2)
+    scheduler.set_dead_letters_to_redeliver([4], 0.3)
+    assert started(scheduler, 9.0) == [dead_letter_pseudo_position(4)]
 
 
 def test_ignored_dead_letter_proposal_is_retried():
     """The ledger may be at its letter limit; the messages then stay in the backlog."""
     scheduler = make_scheduler(4)
-    scheduler.load_positions(positions(1, 3))
+    scheduler.enqueue_messages(positions(1, 3))
     started(scheduler)
     scheduler.complete_attempt(Position(1), BAD, 0.0, 0.5)
     scheduler.complete_attempt(Position(2), OK, 0.0, 0.5)
     scheduler.uncommitted.on_dead_letters_proposed(1, 0.0)
-    scheduler.uncommitted.on_deliveries_proposed()
+    scheduler.uncommitted.on_delivered_ranges_proposed()
     scheduler.on_entries_applied(Position(0), lambda position: position == 2)
     assert [dead.position for dead in scheduler.uncommitted.dead] == [1]
     scheduler.on_entries_applied(Position(0), lambda position: position == 2)
@@ -646,34 +649,34 @@ def test_new_leader_retries_an_overflow_message():
     """The log records the attempt count, but not the decision to dead-letter."""
     backoff = Backoff(0.0, 2.0, 60.0, attempts_max=3, is_bounded=True)
     scheduler = make_scheduler(1, backoff=backoff)
-    scheduler.load_positions(positions(1, 1))
+    scheduler.enqueue_messages(positions(1, 1))
     for _ in range(3):
         assert scheduler.next_attempt(0.0) is not None
         scheduler.complete_attempt(Position(1), REFUSED, 0.0, 0.5)
-    assert [dead.retry.attempts for dead in scheduler.uncommitted.dead] == [3]
+    assert [dead.message.attempts for dead in scheduler.uncommitted.dead] == [3]
     successor = DeliveryScheduler(
         scheduler.settings, Position(0), None, 5.0, scheduler.export_state(5.0)
     )
-    successor.load_positions(positions(1, 1))
+    successor.enqueue_messages(positions(1, 1))
     assert successor.next_attempt(5.0).number == 4
     successor.complete_attempt(Position(1), REFUSED, 5.0, 0.5)
     assert not successor.uncommitted.dead, "a new leader begins without judgement"
     assert successor.next_attempt(5.0).number == 5
     successor.complete_attempt(Position(1), REFUSED, 5.0, 0.5)
     (dead,) = successor.uncommitted.dead
-    assert (dead.reason, dead.retry.attempts, dead.retry.first_s) == ("attempts", 5, 0.0)
+    assert (dead.reason, dead.message.attempts, dead.message.first_s) == ("attempts", 5, 0.0)
 
 
 # --- Order ----------------------------------------------------------------------------------------
 
 
 def ordered(concurrency=4, by="path", **options):
-    return make_scheduler(concurrency, order=OrderingRule(by), **options)
+    return make_scheduler(concurrency, order=OrderingKeyExtractor(by), **options)
 
 
 def test_order_all_delivers_one_message_at_a_time():
     scheduler = ordered(by="all")
-    scheduler.load_positions(positions(1, 4))
+    scheduler.enqueue_messages(positions(1, 4))
     assert started(scheduler) == [1]
     scheduler.complete_attempt(Position(1), REFUSED, 0.0, 0.5)
     assert started(scheduler, 0.4) == []
@@ -684,18 +687,18 @@ def test_order_all_delivers_one_message_at_a_time():
 
 def test_failing_message_blocks_only_its_key():
     scheduler = ordered()
-    scheduler.load_positions(positions(1, 6), [b"a", b"b", b"a", b"b", None, None])
+    scheduler.enqueue_messages(positions(1, 6), [b"a", b"b", b"a", b"b", None, None])
     assert started(scheduler) == [1, 2, 5, 6]
     scheduler.complete_attempt(Position(1), REFUSED, 0.0, 0.99)
     scheduler.complete_attempt(Position(2), OK, 0.0, 0.5)
     assert started(scheduler) == [4]
-    assert scheduler.queue.queued_behind_key_count == 1
+    assert scheduler.queue.blocked_by_ordering_count == 1
 
 
 def test_dead_letter_unblocks_its_key_once_committed():
     """Until the letter is in the log, a new leader would attempt the message again."""
     scheduler = ordered()
-    scheduler.load_positions(positions(1, 2), [b"a", b"a"])
+    scheduler.enqueue_messages(positions(1, 2), [b"a", b"a"])
     started(scheduler)
     scheduler.complete_attempt(Position(1), BAD, 0.0, 0.5)
     scheduler.uncommitted.on_dead_letters_proposed(1, 0.0)
@@ -706,7 +709,7 @@ def test_dead_letter_unblocks_its_key_once_committed():
 
 def test_on_dead_hold_blocks_key_until_letter_is_removed():
     scheduler = ordered(dead_letters_block=True)
-    scheduler.load_positions(positions(1, 3), [b"a", b"a", b"b"])
+    scheduler.enqueue_messages(positions(1, 3), [b"a", b"a", b"b"])
     assert started(scheduler) == [1, 3]
     scheduler.complete_attempt(Position(1), BAD, 0.0, 0.5)
     scheduler.uncommitted.on_dead_letters_proposed(1, 0.0)
@@ -718,9 +721,9 @@ def test_on_dead_hold_blocks_key_until_letter_is_removed():
 
 
 def test_new_leader_blocks_keys_of_existing_dead_letters():
-    scheduler = make_scheduler(4, 10, order=OrderingRule("path"), dead_letters_block=True)
+    scheduler = make_scheduler(4, 10, order=OrderingKeyExtractor("path"), dead_letters_block=True)
     scheduler.queue.block_ordering_key(Position(4), b"a")
-    scheduler.load_positions(positions(11, 12), [b"a", b"b"])
+    scheduler.enqueue_messages(positions(11, 12), [b"a", b"b"])
     assert started(scheduler) == [12]
     scheduler.queue.unblock_ordering_key(Position(4))
     assert started(scheduler) == [11]
@@ -728,10 +731,10 @@ def test_new_leader_blocks_keys_of_existing_dead_letters():
 
 def test_key_stays_blocked_until_its_last_letter_is_removed():
     """Letters created under `on_dead = "release"` can share a key."""
-    scheduler = make_scheduler(4, order=OrderingRule("path"), dead_letters_block=True)
+    scheduler = make_scheduler(4, order=OrderingKeyExtractor("path"), dead_letters_block=True)
     for position in positions(1, 3):
         scheduler.queue.block_ordering_key(position, b"one")
-    scheduler.load_positions(positions(4, 5), [b"one", b"other"])
+    scheduler.enqueue_messages(positions(4, 5), [b"one", b"other"])
     assert started(scheduler) == [5]
     scheduler.queue.unblock_ordering_key(Position(1))
     scheduler.queue.unblock_ordering_key(Position(3))
@@ -748,7 +751,7 @@ def test_i7_read_ahead_past_a_blocked_key_is_limited(monkeypatch):
     while scheduler.message_count_to_load():
         count = scheduler.message_count_to_load()
         assert count <= READ_MAX
-        scheduler.load_positions(
+        scheduler.enqueue_messages(
             positions(scheduler.queue.cursor + 1, scheduler.queue.cursor + count), [b"a"] * count
         )
         for position in started(scheduler):
@@ -763,7 +766,7 @@ def test_i7_read_ahead_past_a_blocked_key_is_limited(monkeypatch):
 def test_100k_messages_behind_a_failing_key_do_not_block_other_keys():
     scheduler = ordered()
     while scheduler.queue.cursor < 100_032:
-        scheduler.load_positions(
+        scheduler.enqueue_messages(
             positions(
                 scheduler.queue.cursor + 1,
                 scheduler.queue.cursor + scheduler.message_count_to_load(),
@@ -772,7 +775,7 @@ def test_100k_messages_behind_a_failing_key_do_not_block_other_keys():
         )
         for position in started(scheduler):
             scheduler.complete_attempt(position, REFUSED, 0.0, 0.99)
-    scheduler.load_positions(
+    scheduler.enqueue_messages(
         positions(scheduler.queue.cursor + 1, scheduler.queue.cursor + 1), [b"b"]
     )
     assert started(scheduler) == [100_033]
@@ -788,13 +791,13 @@ def test_the_cursor_stays_within_the_window():
     while scheduler.message_count_to_load():
         count = scheduler.message_count_to_load()
         assert count <= FRESH_MAX
-        scheduler.load_positions(
+        scheduler.enqueue_messages(
             positions(scheduler.queue.cursor + 1, scheduler.queue.cursor + count)
         )
         taken += count
         scheduler.queue.fresh.clear()
     assert taken == WINDOW
-    scheduler.load_positions([Position(scheduler.queue.cursor + 1)])
+    scheduler.enqueue_messages([Position(scheduler.queue.cursor + 1)])
     assert scheduler.queue.cursor == 5 + WINDOW
 
 
@@ -804,7 +807,7 @@ def test_i7_full_window_uses_less_than_30_mb():
     tracemalloc.start()
     scheduler = make_scheduler(100, 0)
     while scheduler.message_count_to_load():
-        scheduler.load_positions(
+        scheduler.enqueue_messages(
             positions(
                 scheduler.queue.cursor + 1,
                 scheduler.queue.cursor + scheduler.message_count_to_load(),
@@ -838,7 +841,7 @@ def test_straggler_is_parked_so_the_log_can_be_compacted(monkeypatch):
     monkeypatch.setattr(pending_queue, "PARK_SPAN", 1_000)
     scheduler = make_scheduler(300)
     while scheduler.queue.cursor < 10_001:
-        scheduler.load_positions(
+        scheduler.enqueue_messages(
             positions(
                 scheduler.queue.cursor + 1,
                 scheduler.queue.cursor + scheduler.message_count_to_load(),
@@ -847,12 +850,12 @@ def test_straggler_is_parked_so_the_log_can_be_compacted(monkeypatch):
         for position in started(scheduler):
             answer = REFUSED if position % 4_000 == 1 else OK
             scheduler.complete_attempt(position, answer, 0.0, 0.99)
-    scheduler.park_retries_blocking_compaction(1.0, 16)
+    scheduler.move_old_retries_out_of_log(1.0, 16)
     assert [(dead.position, dead.reason) for dead in scheduler.uncommitted.dead] == [(1, "window")]
     assert scheduler.queue.retrying_count == 2
     scheduler.uncommitted.on_dead_letters_proposed(1, 0.0)
     scheduler.on_entries_applied(Position(4_000), lambda position: position == 1)
-    scheduler.park_retries_blocking_compaction(1.0, 16)
+    scheduler.move_old_retries_out_of_log(1.0, 16)
     assert not scheduler.uncommitted.dead
     assert scheduler.message_count_to_load()
 
@@ -860,12 +863,12 @@ def test_straggler_is_parked_so_the_log_can_be_compacted(monkeypatch):
 def test_message_past_the_window_is_not_requested_repeatedly():
     """The window is full even though no message lies exactly at its end."""
     scheduler = make_scheduler(4)
-    scheduler.load_positions([*positions(1, 2), Position(WINDOW + 1)])
+    scheduler.enqueue_messages([*positions(1, 2), Position(WINDOW + 1)])
     for position in started(scheduler):
         scheduler.complete_attempt(position, REFUSED if position == 1 else OK, 0.0, 0.99)
     assert scheduler.queue.cursor == 2
     assert not scheduler.message_count_to_load()
-    scheduler.park_retries_blocking_compaction(0.5, 16)
+    scheduler.move_old_retries_out_of_log(0.5, 16)
     assert [dead.position for dead in scheduler.uncommitted.dead] == [1]
     scheduler.uncommitted.on_dead_letters_proposed(1, 0.5)
     scheduler.on_entries_applied(Position(2), lambda position: position <= 2)
@@ -874,24 +877,24 @@ def test_message_past_the_window_is_not_requested_repeatedly():
 
 def test_message_that_cannot_be_parked_respects_retry_after():
     scheduler = make_scheduler(4)
-    scheduler.load_positions([*positions(1, 2), Position(WINDOW + 1)])
+    scheduler.enqueue_messages([*positions(1, 2), Position(WINDOW + 1)])
     for position in started(scheduler):
         later = ConsumerResponse(503, retry_after_s=50.0)
         scheduler.complete_attempt(position, later if position == 1 else OK, 0.0, 0.99)
-    scheduler.park_retries_blocking_compaction(0.5, 16)
-    scheduler.defer_dead_letter(scheduler.uncommitted.dead.pop(), 0.5)
+    scheduler.move_old_retries_out_of_log(0.5, 16)
+    scheduler.on_dead_letter_queue_full(scheduler.uncommitted.dead.pop(), 0.5)
     assert scheduler.next_due_s() == 50.0
 
 
 def test_outage_parks_no_messages():
     scheduler = make_scheduler(4, breaker=BreakerDefinition(4))
-    scheduler.load_positions(positions(1, 8))
+    scheduler.enqueue_messages(positions(1, 8))
     for position in started(scheduler):
         scheduler.complete_attempt(position, DOWN, 0.0, 0.99)
     scheduler.queue.cursor = Position(WINDOW)
     scheduler.queue.fresh.clear()
-    assert scheduler.queue.retries_block_compaction
-    scheduler.park_retries_blocking_compaction(1.0, 16)
+    assert scheduler.queue.old_retries_prevent_log_compaction
+    scheduler.move_old_retries_out_of_log(1.0, 16)
     assert not scheduler.uncommitted.dead
 
 
@@ -901,15 +904,15 @@ def test_outage_parks_no_messages():
 def test_new_leader_resumes_attempt_counts_and_due_times():
     backoff = Backoff(100.0, 2.0, 300.0, attempts_max=3, is_bounded=True)
     scheduler = make_scheduler(4, backoff=backoff)
-    scheduler.load_positions(positions(1, 4))
+    scheduler.enqueue_messages(positions(1, 4))
     started(scheduler)
     scheduler.complete_attempt(Position(1), REFUSED, 5.0, 0.5)  # due at 55 s
     scheduler.complete_attempt(Position(2), OK, 5.0, 0.5)
     saved = scheduler.export_state(6.0)
     assert [retry.position for retry in saved.retries] == [1]
-    assert saved.age_clock_s == 6.0
+    assert saved.stopwatch_s == 6.0
     successor = DeliveryScheduler(scheduler.settings, Position(0), None, 6.0, saved)
-    successor.load_positions(positions(1, 1) + positions(3, 5))
+    successor.enqueue_messages(positions(1, 1) + positions(3, 5))
     assert started(successor, 6.0) == [3, 4, 5]
     assert successor.next_attempt(54.9) is None
     attempt = successor.next_attempt(55.0)
@@ -918,7 +921,9 @@ def test_new_leader_resumes_attempt_counts_and_due_times():
     for now_s in (1_000.0, 2_000.0):
         successor.next_attempt(now_s)
         successor.complete_attempt(Position(1), REFUSED, now_s, 0.5)
-    assert [(dead.position, dead.retry.attempts) for dead in successor.uncommitted.dead] == [(1, 4)]
+    assert [(dead.position, dead.message.attempts) for dead in successor.uncommitted.dead] == [
+        (1, 4)
+    ]
 
 
 def test_new_leader_starts_with_a_closed_breaker():
@@ -926,7 +931,7 @@ def test_new_leader_starts_with_a_closed_breaker():
     successor = DeliveryScheduler(
         scheduler.settings, Position(0), None, now_s, scheduler.export_state(now_s)
     )
-    successor.load_positions(positions(1, 200))
+    successor.enqueue_messages(positions(1, 200))
     assert len(started(successor, now_s)) == 4
     assert not successor.breaker.is_open
 
@@ -934,14 +939,14 @@ def test_new_leader_starts_with_a_closed_breaker():
 def test_replicated_retry_state_is_limited_and_changes_only_on_failure():
     scheduler = make_scheduler(1_000)
     for _ in range(20):
-        scheduler.load_positions(
+        scheduler.enqueue_messages(
             positions(scheduler.queue.cursor + 1, scheduler.queue.cursor + 250)
         )
         for position in started(scheduler):
             scheduler.complete_attempt(position, OK, 0.0, 0.5)
     assert scheduler.revision == 0
     for _ in range(20):
-        scheduler.load_positions(
+        scheduler.enqueue_messages(
             positions(scheduler.queue.cursor + 1, scheduler.queue.cursor + 250)
         )
         for position in started(scheduler):
@@ -979,8 +984,8 @@ class PlanMachine(RuleBasedStateMachine):
             concurrency,
             adaptive,
             BreakerDefinition(4, 0.9),
-            StatusOverrides(retry=("422",), dead=("400",)),
-            OrderingRule("none" if keys is None else "path"),
+            OutcomesByStatus(retry=("422",), dead=("400",)),
+            OrderingKeyExtractor("none" if keys is None else "path"),
             holds,
         )
         self.lead(None)
@@ -1018,7 +1023,7 @@ class PlanMachine(RuleBasedStateMachine):
             if p not in self.settled
         ][:wanted]
         keys = () if self.keys is None else [self.key(position) for position in pending]
-        self.scheduler.load_positions(pending, keys)
+        self.scheduler.enqueue_messages(pending, keys)
 
     @rule(seconds=st.floats(0, 20))
     def pass_time(self, seconds):
@@ -1078,7 +1083,7 @@ class PlanMachine(RuleBasedStateMachine):
     def propose(self):
         if self.scheduler.uncommitted.delivered:
             self.log.append((self.scheduler.uncommitted.delivered_ranges_to_propose(), False))
-            self.scheduler.uncommitted.on_deliveries_proposed()
+            self.scheduler.uncommitted.on_delivered_ranges_proposed()
         if self.scheduler.uncommitted.dead:
             self.log.append(
                 (tuple((d.position, d.position) for d in self.scheduler.uncommitted.dead), True)
@@ -1157,7 +1162,7 @@ class PlanMachine(RuleBasedStateMachine):
             in_line = {
                 p for line in scheduler.queue.key_queues._queues.values() for p in line or ()
             }
-            assert len(in_line) == scheduler.queue.queued_behind_key_count
+            assert len(in_line) == scheduler.queue.blocked_by_ordering_count
         new = [*scheduler.queue.probe_skipped, *scheduler.queue.fresh]
         held = waiting | set(new) | set(self.in_flight) | in_line
         assert (
@@ -1165,7 +1170,7 @@ class PlanMachine(RuleBasedStateMachine):
             == scheduler.queue.retrying_count
             + len(new)
             + scheduler.in_flight_count
-            + scheduler.queue.queued_behind_key_count
+            + scheduler.queue.blocked_by_ordering_count
         ), "nothing is in two places"
         done = {p for batch, _ in self.log for a, b in batch for p in range(a, b + 1)}
         done |= set(scheduler.uncommitted.delivered) | {

@@ -78,7 +78,7 @@ class BacklogFilterScanner:
         is_due = now_s >= self._propose_at_s or len(self._unproposed) >= SETTLE_AT
         if is_due and self._may_propose_filtered_out:
             command = MarkMessagesFilteredOut(self._consumer, positions_to_ranges(self._unproposed))
-            if self._leadership.propose(command):
+            if self._leadership.try_propose(command):
                 self._proposed.append(self._unproposed)
                 self._unproposed = []
             else:

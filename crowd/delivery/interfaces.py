@@ -49,7 +49,7 @@ class RaftLeaderOperations(Protocol):
     def last_proposed_log_index(self) -> Index:
         """Return the log index of the most recently proposed command."""
 
-    def propose(self, command: Command) -> bool:
+    def try_propose(self, command: Command) -> bool:
         """Append a command to the log; return False if this node is not the leader.
 
         The command is not durable on return. Either it is applied in proposal order, or this node

@@ -656,11 +656,11 @@ class DeliveryPipeline:
                     report = self._passthrough.result_for_waiting_client("delivered", result)
                     deps.waiters.notify_waiters_after_commit(self.consumer, position, report, now_s)
         if messages := sorted(position for position in delivered if position > 0):
-            deps.leadership.propose(
+            deps.leadership.try_propose(
                 MarkMessagesDelivered(self.consumer, positions_to_ranges(messages))
             )
         if numbers := sorted(dead_letter_number(each) for each in delivered if each < 0):
-            deps.leadership.propose(RemoveDeliveredDeadLetters(self.consumer, tuple(numbers)))
+            deps.leadership.try_propose(RemoveDeliveredDeadLetters(self.consumer, tuple(numbers)))
 
     def close(self, *, abort: bool = False) -> None:
         """Close the pipeline. Attempts in flight are aborted, or finish without being reported."""

@@ -185,7 +185,7 @@ class DeliveryResultProposer:
         results = self._uncommitted
         while results.delivered and results.proposals_in_flight < SETTLE_PROPOSED_MAX:
             command = MarkMessagesDelivered(self._consumer, results.delivered_ranges_to_propose())
-            if not self._leadership.propose(command):
+            if not self._leadership.try_propose(command):
                 return False
             results.on_delivered_ranges_proposed()
         return not results.delivered
@@ -196,7 +196,7 @@ class DeliveryResultProposer:
         if not redelivered:
             return True
         command = RemoveDeliveredDeadLetters(self._consumer, tuple(sorted(redelivered)))
-        if not self._leadership.propose(command):
+        if not self._leadership.try_propose(command):
             return False
         self._uncommitted.on_dead_letter_removals_proposed(len(redelivered), now_s)
         return not self._uncommitted.redelivered
@@ -211,7 +211,7 @@ class DeliveryResultProposer:
         if self._ledger.format >= REJECT_SINCE or self._is_upgrading:
             return True
         if not self._leadership.formats.describe_upgrade_blockers(REJECT_SINCE):
-            self._is_upgrading = self._leadership.propose(UpgradeLogFormat(REJECT_SINCE))
+            self._is_upgrading = self._leadership.try_propose(UpgradeLogFormat(REJECT_SINCE))
         return self._is_upgrading
 
     def queue_upstream_rejection(self, position: Position, *, is_dead_letter: bool) -> None:
@@ -226,7 +226,7 @@ class DeliveryResultProposer:
     def _try_propose_rejections(self, positions: list[Position], *, are_dead_letters: bool) -> bool:
         ordered = tuple(sorted(set(positions)))
         return all(
-            self._leadership.propose(
+            self._leadership.try_propose(
                 RecordConsumerRejections(
                     self._consumer, ordered[start : start + REJECT_BATCH_MAX], are_dead_letters
                 )
@@ -255,7 +255,7 @@ class DeliveryResultProposer:
             ordered = tuple(sorted(payloads, key=lambda payload: payload.position))
             owner = self._consumer_before_replay(results.dead[0])
             target = ConsumerId(0) if owner == self._consumer else self._consumer
-            if not self._leadership.propose(CreateDeadLetters(owner, ordered, target)):
+            if not self._leadership.try_propose(CreateDeadLetters(owner, ordered, target)):
                 return False
             if results.dead[0].position > 0:
                 self._proposals.append(_DeadLetterProposal(ordered, now_s))
@@ -368,7 +368,7 @@ class DeliveryResultProposer:
         # The next leader determines for itself how long the breaker stays open.
         is_open, clock_us = int(state.breaker_open), round(state.stopwatch_s * 1e6)
         command = StoreRetryStates(self._consumer, is_open, 0, clock_us, tuple(retries))
-        if self._leadership.propose(command):
+        if self._leadership.try_propose(command):
             self._saved_revision = self._scheduler.revision
         self._save_s = now_s + SAVE_STATE_EVERY_S
 

@@ -62,7 +62,7 @@ class RaftEngineInterface(Protocol):
     backpressure: Backpressure
     raft: RaftConsensus
 
-    def propose(self, command: Command) -> bool:
+    def try_propose(self, command: Command) -> bool:
         """Start replicating a command, which may not commit. Return False unless this is the leader."""
 
     def last_proposed_log_index(self) -> Index: ...

@@ -397,7 +397,7 @@ class Engine(Service):
         self._append_command(command, encoded_command)
         self._last_forwarded[peer] = self.journal.last_index + self.raft.buffered_proposal_count
 
-    def propose(self, command: Command) -> bool:
+    def try_propose(self, command: Command) -> bool:
         """Start replicating a command, which may not commit. Return False unless this is the leader.
 
         Raises MalformedError if the command is invalid. That is a bug on this node, and the entry

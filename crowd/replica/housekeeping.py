@@ -169,13 +169,13 @@ class PeriodicMaintenance:
         )
         for command in (change, release, *removals):
             if command is not None:
-                replica.propose(command)
+                replica.try_propose(command)
         if replica.backpressure.can_append_as_leader:
             relocation = self.relocator.next_command_to_unblock_compaction(
                 compaction.compaction_goal_blocked_by_backlog()
             )
             if relocation is not None:
-                replica.propose(relocation)
+                replica.try_propose(relocation)
 
     def _retry_proposals(self) -> None:
         replica = self._replica
@@ -183,7 +183,7 @@ class PeriodicMaintenance:
         commands = []
         for name, (_, make) in list(self._retried.items()):
             if name == _BOOTSTRAP:
-                replica.propose(make())  # leader only: a deposed leader must not forward it
+                replica.try_propose(make())  # leader only: a deposed leader must not forward it
             elif replica.ledger.tag is not None:
                 commands.append(make())
         for command in replica.formats.filter_by_supported_log_format(commands):

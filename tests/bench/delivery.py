@@ -192,7 +192,7 @@ class Log:
     def last_proposed_log_index(self):
         return self.ledger.applied_index  # only called before the first proposal
 
-    def propose(self, command):
+    def try_propose(self, command):
         reactor.callLater(0.002, self.commit, command)
         return True
 

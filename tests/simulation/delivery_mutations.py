@@ -242,7 +242,7 @@ DELIVERY = (
     Mutation(
         "never save retry state", "retry state is replicated",
         "crowd/delivery/progress_reporter.py",
-        "        if self._leadership.propose(command):\n            self._saved_revision =",
+        "        if self._leadership.try_propose(command):\n            self._saved_revision =",
         "        if True:\n            self._saved_revision =",
         profile="trials",
         test="tests/unit/delivery/test_dispatcher.py"
@@ -519,8 +519,8 @@ DELIVERY = (
         "settle instead of dead-lettering",
         "a message that fails permanently becomes a dead letter",
         "crowd/delivery/progress_reporter.py",
-        "            if not self._leadership.propose(CreateDeadLetters(owner, ordered, target)):\n",
-        "            ends = tuple((each.position, each.position) for each in ordered)\n            if not self._leadership.propose(MarkMessagesDelivered(owner, ends)):\n",
+        "            if not self._leadership.try_propose(CreateDeadLetters(owner, ordered, target)):\n",
+        "            ends = tuple((each.position, each.position) for each in ordered)\n            if not self._leadership.try_propose(MarkMessagesDelivered(owner, ends)):\n",
         profile="letters",
     ),
     Mutation(

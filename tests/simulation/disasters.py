@@ -230,7 +230,7 @@ class Scenario:
         if (leader := self.leader) is None or not leader.engine.ledger.consumers:
             return False
         engine = leader.engine
-        self._ask(leader, lambda: engine.propose(UpgradeLogFormat(REJECT_SINCE)))
+        self._ask(leader, lambda: engine.try_propose(UpgradeLogFormat(REJECT_SINCE)))
         self.cluster.consumers["consumer-0"].put("gone")
         self.traffic(0.2)
         if not leader.alive or not self.live.owed:
@@ -241,7 +241,9 @@ class Scenario:
         consumer = engine.ledger.consumer_id("consumer-0")
         self._ask(
             leader,
-            lambda: engine.propose(RecordConsumerRejections(consumer, positions, as_letters=False)),
+            lambda: engine.try_propose(
+                RecordConsumerRejections(consumer, positions, as_letters=False)
+            ),
         )
         return None
 

@@ -128,7 +128,7 @@ def test_new_consumer_is_unknown_until_the_leaders_next_report(cluster):
     follower = cluster.followers[0]
     progress_on(cluster, follower)
     second = msgspec.structs.replace(REST_API, name="second")
-    cluster.engines[cluster.leader].propose(
+    cluster.engines[cluster.leader].try_propose(
         ApplyConfig("a", b"g" * 32, (LEADS,), (REST_API, second))
     )
     cluster.run(0.2)

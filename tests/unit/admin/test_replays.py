@@ -147,7 +147,7 @@ def test_filter_match_count_is_reported_if_the_search_ends_in_time(
 
 
 def define(cluster, *definitions, routes=()):
-    cluster.engines["a"].propose(ApplyConfig("a", NO_FILE_HASH, routes, definitions))
+    cluster.engines["a"].try_propose(ApplyConfig("a", NO_FILE_HASH, routes, definitions))
     cluster.run(0.5)
 
 
@@ -161,7 +161,7 @@ def test_messages_from_before_the_consumer_existed_are_counted_as_new(replays, c
         cluster, msgspec.structs.replace(REST_API, name="late", from_="position:9", order="path")
     )
     ledger = replays.engine.ledger
-    replays.engine.propose(MarkMessagesDelivered(ledger.consumer_id("late"), ((9, 13),)))
+    replays.engine.try_propose(MarkMessagesDelivered(ledger.consumer_id("late"), ((9, 13),)))
     cluster.run(0.5)
     figures, (warning,) = risks(replays, "late")
     assert figures == (13, 8, 0, 0)
@@ -199,7 +199,7 @@ def test_a_period_that_starts_before_the_log_is_reported_as_truncated(replays, c
     ids, long_ago = engine.ledger.ids.id_for_position, "2000-01-01T00:00:00Z"
     assert not preview(replays, ReplayRequest(NAME, "1970-01-01T00:00:00Z"))["truncated"]
     fifth = format_utc_time(accepted_us(replays, 5))
-    engine.propose(AllowCompaction(engine.ledger.locate_message(4).index))
+    engine.try_propose(AllowCompaction(engine.ledger.locate_message(4).index))
     cluster.run_until(lambda: engine.ledger.released_position == 4)
     for since, is_truncated in (
         (None, False),
@@ -232,7 +232,7 @@ def test_the_search_text_is_shown_only_with_the_token_and_never_logged(replays, 
 def test_invalid_replay_requests_are_rejected(replays, cluster):
     name = replays.start(ReplayRequest(NAME))["name"]
     engine = replays.engine
-    engine.propose(ApplyConfig("a", NO_FILE_HASH, (OTHER,), (msgspec.structs.replace(REST_API, routes=("/leads",)),)))  # fmt: skip
+    engine.try_propose(ApplyConfig("a", NO_FILE_HASH, (OTHER,), (msgspec.structs.replace(REST_API, routes=("/leads",)),)))  # fmt: skip
     cluster.run_until(lambda: engine.ledger.consumer_id(name) and engine.ledger.route_id("/other"))
     for selection, text in (
         (ReplayRequest("nobody"), "consumer 'nobody' does not exist"),

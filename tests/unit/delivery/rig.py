@@ -154,7 +154,7 @@ class Cluster:
     def last_proposed_log_index(self):
         return Index(self.ledger.applied_index + len(self.pending))
 
-    def propose(self, command):
+    def try_propose(self, command):
         if not self.leads:
             return False
         self.pending.append(decode_command(encode_command(command)))  # round trip, as in the engine

@@ -134,7 +134,9 @@ def test_wait_times_out_and_ignores_a_late_result(cluster):
 
 def test_wait_for_a_settled_message_returns_immediately(cluster):
     cluster.fill(1)
-    cluster.engines[cluster.leader].propose(MarkMessagesDelivered(consumer=FIRST, ranges=((1, 1),)))
+    cluster.engines[cluster.leader].try_propose(
+        MarkMessagesDelivered(consumer=FIRST, ranges=((1, 1),))
+    )
     cluster.run(0.5)
     results = wait(cluster, cluster.followers[0], 1)
     cluster.run(0.1)
@@ -162,7 +164,7 @@ def test_wait_for_an_unknown_consumer_returns_immediately(cluster):
 def test_wait_ignores_results_of_other_consumers(cluster, leads):
     """An idempotency key may be reused after another consumer has become first in the file."""
     second = msgspec.structs.replace(REST_API, name="second")
-    cluster.engines[cluster.leader].propose(
+    cluster.engines[cluster.leader].try_propose(
         ApplyConfig("a", b"g" * 32, (LEADS,), (REST_API, second))
     )
     cluster.run(0.1)
@@ -223,10 +225,10 @@ def test_client_whose_response_is_lost_learns_the_outcome(cluster, outcome, expe
     """
     cluster.fill(1)
     leader = cluster.engines[cluster.leader]
-    leader.propose(UpgradeLogFormat(3))
+    leader.try_propose(UpgradeLogFormat(3))
     results = wait(cluster, cluster.followers[0], 1, within_s=8.0)
     cluster.run(0.3)
-    leader.propose(outcome)
+    leader.try_propose(outcome)
     cluster.run(0.3)
     if fails_over:
         cluster.crash(cluster.leader)

@@ -338,7 +338,7 @@ class Cluster:
         ledger = self.engines[self.leader].ledger
         first, last = ledger.delivery_watermark(1) + 1, ledger.last_position
         if first <= last:
-            self.engines[self.leader].propose(
+            self.engines[self.leader].try_propose(
                 MarkMessagesDelivered(consumer=1, ranges=((first, last),))
             )
         if wait:
@@ -357,7 +357,7 @@ class Cluster:
             letter_payloads.append(
                 DeadLetterPayload(position, "dead", "answer", 400, "no", 1, 0, 0, message)
             )
-        assert leader.propose(CreateDeadLetters(consumer=1, letters=tuple(letter_payloads)))
+        assert leader.try_propose(CreateDeadLetters(consumer=1, letters=tuple(letter_payloads)))
         return self
 
     def make_new_letters(self, count, body=b"letter" * 50, *, wait=True):

@@ -337,7 +337,7 @@ def test_d13_leader_validates_own_commands_before_appending(cluster):
     engine = cluster.engines[cluster.leader]
     before = cluster.journals[cluster.leader].last_index
     with pytest.raises(MalformedError):
-        engine.propose(DemoteVoter(name="b", after=0))
+        engine.try_propose(DemoteVoter(name="b", after=0))
     cluster.run(0.5)
     assert cluster.journals[cluster.leader].last_index == before
     cluster.converge()
@@ -347,7 +347,7 @@ def test_leadership_transfer_waits_for_last_proposals(cluster):
     """The successor needs the stopping leader's final entries in its log to be elected."""
     leader, stopped = cluster.leader, []
     term = cluster.engines[leader].raft.term
-    assert cluster.engines[leader].propose(MarkMessagesDelivered(ConsumerId(1), ((1, 1),)))
+    assert cluster.engines[leader].try_propose(MarkMessagesDelivered(ConsumerId(1), ((1, 1),)))
     cluster.engines[leader].stopService().addBoth(stopped.append)
     cluster.run(0.4)
     assert stopped == [None]
@@ -360,7 +360,7 @@ def test_leaving_hooks_run_before_leadership_transfer(cluster):
     leader = cluster.leader
     engine, hook_results = cluster.engines[leader], []
     command = PauseOrResumeConsumer(ConsumerId(1), "pause")
-    engine.leaving_hooks.append(lambda: hook_results.append(engine.propose(command)))
+    engine.leaving_hooks.append(lambda: hook_results.append(engine.try_propose(command)))
     follower = next(name for name in cluster.names if name != leader)
     cluster.engines[follower].leaving_hooks.append(
         lambda: hook_results.append("who follows has no say")
@@ -379,7 +379,7 @@ def test_single_node_persists_final_proposals_before_stopping():
     (name,) = cluster.names
     engine = cluster.engines[name]
     command = MarkMessagesDelivered(consumer=1, ranges=((1, 3),))
-    engine.leaving_hooks.append(lambda: engine.propose(command))
+    engine.leaving_hooks.append(lambda: engine.try_propose(command))
     ended = []
     engine.stopService().addBoth(ended.append)
     cluster.run_until(lambda: ended)
@@ -465,7 +465,7 @@ def test_i7_full_backlog_blocks_consumers_routes_on_every_node(cluster):
     engine, names = cluster.engines[cluster.leader], list(cluster.engines)
     other = msgspec.structs.replace(LEADS, path="/other")
     small = msgspec.structs.replace(REST_API, routes=("/leads",), backlog_bytes=5)
-    engine.propose(ApplyConfig(cluster.leader, bytes(32), (other,), (small,)))
+    engine.try_propose(ApplyConfig(cluster.leader, bytes(32), (other,), (small,)))
     cluster.run(0.3)
     replies = cluster.post("a", b"x" * 5)
     cluster.run(1)
@@ -475,7 +475,7 @@ def test_i7_full_backlog_blocks_consumers_routes_on_every_node(cluster):
         assert isinstance(error, BacklogFullError)
         assert "rest-api" in error.reason
     open_still = [cluster.post(name, route=2) for name in names]
-    engine.propose(SkipMessages(1, 1))
+    engine.try_propose(SkipMessages(1, 1))
     cluster.run(1)
     replies = [cluster.post(name) for name in names]
     cluster.run(0.3)
@@ -486,7 +486,7 @@ def test_i7_rejection_starts_with_entry_that_fills_backlog(cluster):
     """Waiting for the periodic check could admit thousands more messages."""
     leader = cluster.leader
     small = msgspec.structs.replace(REST_API, routes=(), backlog_messages=10)
-    cluster.engines[leader].propose(ApplyConfig(leader, bytes(32), (), (small,)))
+    cluster.engines[leader].try_propose(ApplyConfig(leader, bytes(32), (), (small,)))
     cluster.run(0.3)
     outcomes = []
     for _ in range(100):

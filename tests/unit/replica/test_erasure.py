@@ -34,14 +34,14 @@ def begin(*names, **options):
     """Start a cluster whose log format supports erasure."""
     cluster = Cluster(**options).start(*names, peers=names or None)
     cluster.run_until(lambda: cluster.leader and cluster.engines[cluster.leader].ledger.tag)
-    cluster.engines[cluster.leader].propose(UpgradeLogFormat(2))
+    cluster.engines[cluster.leader].try_propose(UpgradeLogFormat(2))
     cluster.run_until(lambda: all(e.ledger.format > 1 for e in cluster.engines.values()))
     return cluster
 
 
 def erase(cluster, *positions, but=()):
     """Propose an erasure and wait until all members except those in `but` have applied it."""
-    assert cluster.engines[cluster.leader].propose(EraseMessages(positions))
+    assert cluster.engines[cluster.leader].try_propose(EraseMessages(positions))
     ledgers = [engine.ledger for name, engine in cluster.engines.items() if name not in but]
     cluster.run_until(lambda: all(ledger.erasures.is_erased(positions[-1]) for ledger in ledgers))
     return cluster
@@ -163,7 +163,7 @@ def test_checkpoint_does_not_cover_unfinished_erasure():
     cluster.fill(3, SECRET)
     engine = cluster.engines["a"]
     engine.journal.overwrite_entry = lambda entry, done: None  # a stalled disk
-    engine.propose(EraseMessages((2,)))
+    engine.try_propose(EraseMessages((2,)))
     cluster.run(0.2)
     erase_index = engine.ledger.applied_index
     cluster.fill(40).run(2)
@@ -226,7 +226,7 @@ def test_erasing_released_message_erases_all_released_entries():
     else:
         raise AssertionError("no rows were forgotten")
     assert len(files_containing(cluster)) == 3
-    cluster.engines[cluster.leader].propose(EraseMessages((1,)))
+    cluster.engines[cluster.leader].try_propose(EraseMessages((1,)))
     cluster.run(0.2).run_until(lambda: settled(cluster))
     assert files_containing(cluster) == []
     cluster.converge()
@@ -263,7 +263,7 @@ def test_corrupt_entry_is_skipped_by_erasure_after_timeout():
     index = engine.ledger.locate_message(2).index
     segment, start, _ = engine.journal._reader.locate_record(index)
     cluster.disks["a"].damage(f"/a/{segment.name}", start + 30, b"????")
-    engine.propose(EraseMessages((1, 2, 3)))
+    engine.try_propose(EraseMessages((1, 2, 3)))
     cluster.run(5)
     assert engine.eraser.entries_left_to_scan
     cluster.run(REPAIR_TIMEOUT_S + 2, step=0.1)

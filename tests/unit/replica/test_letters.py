@@ -71,7 +71,9 @@ def test_payload_survives_compaction_and_restart(cluster):
 
 def test_purged_letter_is_removed_from_disk(cluster):
     first, second = cluster.make_new_letters(2)
-    cluster.engines[cluster.leader].propose(PurgeDeadLetters(reason="operator", letters=(first,)))
+    cluster.engines[cluster.leader].try_propose(
+        PurgeDeadLetters(reason="operator", letters=(first,))
+    )
     cluster.run(1)
     assert {tuple(disk.letters) for disk in cluster.disks.values()} == {(second,)}
     assert cluster.engines[cluster.leader].letters.get_or_load_payload(first) is None
@@ -181,7 +183,7 @@ def test_letter_purged_after_snapshot_is_not_awaited(cluster):
     """The snapshot lists it and no node has its payload, but a later entry purges it."""
     away, numbers = leave_behind(cluster)
     floor = cluster.engines[cluster.leader].store.base.index
-    cluster.engines[cluster.leader].propose(
+    cluster.engines[cluster.leader].try_propose(
         PurgeDeadLetters(reason="operator", letters=tuple(numbers))
     )
     cluster.run(1)

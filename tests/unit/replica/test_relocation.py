@@ -23,7 +23,7 @@ FIRST, SECOND = b"the first straggler", b"the second straggler"
 def started(size=3, *, log_format=3, **more):
     """Return a cluster in which positions 1 and 2 are pending."""
     cluster = Cluster(size, **{"pace": BRISK, **more}).start().run(4)
-    assert cluster.engines[cluster.leader].propose(UpgradeLogFormat(log_format))
+    assert cluster.engines[cluster.leader].try_propose(UpgradeLogFormat(log_format))
     return cluster.fill(1, FIRST).fill(1, SECOND)
 
 
@@ -32,7 +32,7 @@ def traffic(cluster, rounds):
     for _ in range(rounds):
         cluster.fill(12)
         leader = cluster.engines[cluster.leader]
-        assert leader.propose(MarkMessagesDelivered(1, ((3, leader.ledger.last_position),)))
+        assert leader.try_propose(MarkMessagesDelivered(1, ((3, leader.ledger.last_position),)))
         cluster.run(1.2)
     return cluster
 
@@ -109,7 +109,7 @@ def test_a_full_disk_is_freed_although_no_message_is_accepted():
 
 def test_erasure_removes_the_copies():
     cluster = traffic(started(), 8)
-    assert cluster.engines[cluster.leader].propose(
+    assert cluster.engines[cluster.leader].try_propose(
         IdempotentOperatorCommand(bytes(16), EraseMessages((1,)))
     )
     for engine in cluster.converge().engines.values():
@@ -121,8 +121,8 @@ def test_erasure_removes_the_copies():
 def test_erasure_removes_a_copy_that_was_in_flight(rounds):
     cluster = traffic(started(), rounds)
     leader = cluster.engines[cluster.leader]
-    assert leader.propose(IdempotentOperatorCommand(bytes(16), EraseMessages((1,))))
-    assert leader.propose(CopyMessagesForCompaction(0, 2, (1, 2), (0, 0), (FIRST, SECOND)))
+    assert leader.try_propose(IdempotentOperatorCommand(bytes(16), EraseMessages((1,))))
+    assert leader.try_propose(CopyMessagesForCompaction(0, 2, (1, 2), (0, 0), (FIRST, SECOND)))
     for engine in cluster.run(1).fill(1).converge().engines.values():
         assert not is_in_log(engine, FIRST)
         assert pending(engine)[0] == SECOND
@@ -153,7 +153,7 @@ def relocated_alone():
     cluster = traffic(started(1), 8)
     engine = cluster.engines["a"]
     cluster.fill(1, b"a delivered marker").fill(25).run(2)  # too much is pending to relocate again
-    assert engine.propose(MarkMessagesDelivered(1, ((3, engine.ledger.last_position - 25),)))
+    assert engine.try_propose(MarkMessagesDelivered(1, ((3, engine.ledger.last_position - 25),)))
     return cluster.run(2)
 
 

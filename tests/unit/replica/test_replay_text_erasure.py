@@ -40,7 +40,7 @@ def segments_with_text(cluster):
 
 
 def propose(cluster, command):
-    assert cluster.engines[cluster.leader].propose(command)
+    assert cluster.engines[cluster.leader].try_propose(command)
     cluster.run(2).run_until(lambda: settled(cluster))
 
 

@@ -44,7 +44,7 @@ def with_replicated_key_quoting(
     return replace(consumer, options=tuple(sorted(stored)))
 
 
-def strips_quotes_from_message_keys(consumer: ConsumerDefinition) -> bool:
+def unquotes_json_ordering_keys(consumer: ConsumerDefinition) -> bool:
     """Return whether a queue's message key that comes from a JSON string is sent without quotes."""
     return _TEXT_KEYS in consumer.options
 

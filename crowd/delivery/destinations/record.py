@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from crowd.config import options
-from crowd.config.key_format import strips_quotes_from_message_keys
+from crowd.config.key_format import unquotes_json_ordering_keys
 from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
 from crowd.delivery.scheduling.order import ALL, OrderingKeyExtractor
 from crowd.http.client.request import to_origin_form
@@ -64,7 +64,7 @@ class RecordEncoder:
     def __init__(self, definition: ConsumerDefinition) -> None:
         """Set up a consumer's record encoding; raise ValueError if its ``order`` is invalid."""
         self._order = OrderingKeyExtractor.from_text(definition.order)
-        self._has_text_keys = strips_quotes_from_message_keys(definition)
+        self._has_text_keys = unquotes_json_ordering_keys(definition)
         self._passed_headers = {
             name.lower().encode() for name in options.PASS_HEADERS.value_in(definition)
         } - {b"content-encoding", b"crowd-producer"}  # these are attributes

@@ -41,7 +41,7 @@ class BacklogAgeCalculator:
         """
         engine, ledger = self._engine, self._engine.ledger
         before, self._times_us = self._times_us, {}
-        now_us, reads = engine.log_time_us(), READS_MAX
+        now_us, reads = engine.current_log_timestamp_us(), READS_MAX
         found = {}
         for consumer in ledger.consumers.values():
             if consumer.replay_of is not None:

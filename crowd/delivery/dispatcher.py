@@ -429,7 +429,9 @@ class Dispatcher(Service):
         return may_start
 
     def _expire_dead_letters(self, now_s: float) -> None:
-        numbers = self._ledger.expired_dead_letters(self._leadership.log_time_us(), EXPIRE_MAX)
+        numbers = self._ledger.expired_dead_letters(
+            self._leadership.current_log_timestamp_us(), EXPIRE_MAX
+        )
         if numbers and self._leadership.try_propose(PurgeDeadLetters("age", tuple(numbers))):
             self._log.info(
                 "purging {count} expired dead letters ({first} to {last})",

@@ -40,7 +40,7 @@ class RaftLeaderOperations(Protocol):
     def letters(self) -> DeadLetterPayloadManager:
         """The stored messages of dead letters."""
 
-    def log_time_us(self) -> int:
+    def current_log_timestamp_us(self) -> int:
         """Return the time of the clock that stamps Raft log entries, in microseconds since 1970."""
 
     def on_corrupt_entry(self, error: CorruptEntryError) -> None:

@@ -143,7 +143,7 @@ class DeliveryPipeline:
         now_s = clock.seconds()
         settings, saved = _scheduler_settings(definition), predecessor
         if predecessor is None:
-            log_us = leadership.log_time_us()
+            log_us = leadership.current_log_timestamp_us()
             saved = restore_retry_state(ledger.saved_retry_states(consumer), now_s, log_us)
         if saved is not None:
             # The state of a finished message would never be dequeued.

@@ -334,9 +334,11 @@ class DeliveryResultProposer:
         self, dead: MessageToDeadLetter, stored: bytes, now_s: float
     ) -> DeadLetterPayload:
         first_us = _monotonic_s_to_log_time_us(
-            dead.message.first_s, now_s, self._leadership.log_time_us()
+            dead.message.first_s, now_s, self._leadership.current_log_timestamp_us()
         )
-        last_us = _monotonic_s_to_log_time_us(dead.last_s, now_s, self._leadership.log_time_us())
+        last_us = _monotonic_s_to_log_time_us(
+            dead.last_s, now_s, self._leadership.current_log_timestamp_us()
+        )
         state: Literal["dead", "parked"] = "parked" if dead.reason == "window" else "dead"
         position = dead.position
         if position < 0:
@@ -349,7 +351,10 @@ class DeliveryResultProposer:
     # --- Retry state for the next leader ---
 
     def _propose_retry_state(self, now_s: float) -> None:
-        state, log_us = self._scheduler.export_state(now_s), max(0, self._leadership.log_time_us())
+        state, log_us = (
+            self._scheduler.export_state(now_s),
+            max(0, self._leadership.current_log_timestamp_us()),
+        )
         retries = []
         for retry in state.retries:
             position, number = retry.position, dead_letter_number(retry.position)

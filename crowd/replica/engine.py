@@ -544,7 +544,7 @@ class Engine(Service):
 
     # --- Status ---
 
-    def log_time_us(self) -> int:
+    def current_log_timestamp_us(self) -> int:
         """Return the timestamp that an entry would get now, in microseconds since 1970."""
         return self.log_clock.peek_next_timestamp_us(self.wall_us(), self.clock.seconds())
 

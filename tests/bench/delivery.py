@@ -186,7 +186,7 @@ class Log:
     def get_or_load_payload(self, number):
         return None
 
-    def log_time_us(self):
+    def current_log_timestamp_us(self):
         return 1
 
     def last_proposed_log_index(self):

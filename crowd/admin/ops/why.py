@@ -197,7 +197,7 @@ class MessageDeliveryExplainer:
         message: MessageView | None,
     ) -> dict[str, Any]:
         ledger, now_s = self.engine.ledger, self.clock.seconds()
-        log_us = self.engine.log_time_us()
+        log_us = self.engine.current_log_timestamp_us()
         number = ledger.dead_letters.find_dead_letter_number(consumer, position)
         letter = None if number is None else ledger.dead_letters[number]
         is_done = bool(attempts) and attempts[-1].is_delivered and status.state != "rejected"

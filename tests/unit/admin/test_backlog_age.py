@@ -63,7 +63,7 @@ class Engine:
             return REGULAR + encode_entry_timestamp(self.times[index]) + b"x", index, 1
         raise CorruptEntryError("bad", place="there", index=index)
 
-    def log_time_us(self):
+    def current_log_timestamp_us(self):
         return self.now_us
 
 

@@ -85,7 +85,7 @@ class Cluster:
     def append(self, command):
         index = Index(self.ledger.applied_index + 1)
         self.log[index] = command
-        self.ledger.apply(index, Term(1), self.log_time_us(), command)
+        self.ledger.apply(index, Term(1), self.current_log_timestamp_us(), command)
         came, went = self.ledger.dead_letters.pop_added_and_removed_payloads()
         self.letter_bytes |= dict(came)
         for number in went:
@@ -148,7 +148,7 @@ class Cluster:
     def get_or_load_payload(self, number):
         return self.letter_bytes[number]
 
-    def log_time_us(self):
+    def current_log_timestamp_us(self):
         return 1 + round(self.clock.seconds() * 1e6)
 
     def last_proposed_log_index(self):

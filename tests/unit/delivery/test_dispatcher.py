@@ -422,7 +422,7 @@ def test_dead_letters_are_logged_with_payload_and_response():
     letter = make_letters.letters[1]
     assert (letter.state, letter.reason, letter.status) == ("dead", "answer", 422)
     assert (letter.detail, letter.attempts, letter.message) == ("no such shop", 1, stored(b"two"))
-    assert letter.first_us <= letter.last_us <= cluster.log_time_us()
+    assert letter.first_us <= letter.last_us <= cluster.current_log_timestamp_us()
     assert cluster.ledger.lowest_delivery_watermark == 3
     assert node.dispatcher.progress_of_consumers()[0].dead == 3
 

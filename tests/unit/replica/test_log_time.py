@@ -79,5 +79,5 @@ def test_late_vote_does_not_leave_log_time_behind(cluster):
     cluster.clock.advance(60)
     cluster.run(3)
     leader = cluster.engines[cluster.leader]
-    behind_us = leader.wall_us() - leader.log_time_us()
+    behind_us = leader.wall_us() - leader.current_log_timestamp_us()
     assert behind_us <= LEADER_FALLBACK_S * 1e6

@@ -74,7 +74,7 @@ from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore, SqliteDeadLetterBackend
 from crowd.storage.journal import DiskFileSystem, IoThread
 from crowd.workers.process import spawn_worker
-from crowd.workers.supervisor import WorkerSupervisor, build_routes_and_backpressure
+from crowd.workers.supervisor import WorkerSupervisor, build_route_table_update
 from crowd.workers.worker_handle import MainProcessServices
 
 if TYPE_CHECKING:
@@ -489,7 +489,7 @@ class Node(Service):
             endpoints,
             spawn=partial(spawn_worker, self._reactor, configuration.node.name),
             services=MainProcessServices(engine.proposer.accept_requests, log, self._waits),
-            build_state=partial(build_routes_and_backpressure, engine, self._waits),
+            build_state=partial(build_route_table_update, engine, self._waits),
             node_id=name,
             tls=self._tls,
         )

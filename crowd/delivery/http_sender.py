@@ -38,7 +38,7 @@ from crowd.http.client.buffered_exchange import (
     BufferedExchange,
     LargeResponseSemaphore,
 )
-from crowd.http.client.client import Client
+from crowd.http.client.client import TreqClient
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool
@@ -88,7 +88,7 @@ class HTTPSender:
             preserves_host_header=options.KEEP_HOST.value_in(definition),
         )
         self._pool = make_pool(reactor, destination, definition, may_send, charge_reactor_time)
-        self._client = Client(self._pool)
+        self._client = TreqClient(self._pool)
         self._keyring: SecretKeyring[SigningKey] = SecretKeyring(
             definition.secrets, reactor.seconds
         )

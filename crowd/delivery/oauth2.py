@@ -29,7 +29,7 @@ from crowd.delivery.formats.signing import Secret
 from crowd.delivery.scheduling.outcome import parse_retry_after_s
 from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.buffered_exchange import BufferedExchange
-from crowd.http.client.client import Client
+from crowd.http.client.client import TreqClient
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool
@@ -97,7 +97,7 @@ class TokenSource:
         self._address = parse_destination(self._origin, url[len(self._origin) :])
         endpoint = make_endpoint(reactor, self._address, definition)
         self._pool = Pool(reactor, endpoint, TIMEOUT_S, secure=self._address.scheme == "https")
-        self._client = Client(self._pool)
+        self._client = TreqClient(self._pool)
         self._seconds = reactor.seconds
         self._definition = definition
         reference = OAUTH2.client_secret.value_in(definition) or ""

@@ -32,7 +32,7 @@ def header_tokens(headers: Iterable[tuple[bytes, bytes]], lowercase_name: bytes)
     ]
 
 
-class WebSocketFrameTracker:
+class WebSocketFrameScanner:
     """Scanner that finds the boundaries between WebSocket frames.
 
     `saw_close` is true once a Close frame has begun.
@@ -47,10 +47,10 @@ class WebSocketFrameTracker:
     def at_boundary(self) -> bool:
         return not (self._header or self._payload_bytes_left)
 
-    def feed(self, data: bytes, *, stop_at_boundary: bool = False) -> _BytesScanned:
+    def scan(self, data: bytes, *, stop_at_frame_end: bool = False) -> _BytesScanned:
         """Scan `data`, or only up to the next frame boundary; return the bytes scanned."""
         offset = 0
-        while offset < len(data) and not (stop_at_boundary and self.at_boundary):
+        while offset < len(data) and not (stop_at_frame_end and self.at_boundary):
             if self._payload_bytes_left:
                 step = min(self._payload_bytes_left, len(data) - offset)
                 self._payload_bytes_left -= step
@@ -79,7 +79,7 @@ def _frame_header_size(start: bytes) -> int:
     return 2 + _EXTENDED_LENGTH_BYTES.get(start[1] & 0x7F, 0) + mask_bytes
 
 
-class ServerSentEventTracker:
+class EventStreamBoundaryScanner:
     def __init__(self) -> None:
         self._tail = b"\n\n"
 
@@ -88,5 +88,5 @@ class ServerSentEventTracker:
         """Whether the data so far ends with an empty line."""
         return self._tail.endswith(_EVENT_ENDS)
 
-    def feed(self, data: bytes) -> None:
+    def scan(self, data: bytes) -> None:
         self._tail = (self._tail + data[-3:])[-3:]

@@ -355,7 +355,7 @@ def restart_delay_s(failures: int) -> float:
     return exponential_delay_s(failures, DELAY_FIRST_S, DELAY_MAX_S)
 
 
-def build_routes_and_backpressure(
+def build_route_table_update(
     engine: Engine, waiting_clients: WaitingClientRegistry, configuration: Configuration
 ) -> RouteTableUpdate:
     """Return the state that workers need: route ids, and the errors to reject requests with."""

@@ -26,7 +26,7 @@ from crowd.delivery.destinations.sender import QueueOrTableSender, error_to_fail
 from crowd.delivery.http_sender import make_pool
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.buffered_exchange import BufferedExchange
-from crowd.http.client.client import Client
+from crowd.http.client.client import TreqClient
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import parse_destination
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
@@ -197,7 +197,7 @@ class SQSSender(QueueOrTableSender):
         else:
             token_reference = SESSION_TOKEN.value_in(definition)
             self._keys = ConfiguredAWSKey(definition, token_reference, self.reactor.seconds)
-        self._client = Client(self._pool)
+        self._client = TreqClient(self._pool)
         self._host = destination.authority.decode("ascii")
         self._path = destination.prefix.decode("ascii") + "/"
 

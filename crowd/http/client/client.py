@@ -75,7 +75,7 @@ def _parse_method_and_target(head: bytes) -> tuple[str, str]:
     return method, target
 
 
-class Client:
+class TreqClient:
     """A treq client for the origin server that `pool` connects to."""
 
     def __init__(self, pool: Pool) -> None:

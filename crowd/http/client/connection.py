@@ -97,7 +97,7 @@ class HTTPExchange:
     connect_until_s = deadline_s = 0.0
     reused = no_retry = False
     closes_connection = False
-    auth_client: object = None
+    ntlm_client_key: object = None
     """The client, if this is part of an NTLM or Negotiate handshake."""
     timeout_text = ""
     """The start of the error text for a timeout."""
@@ -162,7 +162,7 @@ class ClientConnection(DirectWriteProtocol):
     after llhttp returns.
     """
 
-    auth_client: object = None
+    ntlm_client_key: object = None
     """The client whose NTLM or Negotiate handshake this connection is reserved for."""
     is_upgraded = False
     """Whether 101 (Switching Protocols) was received: all further input is body."""

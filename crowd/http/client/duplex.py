@@ -64,7 +64,7 @@ def build_hop_by_hop_header_lines(source: RequestBodySource, *, is_websocket: bo
     return framing + (b"\r\nExpect: 100-continue\r\n" if source.expects_continue else b"\r\n")
 
 
-class PassThroughExchange(StreamedResponseExchange):
+class UnstoredRequestExchange(StreamedResponseExchange):
     """A request proxied without being stored, and never retried. `body` is sent with the head."""
 
     is_duplex = True
@@ -74,16 +74,16 @@ class PassThroughExchange(StreamedResponseExchange):
         self.no_retry = True
 
 
-class FullDuplexExchange(PassThroughExchange):
+class FullDuplexExchange(UnstoredRequestExchange):
     """A proxied request whose body, or WebSocket frames, are streamed from the client `source`."""
 
     _streams_request = True
 
     def __init__(
-        self, head: bytes, body: bytes, auth_client: object = None,
+        self, head: bytes, body: bytes, ntlm_client_key: object = None,
         *, source: RequestBodySource, is_websocket: bool,
     ) -> None:  # fmt: skip
-        super().__init__(head, body, auth_client)
+        super().__init__(head, body, ntlm_client_key)
         self.is_websocket = is_websocket
         self._source: RequestBodySource | None = source  # until the body has ended
         self._chunked = source.length is None and not is_websocket
@@ -204,7 +204,7 @@ class FullDuplexExchange(PassThroughExchange):
         source = self._source
         if source is None or self.is_websocket:
             self._detach_body_source()
-            if self.auth_client is None:
+            if self.ntlm_client_key is None:
                 # The next request would wait behind any of the body that is still buffered.
                 connection.close_after_writes()
                 response.on_body_end(None)

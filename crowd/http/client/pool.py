@@ -145,8 +145,8 @@ class Pool:
     def _start_exchange(self, exchange: HTTPExchange) -> None:
         now_s = self.clock.seconds()
         exchange.deadline_s = now_s + self.timeout_s
-        if exchange.auth_client is not None:
-            connection = self._auth_connections.pop(exchange.auth_client, None)
+        if exchange.ntlm_client_key is not None:
+            connection = self._auth_connections.pop(exchange.ntlm_client_key, None)
         else:
             connection = self._idle.pop() if self._idle else None
             if (
@@ -274,8 +274,10 @@ class Pool:
             or self._closed
         ):
             connection.abort()
-        elif exchange.auth_client is not None:  # the age limit does not apply during a handshake
-            self._pin_connection_for_auth_handshake(connection, exchange.auth_client)
+        elif (
+            exchange.ntlm_client_key is not None
+        ):  # the age limit does not apply during a handshake
+            self._pin_connection_for_auth_handshake(connection, exchange.ntlm_client_key)
         elif now_s < connection.reusable_until_s:
             self._idle.append(connection)
         else:
@@ -284,15 +286,15 @@ class Pool:
             self._start_queued_exchanges()
 
     def _pin_connection_for_auth_handshake(
-        self, connection: ClientConnection, auth_client: object
+        self, connection: ClientConnection, ntlm_client_key: object
     ) -> None:
-        if connection.status != 401 or auth_client in self._auth_connections:
+        if connection.status != 401 or ntlm_client_key in self._auth_connections:
             connection.abort()
             return
         if len(self._auth_connections) >= AUTH_CONNECTIONS_MAX:
             next(iter(self._auth_connections.values())).abort()
-        connection.auth_client = auth_client
-        self._auth_connections[auth_client] = connection
+        connection.ntlm_client_key = ntlm_client_key
+        self._auth_connections[ntlm_client_key] = connection
 
     def on_connection_broken(
         self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
@@ -319,8 +321,8 @@ class Pool:
         self._open.discard(connection)
         if connection in self._idle:
             self._idle.remove(connection)
-        if self._auth_connections.get(connection.auth_client) is connection:
-            del self._auth_connections[connection.auth_client]
+        if self._auth_connections.get(connection.ntlm_client_key) is connection:
+            del self._auth_connections[connection.ntlm_client_key]
         if self._queued:
             self._start_queued_exchanges()
 

@@ -57,7 +57,7 @@ def has_header(headers: Iterable[Header], lowercase_name: bytes) -> bool:
     return lowercase_name in map(bytes.lower, map(_NAME, headers))
 
 
-def parse_crowd_through_header(headers: Iterable[Header]) -> list[bytes]:
+def parse_visited_node_ids(headers: Iterable[Header]) -> list[bytes]:
     """Return the crowd nodes that already proxied a request, from its ``Crowd-Through``."""
     return [
         node.strip()

@@ -125,10 +125,10 @@ class StreamedResponseExchange(HTTPExchange):
     _response: StreamedResponse | None = None
     _overhead_bytes = 0  # bytes since the last body chunk
 
-    def __init__(self, head: bytes, body: bytes, auth_client: object = None) -> None:
+    def __init__(self, head: bytes, body: bytes, ntlm_client_key: object = None) -> None:
         self.head = head
         self.body = body
-        self.auth_client = auth_client
+        self.ntlm_client_key = ntlm_client_key
         self.closes_connection = len(head) + len(body) > SENT_BYTES_MAX
         self._is_head_request = head.startswith(b"HEAD ")
 

@@ -19,15 +19,15 @@ import msgspec
 from crowd.config.policy import ANY_METHOD
 from crowd.http.client.duplex import (
     FullDuplexExchange,
-    PassThroughExchange,
+    UnstoredRequestExchange,
     build_hop_by_hop_header_lines,
 )
 from crowd.http.client.failure import FailureKind
 from crowd.http.long_lived import (
     EVENT_STREAM,
     GOING_AWAY,
-    ServerSentEventTracker,
-    WebSocketFrameTracker,
+    EventStreamBoundaryScanner,
+    WebSocketFrameScanner,
     header_tokens,
 )
 from crowd.http.server import problems
@@ -153,8 +153,8 @@ class PassThroughRequest(ProxiedRequest):
     _log_subject = "pass-through request to"
     _slot_kind = ConnectionLimitKind.REQUEST
     _is_long_lived = _close_sent = False
-    _frames: WebSocketFrameTracker | None = None
-    _events: ServerSentEventTracker | None = None  # only if the client will reconnect
+    _frames: WebSocketFrameScanner | None = None
+    _events: EventStreamBoundaryScanner | None = None  # only if the client will reconnect
     _close_timer: Timer | None = None
 
     def __init__(self, route: PassThroughRoute, request: Request, cors: tuple[Header, ...]) -> None:
@@ -190,7 +190,7 @@ class PassThroughRequest(ProxiedRequest):
     ) -> Deferred[Any]:
         if self._upload is None:
             return self._upstream.send_request(
-                message, visited_node_ids, client_connection, b"", PassThroughExchange
+                message, visited_node_ids, client_connection, b"", UnstoredRequestExchange
             )
         headers = tuple(each for each in message.headers if each[0].lower() != b"content-length")
         message = msgspec.structs.replace(message, headers=headers)
@@ -203,11 +203,11 @@ class PassThroughRequest(ProxiedRequest):
     def _start_streaming(self, stream: ResponseStream, head: ProxiedResponseHead) -> None:
         if head.switches_protocol:
             self._is_long_lived = True
-            self._frames = WebSocketFrameTracker()
+            self._frames = WebSocketFrameScanner()
         elif head.length is None and header_tokens(head.headers, b"content-type") == [EVENT_STREAM]:
             self._is_long_lived = True
             if self._is_get and not header_tokens(head.headers, b"content-encoding"):
-                self._events = ServerSentEventTracker()
+                self._events = EventStreamBoundaryScanner()
         if self._is_long_lived:
             stream.may_idle = True
             # It is too late to reject it, so without a free stream slot it keeps its own.
@@ -223,9 +223,9 @@ class PassThroughRequest(ProxiedRequest):
         is_closing = self._close_timer is not None
         if self._frames is not None:
             # Nothing may follow a Close frame, so a closing WebSocket stays at that boundary.
-            data = data[: self._frames.feed(data, stop_at_boundary=is_closing)]
+            data = data[: self._frames.scan(data, stop_at_frame_end=is_closing)]
         elif self._events is not None:
-            self._events.feed(data)
+            self._events.scan(data)
         if data:
             super().dataReceived(data)
         if is_closing:
@@ -278,7 +278,7 @@ class PassThroughRequest(ProxiedRequest):
                 self._close_timer.cancel()
             self._close_timer = self._clock.callLater(CLOSE_REPLY_S, stream.end)
 
-    def _send_close_frame(self, stream: ResponseStream, frames: WebSocketFrameTracker) -> bool:
+    def _send_close_frame(self, stream: ResponseStream, frames: WebSocketFrameScanner) -> bool:
         """Send Close 1001, once and only between frames; return whether it was sent."""
         if self._close_sent or frames.saw_close or not frames.at_boundary:
             return False

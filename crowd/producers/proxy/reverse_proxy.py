@@ -16,7 +16,7 @@ from twisted.web.client import ResponseDone
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.proxy_headers import (
     decrement_max_forwards,
-    parse_crowd_through_header,
+    parse_visited_node_ids,
     serialize_headers,
 )
 from crowd.http.client.streaming_exchange import CompleteResponse
@@ -113,7 +113,7 @@ class ReverseProxyRoute:
     ) -> None:
         """Send `request` upstream with `headers`, unless it is invalid, loops or exceeds a limit."""
         client, scheme = self._client_address_and_scheme(request)
-        hops = parse_crowd_through_header(request.raw_headers) if request.fields.has_through else []
+        hops = parse_visited_node_ids(request.raw_headers) if request.fields.has_through else []
         forwarded = (
             decrement_max_forwards(headers) if request.method == b"OPTIONS" else tuple(headers)
         )

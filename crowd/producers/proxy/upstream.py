@@ -11,7 +11,7 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.delivery.credentials import Credentials
 from crowd.delivery.formats.encoder import replace_headers
-from crowd.http.client.client import Client
+from crowd.http.client.client import TreqClient
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool
@@ -104,7 +104,7 @@ class Upstream:
         )
         secure = self._destination.scheme == "https"
         self.pool = Pool(clock, endpoint, route.timeout_us / 1e6, secure=secure)
-        self._client = Client(self.pool)
+        self._client = TreqClient(self.pool)
         self._credentials = Credentials(options.UPSTREAM_LOGIN, route, clock.seconds)
         self._unlogged = 0
         self._next_log_s = 0.0
@@ -145,8 +145,8 @@ class Upstream:
         head, uses_connection_auth = build_upstream_request_head(
             message, self._destination, visited_node_ids, extra_header_lines
         )
-        auth_client = client_connection if uses_connection_auth else None
-        return self._client.send_request(make_exchange(head, message.body, auth_client))
+        ntlm_client_key = client_connection if uses_connection_auth else None
+        return self._client.send_request(make_exchange(head, message.body, ntlm_client_key))
 
     def report_failure(self, error: AttemptFailedError, log_prefix: str) -> None:
         """Count a failed request, and log it at most once per `LOG_EVERY_S`."""

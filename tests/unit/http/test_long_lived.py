@@ -6,7 +6,7 @@ from itertools import accumulate
 import pytest
 from wsproto.frame_protocol import FrameProtocol
 
-from crowd.http.long_lived import GOING_AWAY, ServerSentEventTracker, WebSocketFrameTracker
+from crowd.http.long_lived import GOING_AWAY, EventStreamBoundaryScanner, WebSocketFrameScanner
 
 
 @pytest.mark.parametrize("seed", range(100))
@@ -20,21 +20,21 @@ def test_fuzz_tracker_stops_exactly_at_frame_boundaries(seed):
     frames.append(bytes(sender.close(1000)))
     wire, boundaries = b"".join(frames), [0, *accumulate(map(len, frames))]
     stop = min(len(wire), max(0, rng.choice(boundaries) + rng.choice([-1, 0, 1, 2, 3, 9, 200])))
-    tracker, offset = WebSocketFrameTracker(), 0
+    tracker, offset = WebSocketFrameScanner(), 0
     while offset < stop:
-        offset += tracker.feed(wire[offset : min(stop, offset + rng.choice([1, 3, 50_000]))])
+        offset += tracker.scan(wire[offset : min(stop, offset + rng.choice([1, 3, 50_000]))])
         assert tracker.at_boundary == (offset in boundaries)
-    offset += tracker.feed(wire[offset:], stop_at_boundary=True)
+    offset += tracker.scan(wire[offset:], stop_at_frame_end=True)
     assert offset == min(each for each in boundaries if each >= stop)
     assert tracker.saw_close == (offset == len(wire))
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_fuzz_tracker_consumes_arbitrary_bytes(seed):
-    rng, tracker = random.Random(seed), WebSocketFrameTracker()
+    rng, tracker = random.Random(seed), WebSocketFrameScanner()
     for _ in range(200):
         data = bytes(rng.choices([0, 1, 2, 126, 127, 128, 136, 255], k=rng.randint(0, 20)))
-        assert tracker.feed(data) == len(data)
+        assert tracker.scan(data) == len(data)
 
 
 def test_going_away_is_a_close_frame_with_status_1001():
@@ -45,9 +45,9 @@ def test_going_away_is_a_close_frame_with_status_1001():
 
 @pytest.mark.parametrize("newline", [b"\n", b"\r\n", b"\r"])
 def test_event_ends_with_an_empty_line(newline):
-    tracker = ServerSentEventTracker()
+    tracker = EventStreamBoundaryScanner()
     seen = [tracker.at_boundary]
     for data in (b"data: a", newline, b"id: 1" + newline, newline):
-        tracker.feed(data)
+        tracker.scan(data)
         seen.append(tracker.at_boundary)
     assert seen == [True, False, False, False, True]

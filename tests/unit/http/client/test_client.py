@@ -10,7 +10,7 @@ import treq
 from twisted.internet.task import Clock
 
 from crowd.http.client.buffered_exchange import BufferedExchange
-from crowd.http.client.client import Client
+from crowd.http.client.client import TreqClient
 from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import EgressFilteredEndpoint
 from crowd.http.client.pool import Pool
@@ -52,7 +52,7 @@ class Server:
         self.endpoint, self.connection = Endpoint(), None
         self.endpoint.authority = authority
         self.pool = RecordingPool(Clock(), self.endpoint, 5.0, secure=False)
-        self.client = Client(self.pool)
+        self.client = TreqClient(self.pool)
 
     def round_trip(self, exchange, response=NO_CONTENT):
         """Return the bytes that the server received, and treq's response."""

@@ -13,7 +13,7 @@ from crowd.http.client.proxy_headers import (
     build_proxied_response_head,
     build_upstream_request_head,
     decrement_max_forwards,
-    parse_crowd_through_header,
+    parse_visited_node_ids,
 )
 from crowd.http.client.request import parse_destination
 from crowd.model.errors import AttemptFailedError
@@ -64,7 +64,7 @@ def test_proxied_body_gets_content_length():
 def test_crowd_through_headers_are_combined_into_one_list():
     """Several headers with one name form one list (RFC 9110, 5.3)."""
     headers = [(b"crowd-THROUGH", b"a, b"), (b"X", b"y"), (b"Crowd-Through", b" c,,")]
-    assert parse_crowd_through_header(headers) == [b"a", b"b", b"c"]
+    assert parse_visited_node_ids(headers) == [b"a", b"b", b"c"]
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ from crowd.producers.ingress import (
 )
 from crowd.raft import consensus
 from crowd.replica.dependencies import DiskSpace, EngineDependencies, EngineLimits, NodeIdentity
-from crowd.replica.engine import Engine
+from crowd.replica.engine import RaftEngine
 from crowd.sockets.descriptors import raise_open_file_soft_limit
 from crowd.sockets.dns import install_threaded_resolver
 from crowd.sockets.error_text import describe_failure
@@ -373,7 +373,7 @@ class Node(Service):
         sys.stdout.flush()
         os._exit(1)
 
-    def _make_engine(self) -> Engine:
+    def _make_engine(self) -> RaftEngine:
         configuration, node = self._configuration, self._configuration.node
         cluster = configuration.cluster
         peers = cluster.peers if cluster is not None else {}
@@ -394,7 +394,7 @@ class Node(Service):
             space=self._disk_space,
             on_fatal=self._exit_on_fatal_error,
         )
-        return Engine(
+        return RaftEngine(
             self._reactor,
             wall_us,
             self._rng,

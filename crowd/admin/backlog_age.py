@@ -15,7 +15,7 @@ from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 READS_MAX: Final = 16
 """Maximum log entries read per call; each can cost 1 MB and 1 ms. Timestamps are cached and the
@@ -29,7 +29,7 @@ LETTERS_MAX: Final = 64
 class BacklogAgeCalculator:
     """Computes backlog ages, caching entry timestamps between calls. Reactor thread only."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: RaftEngine) -> None:
         self._engine = engine
         self._times_us: dict[Index, int] = {}
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.model.histogram import LatencyHistogram
     from crowd.node.response_waits import WaitingClientRegistry
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 
 _TOTALS: Final = {
@@ -30,7 +30,7 @@ _TOTALS: Final = {
 
 
 def node_metrics(
-    engine: Engine, producer_port_metrics: Mapping[str, float]
+    engine: RaftEngine, producer_port_metrics: Mapping[str, float]
 ) -> dict[str, float | LatencyHistogram]:
     """Return the Raft, log and disk metrics by name, merged with `producer_port_metrics`."""
     ledger, journal = engine.ledger, engine.journal
@@ -103,7 +103,7 @@ def waiting_producer_metrics(waits: WaitingClientRegistry) -> dict[str, float]:
 
 
 def consumer_metrics(
-    engine: Engine, dispatcher: Dispatcher, ages_s: Mapping[str, float]
+    engine: RaftEngine, dispatcher: Dispatcher, ages_s: Mapping[str, float]
 ) -> dict[str, float | LatencyHistogram]:
     """Return each consumer's metrics. Only the leader has values for attempts.
 

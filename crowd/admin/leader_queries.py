@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.model.clock import Clock, Timer
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 _log = Logger()
 
@@ -65,7 +65,10 @@ class StatusQueryClient:
     """Asks the leader about deliveries, and peers about their health. Reactor thread only."""
 
     def __init__(
-        self, clock: Clock, engine: Engine, local_progress: Callable[[], Iterable[DeliveryProgress]]
+        self,
+        clock: Clock,
+        engine: RaftEngine,
+        local_progress: Callable[[], Iterable[DeliveryProgress]],
     ) -> None:
         self._clock = clock
         self._engine = engine
@@ -208,7 +211,7 @@ class StatusQueryResponder:
     """Responder to other nodes' queries for delivery and node status. Reactor thread only."""
 
     clock: Clock
-    engine: Engine
+    engine: RaftEngine
     progress: Callable[[], tuple[DeliveryProgress, ...]]
     explain: Callable[[Position], Deferred[dict[str, Any]]]
     node_report: Callable[[], object]

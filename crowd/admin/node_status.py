@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from crowd.node.readiness import ReadinessCheckResult
     from crowd.node.response_waits import WaitingClientRegistry
     from crowd.producers.ingress import Ingress
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 EXPIRY_WARNING_PERIOD: Final = timedelta(days=14)
 """Warn this long before a certificate expires. Renewal is normally 30 days ahead, so by then it has
@@ -54,7 +54,7 @@ class NodeStatusReporter:
     The node is reported as unready after `quorum_timeout_s` without a leader.
     """
 
-    engine: Engine
+    engine: RaftEngine
     dispatcher: Dispatcher
     ingress: Ingress
     quorum_timeout_s: float

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
     from crowd.node.history import ThroughputHistory
     from crowd.node.readiness import ReadinessCheckResult
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 
 class NodeStatusReport(msgspec.Struct, frozen=True):
@@ -68,7 +68,7 @@ class ClusterOverview:
     """
 
     clock: Clock
-    engine: Engine
+    engine: RaftEngine
     queries: StatusQueryClient
     history: ThroughputHistory
     readiness: Callable[[], list[ReadinessCheckResult]]

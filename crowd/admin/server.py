@@ -45,13 +45,13 @@ if TYPE_CHECKING:
     from crowd.node.history import ThroughputHistory
     from crowd.node.response_waits import WaitingClientRegistry
     from crowd.producers.ingress import Ingress
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 
 class RunningNodeServices(NamedTuple):
     """The parts of a running node that the admin port reports on and controls."""
 
-    engine: Engine
+    engine: RaftEngine
     dispatcher: Dispatcher
     ingress: Ingress
     waits: WaitingClientRegistry

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.delivery.dispatcher import DeliveryProgress
     from crowd.ledger import Ledger
     from crowd.ledger.route_warnings import ConfigWarning
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 OLD_BACKLOG_S: Final = 900.0
 """Backlog age that raises an alert, unless the consumer is paused or its breaker is open."""
@@ -71,7 +71,7 @@ def sort_by_severity(alerts: Iterable[Alert]) -> list[Alert]:
     return sorted(alerts, key=lambda alert: (*URGENT, UNCLAIMED, *NON_URGENT).index(alert.name))
 
 
-def why_node_rejects_messages(engine: Engine) -> str:
+def why_node_rejects_messages(engine: RaftEngine) -> str:
     """Return why this node rejects all messages (no leader, or a full disk), or ""."""
     if engine.raft.leader is None:
         return "no leader is reachable, so messages are being rejected"
@@ -80,7 +80,7 @@ def why_node_rejects_messages(engine: Engine) -> str:
     return ""
 
 
-def why_cluster_rejects_messages(engine: Engine) -> str:
+def why_cluster_rejects_messages(engine: RaftEngine) -> str:
     """Return why all nodes reject messages on some route, such as a full backlog, or ""."""
     proposer = engine.proposer
     if engine.backpressure.is_disk_full:
@@ -90,7 +90,7 @@ def why_cluster_rejects_messages(engine: Engine) -> str:
     return f"messages are being rejected: {'; '.join(reasons)}" if reasons else ""
 
 
-def no_leader_alert(engine: Engine, reason: str, remedy: str) -> Alert:
+def no_leader_alert(engine: RaftEngine, reason: str, remedy: str) -> Alert:
     membership = engine.membership
     unreachable = [name for name in membership.member_names if not membership.is_connected(name)]
     total = len(membership.member_names)
@@ -107,7 +107,7 @@ def no_leader_alert(engine: Engine, reason: str, remedy: str) -> Alert:
     return Alert("CrowdNoLeader", "", title, reason, remedy)
 
 
-def backlog_full_alerts(engine: Engine, open_breakers: Mapping[str, str]) -> list[Alert]:
+def backlog_full_alerts(engine: RaftEngine, open_breakers: Mapping[str, str]) -> list[Alert]:
     """Return the alerts for messages rejected cluster-wide because of a full backlog.
 
     `open_breakers` maps each consumer whose circuit breaker is open to the remedy.
@@ -137,7 +137,7 @@ def backlog_full_alerts(engine: Engine, open_breakers: Mapping[str, str]) -> lis
     return found
 
 
-def local_node_alerts(engine: Engine, checks: Mapping[str, tuple[bool, str]]) -> list[Alert]:
+def local_node_alerts(engine: RaftEngine, checks: Mapping[str, tuple[bool, str]]) -> list[Alert]:
     """Return this node's own alerts. `checks` are the results of its ``/readyz`` checks."""
     name, space = engine.member.node, engine.backpressure.disk_space
     reserve = engine.backpressure.reserved_disk_bytes(space)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.ledger import Ledger
     from crowd.model.clock import Clock
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 CONFIG_SYNC_TIMEOUT_S: Final = 2.0
 """How long a new leader delays delivery until its configuration, proposed twice a second, commits."""
@@ -37,7 +37,7 @@ class ConfigFileProposer:
     """
 
     def __init__(
-        self, clock: Clock, engine: Engine, dispatcher: Dispatcher, configuration: Configuration
+        self, clock: Clock, engine: RaftEngine, dispatcher: Dispatcher, configuration: Configuration
     ) -> None:
         self.configuration = configuration
         self._clock = clock

@@ -11,13 +11,13 @@ from crowd.producers.status_api import NotFoundReason
 
 if TYPE_CHECKING:
     from crowd.model.message import MessageIdCodec, Position
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 
 class LocalMessageLog:
     """The producer API's access to this process's Raft log: appends, and delivery status lookups."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: RaftEngine) -> None:
         self._ledger = engine.ledger
         self.accept: Any = engine.proposer.accept_message
         self.accept_bulk_request: Any = engine.proposer.accept_bulk_request

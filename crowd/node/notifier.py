@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from crowd.delivery.interfaces import MessageSender
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.clock import Timer
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 POLL_INTERVAL_S: Final = 1.0
 
@@ -121,7 +121,7 @@ class WebhookNotifier:
 
     _clock: Any
     _wall_us: Callable[[], int]
-    _engine: Engine
+    _engine: RaftEngine
     _dispatcher: Dispatcher
     _sender: MessageSender
 

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from crowd.delivery.response_waiters import FinalState, ResponseWaiters
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
     from crowd.replica.peer_dispatcher import DeliveryWaitMessage
 
 WAITS_MAX: Final = 1_024
@@ -82,7 +82,7 @@ class ResponseWaitCounters(msgspec.Struct):
 class WaitingClientRegistry:
     """Registry of this node's HTTP clients that wait for a consumer's response to their message."""
 
-    def __init__(self, clock: Clock, engine: Engine, waiters: ResponseWaiters) -> None:
+    def __init__(self, clock: Clock, engine: RaftEngine, waiters: ResponseWaiters) -> None:
         self.preferred_consumers: Sequence[str] = ()
         """The configuration file's consumer names, in order, to choose whose response is returned."""
         self.counters = ResponseWaitCounters()

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 class RaftEngineInterface(Protocol):
     """One cluster member's Raft instance, storage and state machine, and its ways to propose.
 
-    `crowd.replica.engine.Engine` implements it.
+    `crowd.replica.engine.RaftEngine` implements it.
     """
 
     clock: Clock

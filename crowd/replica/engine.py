@@ -69,7 +69,7 @@ TRANSFER_TIMEOUT_S: Final = 2.0
 """Maximum time that a stopping leader waits for a follower to take over."""
 
 
-class Engine(Service):
+class RaftEngine(Service):
     """One cluster member as a Twisted service: Raft, its storage and the replicated state machine.
 
     `clock` is monotonic. `wall_us` returns the wall-clock time in microseconds since 1970. No file

@@ -14,10 +14,10 @@ from crowd.ledger.backlog import cluster_backlog
 from crowd.model.command import PREVIOUS_FORMAT, Index
 
 if TYPE_CHECKING:
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 
-def build_status_document(engine: Engine) -> dict[str, Any]:
+def build_status_document(engine: RaftEngine) -> dict[str, Any]:
     """Return this member's Raft, storage and backlog state as JSON-compatible values.
 
     Two hexadecimal hashes of the replicated state let operators detect diverged nodes: ``digest``

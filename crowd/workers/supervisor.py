@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.node.response_waits import WaitingClientRegistry
     from crowd.producers.ingress import ActivateRoutesCallback
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
     from crowd.workers.process import WorkerProcess
     from crowd.workers.wire import ConfigureWorker
     from crowd.workers.worker_handle import MainProcessServices
@@ -356,7 +356,7 @@ def restart_delay_s(failures: int) -> float:
 
 
 def build_route_table_update(
-    engine: Engine, waiting_clients: WaitingClientRegistry, configuration: Configuration
+    engine: RaftEngine, waiting_clients: WaitingClientRegistry, configuration: Configuration
 ) -> RouteTableUpdate:
     """Return the state that workers need: route ids, and the errors to reject requests with."""
     ledger, proposer = engine.ledger, engine.proposer

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from crowd.http.server.response import Reply
     from crowd.model.clock import Clock, Timer
     from crowd.raft.read_index import ReadIndexRound
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 FORMAT: Final = 1
 CHUNK_BYTES: Final = 256 << 10
@@ -74,7 +74,7 @@ class BackupVerifiedRequest(msgspec.Struct, frozen=True):
     taken_us: Counted
 
 
-async def wait_until_up_to_date(clock: Clock, engine: Engine) -> None:
+async def wait_until_up_to_date(clock: Clock, engine: RaftEngine) -> None:
     """Wait until this node has all writes acknowledged so far. Raises BackupUnavailableError."""
     began_s = clock.seconds()
     rounds: list[tuple[int, ReadIndexRound]] = []
@@ -104,7 +104,13 @@ class BackupFrameGenerator:
     """Generator of one backup's frames: log entries and, in a full backup, the state before them."""
 
     def __init__(
-        self, engine: Engine, after_index: int, after_term: int, *, taken_us: int, is_current: bool
+        self,
+        engine: RaftEngine,
+        after_index: int,
+        after_term: int,
+        *,
+        taken_us: int,
+        is_current: bool,
     ) -> None:
         """Start an incremental backup if the log has entry `after_index`, or else a full one.
 
@@ -199,7 +205,7 @@ class BackupStream:
     _log = Logger()
 
     def __init__(
-        self, request: Any, source: BackupFrameGenerator, engine: Engine, clock: Clock
+        self, request: Any, source: BackupFrameGenerator, engine: RaftEngine, clock: Clock
     ) -> None:
         self.done: Deferred[None] = Deferred()
         self._request, self._source, self._engine, self._clock = request, source, engine, clock
@@ -286,7 +292,7 @@ class BackupApi:
     """
 
     clock: Clock
-    engine: Engine
+    engine: RaftEngine
     auth: AdminAuth
     save_backup_time: Callable[[int], Deferred[None]]
     wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000

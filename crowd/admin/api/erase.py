@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.admin.ops.proposals import OperatorCommandProposer
     from crowd.http.server.response import Reply
     from crowd.model.message import Position
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 _EXAMPLE: Final = '{"messages": ["5f0c21aa-00000000000004d2"]}'
 _CONSUMERS_LISTED_MAX: Final = 20
@@ -32,7 +32,7 @@ class EraseRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     messages: Annotated[list[str], Meta(min_length=1, max_length=ERASE_BATCH_MAX)]
 
 
-def has_pending_erasure(engine: Engine) -> bool:
+def has_pending_erasure(engine: RaftEngine) -> bool:
     """Return whether erased content may still be in this node's log or dead-letter store."""
     letters = engine.letters
     # After a start or a snapshot, the dead-letter store is reconciled with the ledger in the background.
@@ -43,7 +43,7 @@ def has_pending_erasure(engine: Engine) -> bool:
 
 @dataclass(frozen=True)
 class EraseApi:
-    engine: Engine
+    engine: RaftEngine
     commands: OperatorCommandProposer
     auth: AdminAuth
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 SCANNED_MAX: Final = 1_000
 """Maximum dead letters examined per page, at about 10 microseconds each."""
@@ -72,7 +72,7 @@ class DeadLetterAdmin:
     UnknownDeadLetterError for a number that does not exist.
     """
 
-    def __init__(self, clock: Clock, engine: Engine, jobs: DeadLetterJobRunner) -> None:
+    def __init__(self, clock: Clock, engine: RaftEngine, jobs: DeadLetterJobRunner) -> None:
         self._clock = clock
         self._engine = engine
         self._ledger = engine.ledger

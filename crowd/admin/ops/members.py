@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from crowd.ledger import Ledger
     from crowd.ledger.members import MemberState
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class MemberAdmin:
     voters reachable. The ledger validates it again when it applies the entry.
     """
 
-    engine: Engine
+    engine: RaftEngine
 
     def add_member(self, name: str, address: str) -> None:
         """Propose adding a member or changing its address. Raises ChangeRefusedError."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Consumer, Ledger
     from crowd.model.command import OperatorCommand
     from crowd.model.message import ConsumerId
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 PROPOSAL_TIMEOUT_S: Final = 60.0
 """How long a command is retried. An election takes a few seconds. After a minute the operator has
@@ -40,7 +40,7 @@ def require_cluster_bootstrapped(ledger: Ledger) -> None:
 class OperatorCommandProposer:
     """Proposes operators' commands to the log. Reactor thread only."""
 
-    def __init__(self, engine: Engine, now_s: Callable[[], float], rng: random.Random) -> None:
+    def __init__(self, engine: RaftEngine, now_s: Callable[[], float], rng: random.Random) -> None:
         self._engine = engine
         self.ledger = engine.ledger
         self._seconds = now_s

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from crowd.delivery.dispatcher import DeliveryProgress
     from crowd.ledger import Consumer
     from crowd.model.definition import ConsumerDefinition
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 DEFAULT_RATE: Final = "100/s"
 """Default replay rate, unless the consumer's own limit is lower. Most services can absorb it."""
@@ -86,7 +86,7 @@ class ReplayAdmin:
     `rng` generates the names of replays, and `searches` counts a text filter's matches.
     """
 
-    engine: Engine
+    engine: RaftEngine
     commands: OperatorCommandProposer
     delivery_progress: Callable[[], Iterable[DeliveryProgress]]
     rng: random.Random

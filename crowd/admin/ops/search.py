@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.clock import Clock
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 EXTENT_BYTES: Final = 4 << 20
 """Bytes read per request: about 10 ms of work, so a cancelled search stops promptly."""
@@ -116,7 +116,7 @@ class MessageSearch:
     def __init__(
         self,
         clock: Clock,
-        engine: Engine,
+        engine: RaftEngine,
         letters: DeadLetterAdmin,
         spawn: Callable[[HelperProcessConnection], Callable[[], None]],
         criteria: SearchCriteria,

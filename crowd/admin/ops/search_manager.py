@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.admin.ops.search_filter import SearchCriteria
     from crowd.model.clock import Clock
     from crowd.model.message import MessageIdCodec, Position
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
     from crowd.sockets.child_process import HelperProcessConnection
 
 SEARCHES_MAX: Final = 2
@@ -42,7 +42,7 @@ class SearchManager:
     """
 
     clock: Clock
-    engine: Engine
+    engine: RaftEngine
     letters: DeadLetterAdmin
     spawn: Callable[[HelperProcessConnection], Callable[[], None]]
 

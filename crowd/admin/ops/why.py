@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
-    from crowd.replica.engine import Engine
+    from crowd.replica.engine import RaftEngine
 
 CONSUMERS_MAX: Final = 100
 """Maximum consumers per response, which limits it to 2 MiB. Those that already have the message are
@@ -71,7 +71,7 @@ class MessageDeliveryExplainer:
     """
 
     clock: Clock
-    engine: Engine
+    engine: RaftEngine
     dispatcher: Dispatcher
     queries: StatusQueryClient
 

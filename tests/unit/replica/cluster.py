@@ -30,7 +30,7 @@ from crowd.peers.wire import handshake_mismatch_reason
 from crowd.raft import consensus
 from crowd.raft.interfaces import REGULAR
 from crowd.replica.dependencies import DiskSpace, EngineDependencies, EngineLimits, NodeIdentity
-from crowd.replica.engine import Engine
+from crowd.replica.engine import RaftEngine
 from crowd.storage.compaction import LogGrowthPerCheckpoint
 from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore
@@ -240,7 +240,7 @@ class Cluster:
             on_fatal=self.fatal.append,
         )
         files_members = {} if alone else {peer: f"{peer}.example:2107" for peer in peers}
-        engine = Engine(
+        engine = RaftEngine(
             self.clock,
             lambda: 1_700_000_000_000_000 + int(self.clock.seconds() * 1e6),
             self.chance,

@@ -263,7 +263,7 @@ class Node(Service):
         self._history.start()
         sys.setswitchinterval(reactor_patch.SWITCH_INTERVAL_S)
         gc_tuning.tune_gc_after_startup()
-        reactor_patch.try_dispatch_without_log_context(self._reactor)
+        reactor_patch.try_optimize_epoll_dispatch(self._reactor)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Shut down gracefully, starting with the ingress."""

@@ -23,7 +23,7 @@ than an acknowledgement should take.
 """
 
 
-def try_dispatch_without_log_context(reactor: Any) -> bool:
+def try_optimize_epoll_dispatch(reactor: Any) -> bool:
     """Patch `reactor` to dispatch without the logging context; return whether it was patched."""
     try:
         from twisted.internet import epollreactor  # noqa: PLC0415  Linux only

@@ -51,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     signal.signal(signal.SIGTERM, lambda *_: reactor.callFromThread(service.drain))
     sys.setswitchinterval(reactor_patch.SWITCH_INTERVAL_S)
     gc_tuning.tune_gc_after_startup()
-    reactor_patch.try_dispatch_without_log_context(reactor)
+    reactor_patch.try_optimize_epoll_dispatch(reactor)
     reactor.run(installSignalHandlers=False)
     return 0
 

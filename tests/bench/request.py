@@ -120,7 +120,7 @@ def serve(candidate, seconds):
     producers = HTTPChannelFactory(reactor, router, HTTPServerLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=1.0)
     listener.startService()
-    reactor_patch.try_dispatch_without_log_context(reactor)
+    reactor_patch.try_optimize_epoll_dispatch(reactor)
     gc_tuning.tune_gc_after_startup()
 
     def start(ports):

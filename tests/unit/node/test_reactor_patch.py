@@ -10,7 +10,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import MemoryReactorClock
 from twisted.python import context
 
-from crowd.node.reactor_patch import try_dispatch_without_log_context
+from crowd.node.reactor_patch import try_optimize_epoll_dispatch
 
 
 class Reader:
@@ -43,7 +43,7 @@ class Reader:
 @pytest.fixture
 def reactor():
     made = EPollReactor()
-    assert try_dispatch_without_log_context(made)
+    assert try_optimize_epoll_dispatch(made)
     yield made
     for reader in made.removeAll():
         reader.close()
@@ -105,7 +105,7 @@ def test_reader_removed_by_another_reader_is_not_called(reactor):
 
 
 def test_other_reactor_types_are_not_patched():
-    assert not try_dispatch_without_log_context(MemoryReactorClock())
+    assert not try_optimize_epoll_dispatch(MemoryReactorClock())
 
 
 @pytest.mark.parametrize("name", ["_poller", "_selectables", "_doReadOrWrite"])
@@ -118,6 +118,6 @@ def test_reactor_missing_a_required_attribute_is_not_patched(name, monkeypatch):
         monkeypatch.delattr("twisted.internet.posixbase._PollLikeMixin._doReadOrWrite")
     else:
         delattr(made, name)
-    assert not try_dispatch_without_log_context(made)
+    assert not try_optimize_epoll_dispatch(made)
     assert "doIteration" not in vars(made)
     poller.close()

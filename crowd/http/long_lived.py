@@ -44,13 +44,13 @@ class WebSocketFrameScanner:
         self._payload_bytes_left = 0
 
     @property
-    def at_boundary(self) -> bool:
+    def is_between_frames(self) -> bool:
         return not (self._header or self._payload_bytes_left)
 
     def scan(self, data: bytes, *, stop_at_frame_end: bool = False) -> _BytesScanned:
         """Scan `data`, or only up to the next frame boundary; return the bytes scanned."""
         offset = 0
-        while offset < len(data) and not (stop_at_frame_end and self.at_boundary):
+        while offset < len(data) and not (stop_at_frame_end and self.is_between_frames):
             if self._payload_bytes_left:
                 step = min(self._payload_bytes_left, len(data) - offset)
                 self._payload_bytes_left -= step
@@ -84,7 +84,7 @@ class EventStreamBoundaryScanner:
         self._tail = b"\n\n"
 
     @property
-    def at_boundary(self) -> bool:
+    def is_between_events(self) -> bool:
         """Whether the data so far ends with an empty line."""
         return self._tail.endswith(_EVENT_ENDS)
 

@@ -193,6 +193,6 @@ class AdmissionChecksByRoute:
             _PROBLEMS[rejection.reason.value],
             rejection.detail,
             retry_after_s=rejection.retry_after_s,
-            facts=rejection.facts,
+            extension_members=rejection.facts,
             headers=rejection.headers,
         )

@@ -69,7 +69,9 @@ def error_response(error: AdminRequestError | errors.ChangeRefusedError) -> Repl
     if isinstance(error, AdminRequestError):
         return problem_reply(error.problem, str(error))
     if isinstance(error, errors.BacklogNotEmptyError):
-        return problem_reply(problems.BACKLOG_LEFT, str(error), facts=(("backlog", error.backlog),))
+        return problem_reply(
+            problems.BACKLOG_LEFT, str(error), extension_members=(("backlog", error.backlog),)
+        )
     problem = next(problem for kind, problem in _PROBLEM_BY_ERROR if isinstance(error, kind))
     return problem_reply(problem, str(error))
 

@@ -130,13 +130,13 @@ def problem_reply(
     *,
     retry_after_s: int | None = None,
     allow: tuple[str, ...] | None = None,
-    facts: tuple[tuple[str, int | str], ...] = (),
+    extension_members: tuple[tuple[str, int | str], ...] = (),
     headers: tuple[Header, ...] = (),
 ) -> Reply:
-    """Return the response for `problem`. `facts` are extension members of the JSON body."""
-    # A response with facts is specific to one request, so caching it would be useless.
-    make = _build_reply if facts else _cached_reply
-    return make(problem, detail, retry_after_s, allow, facts, headers)
+    """Return the response for `problem`. `extension_members` are added to the JSON body."""
+    # Extension members are specific to one request, so caching would be useless.
+    make = _build_reply if extension_members else _cached_reply
+    return make(problem, detail, retry_after_s, allow, extension_members, headers)
 
 
 def _build_reply(
@@ -144,7 +144,7 @@ def _build_reply(
     detail: str,
     retry_after_s: int | None,
     allow: tuple[str, ...] | None,
-    facts: tuple[tuple[str, int | str], ...],
+    extension_members: tuple[tuple[str, int | str], ...],
     headers: tuple[Header, ...],
 ) -> Reply:
     document: dict[str, str | int] = {
@@ -154,7 +154,7 @@ def _build_reply(
     }
     if detail:
         document["detail"] = detail
-    document |= dict(facts)
+    document |= dict(extension_members)
     fields: list[Header] = [CONTENT_TYPE, *headers]
     if problem.status in _CACHEABLE:
         fields.append((b"Cache-Control", b"no-store"))

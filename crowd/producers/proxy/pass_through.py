@@ -271,7 +271,7 @@ class PassThroughRequest(ProxiedRequest):
         stream = self._stream
         if stream is None:
             return
-        if self._events is not None and self._events.at_boundary:
+        if self._events is not None and self._events.is_between_events:
             stream.end()
         elif self._frames is not None and self._send_close_frame(stream, self._frames):
             if self._close_timer is not None and self._close_timer.active():
@@ -280,7 +280,7 @@ class PassThroughRequest(ProxiedRequest):
 
     def _send_close_frame(self, stream: ResponseStream, frames: WebSocketFrameScanner) -> bool:
         """Send Close 1001, once and only between frames; return whether it was sent."""
-        if self._close_sent or frames.saw_close or not frames.at_boundary:
+        if self._close_sent or frames.saw_close or not frames.is_between_frames:
             return False
         self._close_sent = True
         stream.write(GOING_AWAY)

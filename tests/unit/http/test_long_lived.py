@@ -23,7 +23,7 @@ def test_fuzz_tracker_stops_exactly_at_frame_boundaries(seed):
     tracker, offset = WebSocketFrameScanner(), 0
     while offset < stop:
         offset += tracker.scan(wire[offset : min(stop, offset + rng.choice([1, 3, 50_000]))])
-        assert tracker.at_boundary == (offset in boundaries)
+        assert tracker.is_between_frames == (offset in boundaries)
     offset += tracker.scan(wire[offset:], stop_at_frame_end=True)
     assert offset == min(each for each in boundaries if each >= stop)
     assert tracker.saw_close == (offset == len(wire))
@@ -46,8 +46,8 @@ def test_going_away_is_a_close_frame_with_status_1001():
 @pytest.mark.parametrize("newline", [b"\n", b"\r\n", b"\r"])
 def test_event_ends_with_an_empty_line(newline):
     tracker = EventStreamBoundaryScanner()
-    seen = [tracker.at_boundary]
+    seen = [tracker.is_between_events]
     for data in (b"data: a", newline, b"id: 1" + newline, newline):
         tracker.scan(data)
-        seen.append(tracker.at_boundary)
+        seen.append(tracker.is_between_events)
     assert seen == [True, False, False, False, True]

@@ -206,7 +206,8 @@ def test_budget_admits_in_order_and_within_limit(steps):
 
 def test_i7_problem_response_with_request_data_is_not_cached():
     first, second = (
-        problem_reply(SCHEMA_MISMATCH, "x", facts=(("pointer", "/a"),)) for _ in range(2)
+        problem_reply(SCHEMA_MISMATCH, "x", extension_members=(("pointer", "/a"),))
+        for _ in range(2)
     )
     assert first == second
     assert first is not second

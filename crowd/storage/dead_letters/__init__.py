@@ -12,7 +12,7 @@ from crowd.storage.dead_letters.store import PENDING_BYTES_MAX, DeadLetterStore
 __all__ = [
     "FILE_NAME",
     "PENDING_BYTES_MAX",
-    "DeadLetterPayloads",
+    "DeadLetterPayloadManager",
     "DeadLetterStore",
     "SqliteDeadLetterBackend",
 ]

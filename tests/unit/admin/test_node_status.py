@@ -335,11 +335,15 @@ def test_every_metric_of_a_node_has_a_value():
         ({}, True, "all dead letters are stored"),
         ({"has_all_payloads": False}, True, "verifying the store"),
         (
-            {"has_all_payloads": False, "missing_count": 3},
+            {"has_all_payloads": False, "not_stored_locally_count": 3},
             True,
             "fetching 3 missing payloads from peers",
         ),
-        ({"is_blocked_by_disk": True}, False, "no space: cannot apply further log entries"),
+        (
+            {"is_log_apply_blocked_by_disk": True},
+            False,
+            "no space: cannot apply further log entries",
+        ),
     ],
 )
 def test_missing_letters_are_reported_and_full_disk_makes_node_unready(state, is_ok, detail):

@@ -209,7 +209,7 @@ class MessageReader:
 
     def ordering_key(self, position: Position, encoded: bytes) -> bytes | None:
         try:
-            return self._order.key_of(self.decode(position, encoded))
+            return self._order.ordering_key_of(self.decode(position, encoded))
         except MalformedMessageError:
             return None  # its attempt will fail as undeliverable
 

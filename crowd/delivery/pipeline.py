@@ -255,7 +255,7 @@ class DeliveryPipeline:
         if key_queues is None or (message := self._reader.read_message(position)) is None:
             return None
         return key_queues.oldest_message_ahead_of(
-            position, self.scheduler.settings.order.key_of(message)
+            position, self.scheduler.settings.order.ordering_key_of(message)
         )
 
     # --- Polling ---
@@ -529,7 +529,7 @@ class DeliveryPipeline:
             awaited = passthrough.may_have_waiting_client(position)
         else:
             awaited = awaited or deps.waiters.is_waiting(self.consumer, position)
-        key = scheduler.queue.key_of(position) if position > 0 else None
+        key = scheduler.queue.ordering_key_of(position) if position > 0 else None
         is_returned = relays and passthrough.client_deadline_allows_response(position)
         is_returned = is_returned and has_response_for_client(result)
         overrides = scheduler.settings.overrides

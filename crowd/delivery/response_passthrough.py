@@ -245,7 +245,7 @@ class ResponseRelay:
             return False
         is_key_failing = (
             bool(self._failing_keys)
-            and scheduler.settings.order.key_of(message) in self._failing_keys
+            and scheduler.settings.order.ordering_key_of(message) in self._failing_keys
         )
         if not (is_key_failing or scheduler.paused) and self.bypass.may_bypass_breaker(
             _credentials_hash_or_address(message),

@@ -72,7 +72,7 @@ def _position_of_each_message(
     0 if its idempotency key belongs to a different request.
     """
     spans = tuple(unpack_duplicate_message_ranges(duplicates))
-    positions = BulkRequestResult(first_position, message_count, spans).positions()
+    positions = BulkRequestResult(first_position, message_count, spans).position_of_each_message()
     for offset, size, position in spans:
         if position == MISMATCH:
             positions[offset : offset + size] = [0] * size

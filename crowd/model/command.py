@@ -91,7 +91,7 @@ in flight; this limits the ledger's state per session even if a proposer misbeha
 """
 
 RANGES_MAX: Final = 16_384
-"""Maximum ranges per `MarkMessagesDelivered`. The dispatcher settles about 500 results at a time."""
+"""Maximum ranges per `MarkMessagesDelivered`. About 500 results are proposed at a time."""
 
 DEAD_LETTER_BATCH_MAX: Final = 1_024
 """Maximum dead letters per command. A 1 MiB entry holds fewer with realistic payloads."""
@@ -100,10 +100,10 @@ ERASE_BATCH_MAX: Final = 256
 """Maximum messages per erasure. With a thousand consumers, applying it takes a second per node."""
 
 REJECT_BATCH_MAX: Final = 256
-"""Maximum messages per `RecordConsumerRejections`. Each is settled for every consumer."""
+"""Maximum messages per `RecordConsumerRejections`. Each leaves every backlog."""
 
 RELOCATE_BATCH_MAX: Final = 1_024
-"""Maximum messages per `CopyMessagesForCompaction`, which then takes a few milliseconds to apply."""
+"""Maximum messages per `CopyMessagesForCompaction`, which takes a few milliseconds to apply."""
 
 RETRY_STATES_MAX: Final = 10_000
 """Maximum retry states per `StoreRetryStates`. Beyond that, the leader replicates a subset."""

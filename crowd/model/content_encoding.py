@@ -32,7 +32,7 @@ class TooLargeError(Exception):
     """The decompressed body exceeds the size limit."""
 
 
-def decode(body: bytes, coding: bytes, bytes_max: int) -> bytes:
+def decompress(body: bytes, coding: bytes, bytes_max: int) -> bytes:
     """Decompress `body`. `coding` is a key of `WBITS_BY_CODING`.
 
     Raises TooLargeError if the result exceeds `bytes_max`, and ValueError if the body is invalid,
@@ -44,7 +44,7 @@ def decode(body: bytes, coding: bytes, bytes_max: int) -> bytes:
 def decompress_chunks(body: bytes, coding: bytes, bytes_max: int) -> Iterator[bytes]:
     """Decompress `body` in chunks of at most `DECOMPRESS_CHUNK_BYTES`.
 
-    Raises the same errors as `decode`, possibly only after the last chunk.
+    Raises the same errors as `decompress`, possibly only after the last chunk.
     """
     window, bytes_left = WBITS_BY_CODING[coding], bytes_max
     # The input is chunked too, because zlib copies the unconsumed input on every call.

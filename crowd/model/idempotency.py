@@ -80,7 +80,7 @@ class BulkRequestResult(msgspec.Struct, frozen=True, gc=False):
     count: int
     replayed: tuple[DuplicateMessageRange, ...] = ()
 
-    def positions(self) -> list[int]:
+    def position_of_each_message(self) -> list[int]:
         """Return each message's position; for a duplicate, that of the original."""
         first, found = int(self.first), list[int]()
         for offset, count, position in self.replayed:

@@ -148,7 +148,7 @@ class MessageLog(Protocol):
         """Submit an encoded message, with the digests of its idempotency key or `NO_KEY`.
 
         The Deferred fires with the message's position once it is durable on a quorum (I1), or
-        with `DuplicateOfStoredMessage` and the original's position if the key is a duplicate. It fails with:
+        with `DuplicateOfStoredMessage` if the key is already known. It fails with:
 
         - KeyReusedError if the key was used for a different request.
         - RefusedError if the message is definitely not stored.

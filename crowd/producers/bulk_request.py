@@ -109,7 +109,7 @@ def build_bulk_reply(
 ) -> Reply:
     """Return the response that lists the message ids of a bulk request, and its duplicates."""
     # Format all ids in C: hex-encode the 8-byte positions, then expand the separator.
-    positions = result.positions()
+    positions = result.position_of_each_message()
     tag, numbers = id_codec.tag, array("Q", positions)
     if sys.byteorder == "little":
         numbers.byteswap()

@@ -156,8 +156,8 @@ DELIVERY = (
         "send a key's letters concurrently",
         "letters with the same ordering key are sent one at a time",
         "crowd/delivery/scheduling/order.py",
-        "if self._key_queues.enqueue(message.position, key):",
-        "if self._key_queues.enqueue(message.position, None):",
+        "if self._key_queues.enqueue_and_check_if_first(message.position, key):",
+        "if self._key_queues.enqueue_and_check_if_first(message.position, None):",
         profile="letters",
     ),
     Mutation(

@@ -17,7 +17,7 @@ from crowd.model.body_search import (
     escaped_variants_of_text,
     searchable_content,
 )
-from crowd.model.content_encoding import WBITS_BY_CODING, TooLargeError, decode
+from crowd.model.content_encoding import WBITS_BY_CODING, TooLargeError, decompress
 from crowd.model.message import INTERNAL_HEADER_NAMES, decode_message
 from crowd.model.struct import INTEGER_MAX
 from crowd.model.tombstone import is_tombstone
@@ -180,7 +180,7 @@ def _decoded_body(message: Message) -> bytes:
     for coding in _header_values(message, CONTENT_ENCODING_HEADER):
         if coding.lower() in WBITS_BY_CODING:
             try:
-                return decode(message.body, coding.lower(), DECODED_BYTES_MAX)
+                return decompress(message.body, coding.lower(), DECODED_BYTES_MAX)
             except (TooLargeError, ValueError):
                 break
     return searchable_content(message)

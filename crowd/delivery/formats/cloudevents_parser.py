@@ -21,7 +21,7 @@ from crowd.delivery.formats.json_body import (
     media_type,
 )
 from crowd.model.cloudevent import EVENT_MEDIA_TYPE, decode_header_value
-from crowd.model.content_encoding import TooLargeError, decode
+from crowd.model.content_encoding import TooLargeError, decompress
 from crowd.model.message import EVENT_MARK
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def _parse_structured(message: Message) -> PostedEvent | None:
     body, encoding = message.body, (content_coding(message) or b"identity").strip().lower()
     try:
         if encoding != b"identity":
-            body = decode(body, encoding, DECODED_BYTES_MAX)
+            body = decompress(body, encoding, DECODED_BYTES_MAX)
         members = _decode_members(compact_json(body) or b"")
     except (KeyError, TooLargeError, ValueError):  # msgspec's errors are ValueErrors
         return None

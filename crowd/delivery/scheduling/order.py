@@ -66,7 +66,7 @@ class OrderingKeyExtractor(msgspec.Struct, frozen=True):
         """Whether a message must be read to find its ordering key."""
         return self.by not in {"none", "all"}
 
-    def key_of(self, message: Message) -> bytes | None:
+    def ordering_key_of(self, message: Message) -> bytes | None:
         """Return the digest of a message's ordering key, or None if the message is unordered.
 
         There is no key if the value is absent or the body is unreadable. Takes a few microseconds.
@@ -122,7 +122,7 @@ class OrderingKeyQueues:
     def __len__(self) -> int:
         return len(self._key_of) + self.queued_count
 
-    def enqueue(self, position: Position, key: bytes | None) -> bool:
+    def enqueue_and_check_if_first(self, position: Position, key: bytes | None) -> bool:
         """Append a message to its key's queue; return whether it is first, and so may be sent.
 
         A message without a key is not stored, and may always be sent.
@@ -140,7 +140,7 @@ class OrderingKeyQueues:
         self.queued_count += 1
         return False
 
-    def key_of(self, position: Position) -> bytes | None:
+    def ordering_key_of(self, position: Position) -> bytes | None:
         """Return the ordering key of a message that is first in its key's queue, or else None."""
         return self._key_of.get(position)
 
@@ -217,13 +217,13 @@ class DeadLetterQueuesByOrderingKey:
         Returns the dead letter if it is first for that key, and so may be sent.
         """
         _, message = heappop(self._unkeyed)
-        if self._key_queues.enqueue(message.position, key):
+        if self._key_queues.enqueue_and_check_if_first(message.position, key):
             return message
         self._behind[message.position] = message
         return None
 
-    def key_of(self, position: Position) -> bytes | None:
-        return self._key_queues.key_of(position)
+    def ordering_key_of(self, position: Position) -> bytes | None:
+        return self._key_queues.ordering_key_of(position)
 
     def remove_head_and_get_next(self, position: Position) -> PendingMessage | None:
         """Remove the oldest dead letter of an ordering key; return its successor, if any."""

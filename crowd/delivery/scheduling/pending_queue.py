@@ -230,7 +230,7 @@ class PendingMessageQueue:
             self.cursor = position
             if position in filtered_out:
                 continue
-            if self.key_queues is None or self.key_queues.enqueue(
+            if self.key_queues is None or self.key_queues.enqueue_and_check_if_first(
                 position, ordering_keys[number] if ordering_keys else ALL
             ):
                 self._enqueue(position)
@@ -276,7 +276,7 @@ class PendingMessageQueue:
         """
         assert self.key_queues is not None
         if ordering_key is not None:
-            self.key_queues.enqueue(dead_letter_position, ordering_key)
+            self.key_queues.enqueue_and_check_if_first(dead_letter_position, ordering_key)
             self.blocking.add(dead_letter_position)
 
     def unblock_ordering_key(self, position: Position) -> None:
@@ -284,7 +284,7 @@ class PendingMessageQueue:
         self.unblock_ordered_successors((position,))
 
     def must_wait_for_replay_of_key(self, position: Position) -> bool:
-        key, blocking_replay = self.key_of(position), self.replay_blocking_key
+        key, blocking_replay = self.ordering_key_of(position), self.replay_blocking_key
         return key is not None and blocking_replay is not None and bool(blocking_replay(key))
 
     def requeue_messages_blocked_by_replay(self) -> None:
@@ -528,10 +528,10 @@ class PendingMessageQueue:
         clock_s = self._retry_stopwatch.elapsed_s(now_s)
         return replace(message, first_s=now_s, stopwatch_start_s=clock_s)
 
-    def key_of(self, position: Position) -> bytes | None:
+    def ordering_key_of(self, position: Position) -> bytes | None:
         """Return a message's ordering key; None if it has none or waits for an earlier message."""
         queues = self.dead_letter_order if position < 0 else self.key_queues
-        return None if queues is None else queues.key_of(position)
+        return None if queues is None else queues.ordering_key_of(position)
 
     def give_next_turn_to_dead_letters(self) -> None:
         self._since_letter = LETTER_EVERY

@@ -351,9 +351,9 @@ class DeliveryScheduler:
         ):
             queue.replay_blocked[message.position] = message
             return True
-        key = queue.key_of(message.position) if queue.loaded_dead_letters else None
+        key = queue.ordering_key_of(message.position) if queue.loaded_dead_letters else None
         if key is None or all(
-            queue.key_of(each.position) != key
+            queue.ordering_key_of(each.position) != key
             for flight in self._in_flight.values()
             for each in flight.all_messages
         ):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.json_schema import compile_schema
-from crowd.model.content_encoding import WBITS_BY_CODING, TooLargeError, decode
+from crowd.model.content_encoding import WBITS_BY_CODING, TooLargeError, decompress
 from crowd.producers.admission.json_check import NotJsonError, line_and_column, parse_strict_json
 from crowd.producers.admission.verdict import RejectionReason, RequestRejection
 
@@ -140,7 +140,7 @@ def decompress_body(request: RequestToCheck, bytes_max: int) -> bytes | RequestR
             ((b"Accept-Encoding", b"gzip, deflate"),),
         )
     try:
-        return decode(request.body, coding, bytes_max).removeprefix(_BOM)
+        return decompress(request.body, coding, bytes_max).removeprefix(_BOM)
     except TooLargeError:
         return RequestRejection(
             RejectionReason.BODY, f"The limit is {bytes_max:,} bytes after decompression"

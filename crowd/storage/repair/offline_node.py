@@ -52,8 +52,8 @@ LogTimeUs = int
 
 FORK_FORMAT: Final = 2
 FORK_AT_FORMAT: Final = 3
-"""The log formats that introduced `BootstrapFromExistingLog` and `BootstrapFromUncommittedLog`. The lower one is used
-where it suffices, so that older nodes can still join.
+"""The log formats that introduced `BootstrapFromExistingLog` and `BootstrapFromUncommittedLog`.
+The lower one is used where it suffices, so that older nodes can still join.
 """
 READ_BYTES: Final = 1 << 20
 """Bytes of the log read into memory at a time while it is applied."""

@@ -6,8 +6,8 @@ records how many messages it held:
 - If so, the same number of tombstones replaces them, so all other messages keep their positions and
   ids. `EraseMessages` at the end of the log stops consumers from waiting for them.
 - If not, the entry is after the newest checkpoint, and the positions assigned from there on are
-  unknown. The log continues as that of a new cluster (`BootstrapFromExistingLog`) with different ids, and all
-  later intact messages are accepted again. Consumers receive them again.
+  unknown. The log continues as that of a new cluster (`BootstrapFromExistingLog`) with different
+  ids, and all later intact messages are accepted again. Consumers receive them again.
 
 Example: the newest checkpoint is at entry 100, and entries 40 and 120 are lost. According to the
 checkpoint, entry 40 held two messages, so it now holds two tombstones. The messages from entry 121

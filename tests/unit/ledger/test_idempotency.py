@@ -361,7 +361,10 @@ def test_group_positions_combine_new_and_duplicate_messages(spans, rest, first):
     for offset in range(count):
         expected.append(known.get(offset, at))
         at += offset not in known
-    assert BulkRequestResult(Position(first), count, tuple(spans)).positions() == expected
+    assert (
+        BulkRequestResult(Position(first), count, tuple(spans)).position_of_each_message()
+        == expected
+    )
 
 
 def test_batches_of_only_duplicates_add_no_time_index_samples():

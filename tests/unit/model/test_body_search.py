@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from crowd.admin.ops.search_filter import MessageMatcher, SearchCriteria
 from crowd.model import body_search, content_encoding
 from crowd.model.body_search import BodySearch
-from crowd.model.content_encoding import TooLargeError, decode, decompress_chunks
+from crowd.model.content_encoding import TooLargeError, decompress, decompress_chunks
 from crowd.model.message import Message, encode_message
 
 GZIP = (b"Content-Encoding", b"gzip")
@@ -114,4 +114,4 @@ def test_chunked_decoding_agrees_with_decode(parts, behind, named, bytes_max):
     def joined():
         return b"".join(decompress_chunks(body, named, bytes_max))
 
-    assert outcome(joined) == outcome(lambda: decode(body, named, bytes_max))
+    assert outcome(joined) == outcome(lambda: decompress(body, named, bytes_max))

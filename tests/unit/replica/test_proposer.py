@@ -570,7 +570,7 @@ def test_group_keys_are_offset_by_position_in_batch():
     assert kinds_of(outcomes) == [
         7, BulkRequestResult(8, 3, ((0, 3, 2),)), BulkRequestResult(8, 3, ((1, 1, 6),)), KeyReusedError, 10,
     ]  # fmt: skip
-    assert outcomes[2][0].positions() == [8, 6, 9]
+    assert outcomes[2][0].position_of_each_message() == [8, 6, 9]
 
 
 def test_group_times_out_with_no_quorum_or_unknown_if_forwarded():
@@ -619,7 +619,7 @@ def test_i2_already_stored_group_is_not_rejected():
         node.accept_bulk_request(b"1", b"2", keys=whole),
         node.accept_bulk_request(b"4", b"3", keys=each),
     ]
-    assert [one.positions() for (one,) in known] == [[1, 2], [3, 4]]
+    assert [one.position_of_each_message() for (one,) in known] == [[1, 2], [3, 4]]
     assert [sum(count for _, count, _ in one.replayed) for (one,) in known] == [2, 2]
     outcomes = [
         node.accept_bulk_request(
@@ -705,7 +705,7 @@ def test_i2_accept_requests_does_not_reject_already_stored_messages():
     node.proposer.refusals = {1: BacklogFullError("full")}
     first, second, new = wanted(node, places)
     assert first == [DuplicateOfStoredMessage(1)]
-    assert second[0].positions() == [2, 3]
+    assert second[0].position_of_each_message() == [2, 3]
     assert kinds_of([new]) == [BacklogFullError]
     assert not node.proposer.has_waiting_producers
 

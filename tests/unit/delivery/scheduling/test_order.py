@@ -23,12 +23,12 @@ def message(target=b"/leads", headers=(), body=b""):
 def same(text, one, other):
     """Return whether two messages share an ordering key, or None if either has no key."""
     order = OrderingKeyExtractor.from_text(text)
-    keys = order.key_of(one), order.key_of(other)
+    keys = order.ordering_key_of(one), order.ordering_key_of(other)
     return None if None in keys else keys[0] == keys[1]
 
 
 def test_order_all_gives_every_message_one_key():
-    assert OrderingKeyExtractor.from_text("all").key_of(message()) == ALL
+    assert OrderingKeyExtractor.from_text("all").ordering_key_of(message()) == ALL
 
 
 def test_path_key_ignores_query_and_target_form():
@@ -102,7 +102,7 @@ def test_compressed_json_has_the_key_of_the_plain_body():
     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
 ).map(lambda value: json.dumps(value).encode()), st.sampled_from(["/a", "", "/0/0", "/~0"]))  # fmt: skip
 def test_any_body_has_a_fixed_size_key_or_none(body, pointer):
-    key = OrderingKeyExtractor.from_text(f"json:{pointer}").key_of(message(body=body))
+    key = OrderingKeyExtractor.from_text(f"json:{pointer}").ordering_key_of(message(body=body))
     assert key is None or len(key) == KEY_BYTES
 
 
@@ -118,7 +118,7 @@ def test_each_key_releases_one_message_at_a_time_in_order(steps):
     for number, (key, leaves) in enumerate(steps, 1):
         position = Position(number)
         queued.setdefault(key, []).append(position)
-        if lines.enqueue(position, key):
+        if lines.enqueue_and_check_if_first(position, key):
             heads.append((position, key))
         assert len(lines) == sum(len(line) for k, line in queued.items() if k is not None)
         if leaves and heads:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from crowd.config.json_schema import compile_schema, format_json_pointer
 from crowd.config.policy import AdmissionPolicy, ContentPolicy
-from crowd.model.content_encoding import TooLargeError, decode
+from crowd.model.content_encoding import TooLargeError, decompress
 from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.admission.content import ContentPolicyChecker
 from crowd.producers.admission.json_check import NotJsonError, line_and_column, parse_strict_json
@@ -433,7 +433,7 @@ def test_unsupported_content_encoding_is_rejected(codings):
 def test_arbitrary_bytes_decode_within_limit_or_are_rejected(body, coding, bytes_max):
     for each in (body, gzip.compress(body, mtime=0), zlib.compress(body)):
         try:
-            assert len(decode(each, coding, bytes_max)) <= bytes_max
+            assert len(decompress(each, coding, bytes_max)) <= bytes_max
         except (ValueError, TooLargeError):
             pass
 

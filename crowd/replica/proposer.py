@@ -70,7 +70,7 @@ BATCH_BYTES_MAX: Final = (1 << 20) - (1 << 14)
 """Keeps an entry below 1 MiB, unless a single message is larger."""
 BATCH_MESSAGES_MAX: Final = 4096
 """Limits the work per entry: acknowledging 4,096 producers takes about 40 ms."""
-GROUPS_BYTES_MAX: Final = 64 << 20
+QUEUED_BULK_BYTES_MAX: Final = 64 << 20
 """Maximum bytes of queued bulk requests. Each message repeats its request's headers, so together
 they exceed the request body, and the limit on bodies is not sufficient.
 """
@@ -205,7 +205,7 @@ class Proposer:
 
         The Deferred fires with the request's result, or fails like that of `accept_message`. It fails with
         KeyReusedError if any key was used for a different request, and also with RefusedError if
-        the queue would exceed `GROUPS_BYTES_MAX`.
+        the queue would exceed `QUEUED_BULK_BYTES_MAX`.
         """
         waiter: Deferred[Any] = Deferred()
         self.accept_requests([(route, messages, idempotency_keys, waiter)])
@@ -249,7 +249,7 @@ class Proposer:
         """Return an error if the queue has no room for a bulk request. The first one always fits."""
         assert 0 < count <= BATCH_MESSAGES_MAX, "empty request, or too many messages for an entry"
         assert size_bytes <= BATCH_BYTES_MAX or count == 1, "bulk request too large for an entry"
-        if self._queued_bulk_bytes and self._queued_bulk_bytes + size_bytes > GROUPS_BYTES_MAX:
+        if self._queued_bulk_bytes and self._queued_bulk_bytes + size_bytes > QUEUED_BULK_BYTES_MAX:
             return RefusedError(QUEUE_FULL_DETAIL, retry_after_s=1)
         return None
 

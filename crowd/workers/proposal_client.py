@@ -35,8 +35,8 @@ from crowd.replica.proposer import (
     BATCH_BYTES_MAX,
     BATCH_MESSAGES_MAX,
     DEADLINE_CHECK_S,
-    GROUPS_BYTES_MAX,
     QUEUE_FULL_DETAIL,
+    QUEUED_BULK_BYTES_MAX,
     TIMEOUT_RETRY_AFTER_S,
 )
 from crowd.replica.retry_after import with_jitter
@@ -125,7 +125,7 @@ class ProposalClient:
         acknowledge_within_s: float,
         worker_count: int = 1,
     ) -> None:
-        self._bulk_bytes_max = GROUPS_BYTES_MAX // worker_count
+        self._bulk_bytes_max = QUEUED_BULK_BYTES_MAX // worker_count
         self._bulk_bytes = 0
         self._clock = clock
         self._link = link

@@ -23,10 +23,10 @@ from crowd.replica.proposer import (
     BATCH_BYTES_MAX,
     BATCH_DELAY_S,
     BATCH_MESSAGES_MAX,
-    GROUPS_BYTES_MAX,
     IN_FLIGHT_MAX,
     PIPELINE_BYTES_MIN,
     PIPELINE_MESSAGES_MIN,
+    QUEUED_BULK_BYTES_MAX,
     RESEND_S,
     Proposer,
 )
@@ -641,7 +641,7 @@ def test_i7_bytes_of_pending_groups_are_limited():
     node = Node(session=False)
     million = b"x" * (BATCH_BYTES_MAX - 100)
     outcomes = [
-        node.accept_bulk_request(million) for _ in range(GROUPS_BYTES_MAX // len(million) + 2)
+        node.accept_bulk_request(million) for _ in range(QUEUED_BULK_BYTES_MAX // len(million) + 2)
     ]
     assert [kinds_of([one]) for one in outcomes if one] == [[RefusedError]] * 2
     node.proposer.stop()
@@ -760,7 +760,7 @@ def test_accept_requests_supports_keys_and_groups():
 def test_i7_accept_requests_enforces_group_byte_limit():
     node = Node(session=False)
     million = b"x" * (BATCH_BYTES_MAX - 100)
-    places = [((million,), b"")] * (GROUPS_BYTES_MAX // len(million) + 2)
+    places = [((million,), b"")] * (QUEUED_BULK_BYTES_MAX // len(million) + 2)
     outcomes = wanted(node, places)
     assert [kinds_of([one]) for one in outcomes if one] == [[RefusedError]] * 2
     node.proposer.stop()
@@ -769,7 +769,7 @@ def test_i7_accept_requests_enforces_group_byte_limit():
 
 def test_oversized_group_is_accepted_when_no_other_is_pending():
     """Otherwise its producer would be asked to retry forever."""
-    huge = b"x" * (GROUPS_BYTES_MAX + 1)
+    huge = b"x" * (QUEUED_BULK_BYTES_MAX + 1)
     assert not Node(session=False).accept_bulk_request(huge)
     node = Node(session=False)
     outcomes = wanted(node, [((huge,), b""), ((b"small",), b"")])

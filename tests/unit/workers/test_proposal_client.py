@@ -20,7 +20,7 @@ from crowd.model.idempotency import (
     pack_idempotency_key,
 )
 from crowd.model.message import MessageIdCodec
-from crowd.replica.proposer import BATCH_MESSAGES_MAX, GROUPS_BYTES_MAX
+from crowd.replica.proposer import BATCH_MESSAGES_MAX, QUEUED_BULK_BYTES_MAX
 from crowd.workers.proposal_client import (
     GRACE_S,
     PROPOSAL_BYTES_MAX,
@@ -339,7 +339,9 @@ def test_i7_buffered_group_limit_is_shared_between_workers(worker):
     worker.set_engine_state()
     worker.link.writable = False
     million = b"x" * 1_000_000
-    results = [worker.post_group(million) for _ in range(GROUPS_BYTES_MAX // 4 // len(million) + 2)]
+    results = [
+        worker.post_group(million) for _ in range(QUEUED_BULK_BYTES_MAX // 4 // len(million) + 2)
+    ]
     assert [isinstance(one[0], RefusedError) for one in results if one] == [True] * 2
     worker.message_log.on_main_process_exit("gone")
     assert worker.message_log._bulk_bytes == 0

@@ -177,7 +177,7 @@ def _validate_route_secrets(configuration: Configuration, monotonic_s: Callable[
     }
     for option, ring in rings.items():
         try:
-            ring.current_keys()
+            ring.get_or_reload_keys()
         except SecretUnreadableError as error:
             problems.append(f"{option}: {error.reference}: cannot load the secret: {error.why}")
     if problems:
@@ -441,7 +441,7 @@ class Node(Service):
         def sender(definition: Any) -> Any:
             options.CONSUMER.check_options_supported(definition)  # a ValueError suspends delivery
             return create_sender(
-                reactor, definition, engine.lease.is_valid, dispatcher.charge_reactor_time
+                reactor, definition, engine.lease.is_valid, dispatcher.record_reactor_time_s
             )
 
         dispatcher = Dispatcher(

@@ -44,25 +44,25 @@ class BatchPipeline(DeliveryPipeline):
     def _batched_messages(self) -> dict[Position, Message]:
         return {}
 
-    def start_next_attempt(self, now_s: float) -> bool:
+    def try_start_next_attempt(self, now_s: float) -> bool:
         """Start a due request or fill the pending batch; return whether any work was done."""
         sender, scheduler = self._sender, self.scheduler
         if sender is None or not self._deps.memory.has_capacity_for(self):
             return False
         if scheduler.breaker.is_open:
-            return super().start_next_attempt(now_s)
+            return super().try_start_next_attempt(now_s)
         letter = scheduler.next_dead_letter_attempt(now_s)
         if letter is not None:
             self._start_dead_letter_attempt(letter, sender)
             return True
         if not scheduler.is_full:
-            if self._add_due_messages_to_batch(now_s):
+            if self._try_add_due_messages_to_batch(now_s):
                 return True
             if self._has_more and self._load_from_s <= now_s and scheduler.message_count_to_load():
                 return False  # the next ledger poll adds messages or shows that there are no more
         return self._send_batch_if_due(sender, now_s)
 
-    def _add_due_messages_to_batch(self, now_s: float) -> bool:
+    def _try_add_due_messages_to_batch(self, now_s: float) -> bool:
         """Read due messages into the batch being filled; return whether any were due."""
         scheduler, messages = self.scheduler, self._batched_messages
         if messages and not scheduler.batched_count:

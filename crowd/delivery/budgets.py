@@ -81,11 +81,18 @@ class ReactorTimeBudget:
         self._left_s = max(-BURST_S, self._left_s - seconds)
 
     def available_s(self, now_s: float, non_delivery_cpu_s: float) -> float:
-        """Return how long delivery may run, given the reactor's other work since it last did."""
+        """Return how many seconds of delivery work may run now.
+
+        `non_delivery_cpu_s` is the CPU time that the reactor has spent on other work since the last
+        run.
+        """
         self._refill(now_s)
         return max(self._left_s, ITERATION_S - non_delivery_cpu_s)
 
     def refill_delay_s(self, now_s: float) -> float:
-        """Return the time until the bucket is half full, but at most `ITERATION_S`."""
+        """Return how long throttled delivery should sleep: until half of its allowance is back.
+
+        It is at most `ITERATION_S`, because the reactor may become idle earlier.
+        """
         self._refill(now_s)
         return max(0.0, min(ITERATION_S, (BURST_S / 2 - self._left_s) / SHARE))

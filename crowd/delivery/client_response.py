@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.response_waiters import DeliveryReport
+from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, describe_result, outcome_of
 from crowd.http.client.header_templates import HeaderTemplateCache
 from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, problem_reply
@@ -19,7 +19,7 @@ from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, proble
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.delivery.response_waiters import Field, FinalState
+    from crowd.delivery.response_waiters import Field, FinalDeliveryState
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.header_templates import HeaderNames
     from crowd.model.definition import ConsumerDefinition
@@ -61,7 +61,9 @@ def has_response_for_client(result: AttemptResult) -> bool:
     return bool(result.headers_and_body or result.unavailable_reason)
 
 
-def client_result_from_attempt(state: FinalState, result: AttemptResult) -> DeliveryReport:
+def client_result_from_attempt(
+    state: FinalDeliveryState, result: AttemptResult
+) -> WaitingClientResult:
     if not isinstance(result, ConsumerResponse):
         if outcome_of(result) is Outcome.UNKNOWN:
             return build_504_response_timed_out(state, result)
@@ -69,11 +71,14 @@ def client_result_from_attempt(state: FinalState, result: AttemptResult) -> Deli
         return client_result_from_response(state, result.status, *result.headers_and_body)
     elif result.unavailable_reason:
         return build_502_response_unavailable(state, result.unavailable_reason)
-    return DeliveryReport(state)
+    return WaitingClientResult(state)
 
 
 class _ResponseHeaderFilter(msgspec.Struct, frozen=True):
-    """Which response headers go to the client, and where Connection and Transfer-Encoding are."""
+    """Which headers of a consumer's response to relay, for one sequence of header names.
+
+    ``connections`` and ``codings`` are the offsets of the Connection and Transfer-Encoding headers.
+    """
 
     is_relayed: tuple[bool, ...]
     relayed_names: frozenset[bytes]
@@ -93,46 +98,49 @@ def _build_response_header_filter(names: HeaderNames) -> _ResponseHeaderFilter:
     )
 
 
-_LAYOUTS: Final = HeaderTemplateCache(_build_response_header_filter)
+_HEADER_FILTERS: Final = HeaderTemplateCache(_build_response_header_filter)
 
 
 def client_result_from_response(
-    state: FinalState, status: int, headers: Sequence[Field], body: bytes
-) -> DeliveryReport:
+    state: FinalDeliveryState, status: int, headers: Sequence[Field], body: bytes
+) -> WaitingClientResult:
     """Return a complete response for the client, without hop-by-hop and crowd's own headers.
 
     The other headers keep their order and case, and ``Via`` is added.
     """
     names, values = zip(*headers) if headers else ((), ())  # noqa: B905  all pairs
-    layout = _LAYOUTS[names]
-    codings = layout.codings
+    header_filter = _HEADER_FILTERS[names]
+    codings = header_filter.codings
     if codings and (len(codings) > 1 or values[codings[0]].strip().lower() != b"chunked"):
         return build_502_response_unavailable(
             state, "the API's response has a Transfer-Encoding other than chunked"
         )
-    kept = [*compress(headers, layout.is_relayed)]
-    for index in layout.connections:
+    kept = [*compress(headers, header_filter.is_relayed)]
+    for index in header_filter.connections:
         named = {*map(bytes.strip, values[index].lower().split(b","))}
-        if not named.isdisjoint(layout.relayed_names):
+        if not named.isdisjoint(header_filter.relayed_names):
             kept = [header for header in kept if header[0].lower() not in named]
     kept.append(_VIA)
     size = sum(map(len, chain.from_iterable(kept)))
     if len(kept) > RESPONSE_HEADERS_MAX or size > HEAD_BYTES_MAX:
         return build_502_response_unavailable(state, "the API's response has too many headers")
-    return DeliveryReport(state, status, tuple(kept), body)
+    return WaitingClientResult(state, status, tuple(kept), body)
 
 
-def build_502_response_unavailable(state: FinalState, reason: str) -> DeliveryReport:
-    """Return the 502 for a waiting client when the consumer's response cannot be relayed."""
+def build_502_response_unavailable(state: FinalDeliveryState, reason: str) -> WaitingClientResult:
+    """Return the 502 for a waiting client when the consumer's response cannot be relayed.
+
+    Its text says how the delivery ended (`state`), and why the response is missing (`reason`).
+    """
     outcome = _OUTCOMES.get(state, "The write succeeded")
     detail = f"{outcome}, but {reason}. A route with `store = false` passes any response through"
     reply = problem_reply(RESPONSE_UNAVAILABLE, detail)
-    return DeliveryReport(state, reply.status, reply.headers, reply.body)
+    return WaitingClientResult(state, reply.status, reply.headers, reply.body)
 
 
 def build_504_response_timed_out(
-    state: FinalState, result: AttemptResult | None = None
-) -> DeliveryReport:
+    state: FinalDeliveryState, result: AttemptResult | None = None
+) -> WaitingClientResult:
     """Return the 504 for a write that was sent, may have been processed, and is not repeated.
 
     `state` is the message's state to report with it. `result` is None while the request is in
@@ -141,4 +149,4 @@ def build_504_response_timed_out(
     cause = "still in flight" if result is None else describe_result(result).partition(":")[0]
     detail = f"the request was sent ({cause}). Check whether it was processed before you repeat it"
     reply = problem_reply(NO_RESPONSE, detail)
-    return DeliveryReport(state, reply.status, reply.headers, reply.body)
+    return WaitingClientResult(state, reply.status, reply.headers, reply.body)

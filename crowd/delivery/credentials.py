@@ -26,7 +26,7 @@ Fields: TypeAlias = tuple[tuple[bytes, bytes], ...]
 _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
 
 
-class Credentials:
+class HTTPAuthCredentials:
     def __init__(
         self, auth: OutboundAuthConfigKeys, definition: ConsumerDefinition | RouteDefinition,
         seconds: Callable[[], float],
@@ -50,7 +50,7 @@ class Credentials:
 
     def auth_headers(self) -> Fields:
         """Return the configured headers, if any. Raises SecretUnreadableError."""
-        secrets = self._keyring.current_keys()
+        secrets = self._keyring.get_or_reload_keys()
         if not secrets:
             return ()
         values = [secret.reveal() for secret in secrets]

@@ -101,7 +101,7 @@ class DeadLetterLoader:
             self._retry_missing_payloads(now_s)
 
     def _sync_dead_letters_from_ledger(self, now_s: float) -> None:
-        """Queue the dead letters to redeliver, and unblock the ordering keys of removed ones."""
+        """Queue the dead letters to redeliver, and resume messages held behind removed ones."""
         ledger, scheduler, queue = self._ledger, self._scheduler, self._scheduler.queue
         numbers = ledger.dead_letters.dead_letters_to_redeliver(self._consumer, 0, DEAD_LETTERS_MAX)
         is_complete = True
@@ -165,10 +165,10 @@ class DeadLetterLoader:
     def read_dead_letter_for_attempt(
         self, position: Position
     ) -> tuple[DeadLetterEntry, bytes] | None:
-        """Return the dead letter that is about to be attempted, and its payload.
+        """Return the metadata and payload of the dead letter that is scheduled as `position`.
 
-        Returns None after cancelling the attempt if the dead letter is no longer for this consumer,
-        or after postponing it if the payload must be fetched from a peer.
+        If it is no longer meant for this consumer, cancel its attempt and return None. If its
+        payload must first be fetched from a peer, postpone the attempt and return None.
         """
         number = dead_letter_number(position)
         letter = self._ledger.dead_letters.get(number)

@@ -22,7 +22,7 @@ from crowd.delivery.batch_pipeline import BatchPipeline
 from crowd.delivery.budgets import InFlightMemoryBudget, ReactorTimeBudget
 from crowd.delivery.message_reader import LogEntryMessageCache, ParsedMessageCache
 from crowd.delivery.pipeline import DeliveryPipeline, PipelineDependencies
-from crowd.delivery.response_waiters import ResponseWaiters
+from crowd.delivery.response_waiters import ClientsAwaitingDelivery
 from crowd.delivery.scheduling.attempt_history import AttemptHistory
 from crowd.delivery.scheduling.outcome import describe_result
 from crowd.delivery.stats import DeliveryCounters
@@ -141,7 +141,7 @@ class Dispatcher(Service):
         self._run_ended_s = 0.0  # thread CPU time when the last run ended or was deferred
         self._responses_s = 0.0  # time spent handling responses since then
         entries = LogEntryMessageCache(leadership.reader.read_messages)
-        self.awaited = ResponseWaiters()
+        self.awaited = ClientsAwaitingDelivery()
         self.attempts = AttemptHistory()
         self.memory = InFlightMemoryBudget()
         self.awaited.should_ack_early = self._should_ack_client_early
@@ -184,7 +184,7 @@ class Dispatcher(Service):
             return
         self._is_leader = False
         self._log.info("stopped delivering messages")
-        self._close_pipelines(abort=False)
+        self._close_pipelines(abort_in_flight=False)
 
     def on_entries_applied(self) -> None:
         """Start delivering new messages at once; scheduling it would add 1 to 2 ms of latency."""
@@ -204,9 +204,9 @@ class Dispatcher(Service):
     def propose_pending_progress(self) -> None:
         """Propose all delivery outcomes and retry state to Raft, before a leadership transfer."""
         for pipeline in self._pipelines.values():
-            pipeline.propose_final_progress(self._clock.seconds())
+            pipeline.propose_results_before_handover(self._clock.seconds())
 
-    def charge_reactor_time(self, seconds: float) -> None:
+    def record_reactor_time_s(self, seconds: float) -> None:
         """Count time spent on consumers' responses against delivery's share of the reactor."""
         self.budget.deduct_delivery_time_s(seconds)
         self._responses_s += seconds
@@ -232,16 +232,16 @@ class Dispatcher(Service):
             return
         self.propose_pending_progress()
         self._is_leader = False
-        self._close_pipelines(abort=True)
+        self._close_pipelines(abort_in_flight=True)
         drained.callback(None)
 
     def _should_ack_client_early(self, consumer: ConsumerId, position: Position) -> bool:
         pipeline = self._pipelines.get(consumer)
         return pipeline is not None and pipeline.should_ack_client_early(position)
 
-    def _close_pipelines(self, *, abort: bool) -> None:
+    def _close_pipelines(self, *, abort_in_flight: bool) -> None:
         for pipeline in self._pipelines.values():
-            pipeline.close(abort=abort)
+            pipeline.close(abort=abort_in_flight)
         self._pipelines.clear()
         self._deps.entries.clear()
         self._deps.views.clear()
@@ -269,7 +269,7 @@ class Dispatcher(Service):
                 if pipeline.can_reconfigure(state.definition):
                     pipeline.reconfigure(state.definition)
                 else:  # attempts in flight used the old order: repeated unless they succeed soon
-                    saved = pipeline.close_for_replacement()
+                    saved = pipeline.close_and_export_retry_state()
                     pipeline = self._start_pipeline(consumer, state.definition, saved)
             pipeline.seen_changes = state.change_count
             pipeline.needs_poll = True
@@ -356,7 +356,7 @@ class Dispatcher(Service):
             return
         self._failed = True
         self._is_leader = False
-        self._close_pipelines(abort=True)
+        self._close_pipelines(abort_in_flight=True)
         self._on_fatal(error)
 
     def _run_due_pipelines(self, started_s: float, slice_s: float) -> float | None:
@@ -366,7 +366,7 @@ class Dispatcher(Service):
             pipeline for consumer, pipeline in self._pipelines.items() if consumer in consumers
         ]
         pipelines = self._sort_pipelines_for_scheduling(
-            [pipeline for pipeline in existing if pipeline.is_poll_due(started_s)]
+            [pipeline for pipeline in existing if pipeline.is_due_to_run(started_s)]
         )
         if started_s >= self._expire_s and not self._draining:
             self._expire_dead_letters(started_s)
@@ -374,7 +374,7 @@ class Dispatcher(Service):
         if self._draining:
             return None
         for pipeline in pipelines:
-            pipeline.due_s = pipeline.next_due_s()
+            pipeline.due_s = pipeline.next_run_s()
         if not may_start:
             return LEASE_POLL_S
         if any(pipeline.needs_poll for pipeline in pipelines):
@@ -387,7 +387,10 @@ class Dispatcher(Service):
     def _sort_pipelines_for_scheduling(
         self, pipelines: list[DeliveryPipeline]
     ) -> list[DeliveryPipeline]:
-        """Order pipelines by smallest backlog; round robin if time ran out, so none starves."""
+        """Return the order in which to serve the consumers' pipelines: smallest backlog first.
+
+        If the last run used up its time, rotate the list instead, so that no consumer starves.
+        """
         if not self._ran_out_of_time:
             consumers = self._ledger.consumers
             return sorted(pipelines, key=lambda pipeline: consumers[pipeline.consumer].backlog)
@@ -397,11 +400,11 @@ class Dispatcher(Service):
     def _run_pipelines_while_leased(
         self, pipelines: Sequence[DeliveryPipeline], now_s: float, slice_ends_s: float
     ) -> bool:
-        """Poll the pipelines and start due attempts; return False if this node may not deliver.
+        """Load and send each consumer's due messages; return False if the leader lease is invalid.
 
-        Each first gets one attempt. The rest of the time slice goes to the smallest backlogs, so a
-        shortage only slows consumers that are already behind. Replays come last. Every attempt
-        needs a valid leader lease (I4).
+        Every consumer may start one attempt. The time left until `slice_ends_s` goes to the
+        smallest backlogs, so a shortage only slows consumers that are already behind. Replays come
+        last. The lease is checked before every attempt (I4).
         """
         may_start, active = not self._draining, []
         self._ran_out_of_time = False
@@ -413,7 +416,7 @@ class Dispatcher(Service):
                 self._ran_out_of_time = True
                 continue
             may_start = may_start and self._leadership.lease.is_valid()
-            if may_start and (pipeline.is_replay or pipeline.start_next_attempt(now_s)):
+            if may_start and (pipeline.is_replay or pipeline.try_start_next_attempt(now_s)):
                 active.append(pipeline)
             now_s = self._clock.seconds()
         consumers = self._ledger.consumers
@@ -423,7 +426,7 @@ class Dispatcher(Service):
             while now_s < slice_ends_s:
                 if not self._leadership.lease.is_valid():
                     return False
-                if not pipeline.start_next_attempt(now_s):
+                if not pipeline.try_start_next_attempt(now_s):
                     break
                 now_s = self._clock.seconds()
         return may_start

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
-from crowd.delivery.response_waiters import DeliveryReport
+from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.model.command import MarkMessagesFilteredOut
 from crowd.model.errors import MalformedMessageError
@@ -27,7 +27,7 @@ from crowd.model.selector import MessageView, UnreadableBodyError
 if TYPE_CHECKING:
     from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
-    from crowd.delivery.response_waiters import ResponseWaiters
+    from crowd.delivery.response_waiters import ClientsAwaitingDelivery
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Message
     from crowd.model.message_filter import MessageFilter
@@ -40,13 +40,13 @@ SETTLED_RANGES_MAX: Final = 500_000
 
 
 class UndeliverableByFilterError(Exception):
-    """A consumer's filter cannot read a message's body, or excludes a replayed dead letter."""
+    """A message may not be sent, because it does not verifiably pass the consumer's filter."""
 
 
-class BacklogFilterScanner:
+class ConsumerFilterApplier:
     def __init__(
         self, consumer: ConsumerId, message_filter: MessageFilter, ledger: LedgerQueries,
-        leadership: RaftLeaderOperations, reader: MessageReader, waiters: ResponseWaiters, start_s: float,
+        leadership: RaftLeaderOperations, reader: MessageReader, waiters: ClientsAwaitingDelivery, start_s: float,
     ) -> None:  # fmt: skip
         self._consumer = consumer
         self._filter = message_filter
@@ -66,7 +66,10 @@ class BacklogFilterScanner:
         self._uncommitted: set[Position] = set()  # both of the above
 
     def drop_filtered_out_messages(self, now_s: float) -> list[Position]:
-        """Filter the next messages and return those excluded. Proposes them to Raft in batches."""
+        """Apply the consumer's filter to more of its backlog; return the messages that fail it.
+
+        Their removal from the backlog is proposed to Raft in batches, by this call or a later one.
+        """
         while self._proposed and self._are_all_removed_from_backlog(self._proposed[0]):
             self._uncommitted.difference_update(self._proposed.popleft())
         self._has_more = self._cursor < self._ledger.last_position
@@ -85,8 +88,8 @@ class BacklogFilterScanner:
                 self._propose_at_s = self._scan_from_s = now_s + SETTLE_EVERY_S
         return excluded
 
-    def next_poll_s(self) -> float | None:
-        """Return when to call `drop_filtered_out_messages` again; None to wait for a new Raft log entry."""
+    def next_filter_run_s(self) -> float | None:
+        """Return when there is filtering work to do again; None until a log entry is applied."""
         dues = [self._scan_from_s] if self._has_messages_to_filter_now else []
         return min(
             [*dues, self._propose_at_s] if self._may_propose_filtered_out else dues, default=None
@@ -132,7 +135,7 @@ class BacklogFilterScanner:
             if self._does_filter_exclude(position, MessageView.from_message(message)):
                 excluded.append(position)
                 if message.headers[-1:] == self._wait_mark:
-                    result = DeliveryReport("filtered")
+                    result = WaitingClientResult("filtered")
                     self._waiters.notify_waiters_after_commit(
                         self._consumer, position, result, now_s
                     )
@@ -166,9 +169,11 @@ class BacklogFilterScanner:
     def raise_if_filter_blocks_delivery(
         self, position: Position, message: Message, *, is_dead_letter: bool
     ) -> None:
-        """Raise BlockedByFilterError if the filter cannot read the body, or excludes a dead letter.
+        """Raise UndeliverableByFilterError unless a message passes the consumer's filter.
 
-        Such a dead letter is kept, because it may be the last copy, replayed to the wrong consumer.
+        This catches what filtering the backlog lets through: unreadable bodies, and dead letters.
+        An excluded dead letter is kept, because it may be the last copy, replayed to the wrong
+        consumer.
         """
         if is_dead_letter or position <= self._last_unreadable:
             try:

@@ -119,20 +119,20 @@ class ConsumerHealth:
             each: self.describe_health_problem(each, now_s) for each in self._active_problem_names()
         }
 
-    def describe_health_problem(self, condition: str, now_s: float) -> str:
+    def describe_health_problem(self, problem_name: str, now_s: float) -> str:
         scheduler, burst, name = self._scheduler, self._stats.burst, self._name
-        if condition == "held":
+        if problem_name == "held":
             reason, probe_s = scheduler.suspension_reason_and_end_s(now_s)
             return (
                 f"circuit breaker open for {now_s - scheduler.breaker.since_s:,.0f} s ({reason}); next "
                 f"attempt in {max(0.0, (probe_s or now_s) - now_s):,.0f} s. {self.open_breaker_cause_and_advice()[1]}"
             )
-        if condition == "refuses":
+        if problem_name == "refuses":
             return (
                 f"{burst.count:,} messages became dead letters in {now_s - burst.since_s:,.0f} s "
                 f"({burst.last_error}). See `crowd dead list --consumer {name}`"
             )
-        if condition == "no_room":
+        if problem_name == "no_room":
             return (
                 f"{len(scheduler.overflow.positions):,} failed messages remain pending because "
                 f"{scheduler.overflow.reason}. Replay or purge dead letters, or raise `dead.bytes` if the consumer has reached that limit"

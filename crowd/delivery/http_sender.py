@@ -20,7 +20,7 @@ from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
-from crowd.delivery.credentials import Credentials
+from crowd.delivery.credentials import HTTPAuthCredentials
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.delivery.oauth2 import TokenSource
 from crowd.delivery.scheduling.outcome import (
@@ -74,8 +74,8 @@ class HTTPSender:
         self,
         reactor: Any,
         definition: ConsumerDefinition,
-        may_send: Callable[[], bool],
-        charge_reactor_time: Callable[[float], None],
+        holds_leader_lease: Callable[[], bool],
+        record_reactor_time_s: Callable[[float], None],
         wall_s: Callable[[], float] = time.time,
     ) -> None:
         """Raise ValueError for a bad address. Secrets are read on first use.
@@ -87,12 +87,14 @@ class HTTPSender:
             definition.path,
             preserves_host_header=options.KEEP_HOST.value_in(definition),
         )
-        self._pool = make_pool(reactor, destination, definition, may_send, charge_reactor_time)
+        self._pool = make_pool(
+            reactor, destination, definition, holds_leader_lease, record_reactor_time_s
+        )
         self._client = TreqClient(self._pool)
         self._keyring: SecretKeyring[SigningKey] = SecretKeyring(
             definition.secrets, reactor.seconds
         )
-        self._credentials = Credentials(options.LOGIN, definition, reactor.seconds)
+        self._credentials = HTTPAuthCredentials(options.LOGIN, definition, reactor.seconds)
         has_oauth2 = options.OAUTH2.token_url.value_in(definition) is not None
         self._tokens = TokenSource(reactor, definition) if has_oauth2 else None
         self._has_credentials = self._credentials.is_configured or has_oauth2
@@ -109,7 +111,7 @@ class HTTPSender:
         send = self._send_and_buffer_full_response if is_relayed else self._send
 
         def encode_and_send(auth_headers: Fields) -> Deferred[Any]:
-            keys, now_s = self._keyring.current_keys(), int(self._wall_s())
+            keys, now_s = self._keyring.get_or_reload_keys(), int(self._wall_s())
             request = self._encoder.encode_message(message, metadata, keys, now_s, auth_headers)
             return send(request, metadata)
 
@@ -122,7 +124,7 @@ class HTTPSender:
         self, items: Sequence[tuple[Message, DeliveryMetadata]]
     ) -> Deferred[list[AttemptResult]]:
         def encode_and_send(auth_headers: Fields) -> Deferred[Any]:
-            keys, now_s = self._keyring.current_keys(), int(self._wall_s())
+            keys, now_s = self._keyring.get_or_reload_keys(), int(self._wall_s())
             request = self._encoder.encode_batch(items, keys, now_s, auth_headers)
             return self._send(request, items[0][1])
 
@@ -193,7 +195,7 @@ class HTTPSender:
                 original.body = _redact_token(original.body, token)
             if original.code != 401:
                 if tokens is not None and token is not None:
-                    tokens.record_token_accepted(token)
+                    tokens.record_server_accepted_token(token)
             elif may_resend and not self._is_closed:
                 self._credentials.reload_on_next_use()
                 is_new = (
@@ -290,19 +292,19 @@ def _redact_token(body: bytes, token: AccessToken) -> bytes:
 
 def make_pool(
     reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition,
-    may_send: Callable[[], bool], charge_reactor_time: Callable[[float], None],
+    holds_leader_lease: Callable[[], bool], record_reactor_time_s: Callable[[float], None],
 ) -> Pool:  # fmt: skip
     """Return a consumer's connection pool; raise ValueError if its host or networks are invalid.
 
-    The pool writes a request only if `may_send()` confirms that this node is still the leader. It
-    reports the seconds that it spends on responses to `charge_reactor_time`.
+    The pool writes a request only if `holds_leader_lease()` returns true. It reports
+    the seconds that it spends on responses to `record_reactor_time_s`.
     """
     return Pool(
         reactor,
         make_endpoint(reactor, destination, definition),
         definition.timeout_us / 1e6,
         secure=destination.scheme == "https",
-        may_send=may_send,
-        record_time=charge_reactor_time,
+        may_send=holds_leader_lease,
+        record_time=record_reactor_time_s,
         concurrency_max=definition.concurrency,
     )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import OrderedDict
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.options import BODY_CONVERSION
 from crowd.delivery.scheduling.retry_state import dead_letter_number
@@ -109,18 +109,18 @@ class ParsedMessageCache:
             m = decode_message(encoded)
             route = partial(self._route_pattern_of_message, position)
             view = MessageView(m.target, m.headers, m.body, route, producer_name(m))
-            view.on_decoded = partial(self._add_to_size, position)
+            view.on_decoded = partial(self._grow_entry_and_evict, position)
             message = self._messages[position] = MessageWithParseCache(
                 m.method, m.target, m.headers, m.body, m.received_us, m.client, m.scheme, view
             )
-            self._add_to_size(position, view, 0)
+            self._grow_entry_and_evict(position, view, 0)
         return message
 
     def decoded_body_size_bytes(self, position: Position) -> int:
         message = self._messages.get(position)
         return 0 if message is None else message.view.decoded_bytes
 
-    def _add_to_size(self, position: Position, view: MessageView, size_bytes: int) -> None:
+    def _grow_entry_and_evict(self, position: Position, view: MessageView, size_bytes: int) -> None:
         _, before = self._sizes.pop(view, (position, 0))
         size_bytes += 0 if before else view.raw_request_size_bytes + _VIEW_OVERHEAD
         self._sizes[view] = position, before + size_bytes
@@ -152,6 +152,11 @@ def _route_specificity_sort_key(route: str) -> list[tuple[bool, bool, bool]]:
     return [("<" in part, "<path:" in part, ":" not in part) for part in route.split("/")]
 
 
+class OrderingKeys(NamedTuple):
+    keys: list[bytes | None]  # None for a message without a key
+    hit_corrupt_entry: bool
+
+
 class MessageReader:
     """Reads one consumer's messages by position, and extracts their ordering keys."""
 
@@ -177,7 +182,10 @@ class MessageReader:
         )
 
     def bytes_processed_to_decode(self, position: Position, encoded: bytes) -> int:
-        """Return how much a message just decoded counts against the `READ_BYTES_MAX` work limit."""
+        """Estimate the work spent on decoding a message, from its stored and decoded sizes.
+
+        Callers add these up, and yield to the reactor after `READ_BYTES_MAX`.
+        """
         body_bytes = 0 if self.views is None else self.views.decoded_body_size_bytes(position)
         return len(encoded) + body_bytes // 4
 
@@ -213,19 +221,16 @@ class MessageReader:
         except MalformedMessageError:
             return None  # its attempt will fail as undeliverable
 
-    def read_ordering_keys(self, positions: Iterable[Position]) -> tuple[list[bytes | None], bool]:
-        """Return the first messages' ordering keys, and whether a corrupt entry cut them short.
-
-        Stops after `READ_BYTES_MAX`.
-        """
+    def read_ordering_keys(self, positions: Iterable[Position]) -> OrderingKeys:
+        """Read the messages' ordering keys, stopping at `READ_BYTES_MAX` or a corrupt entry."""
         keys: list[bytes | None] = []
         read_bytes = 0
         for position in positions:
             encoded = self.read_encoded_unless_corrupt(position)
             if encoded is None:
-                return keys, True
+                return OrderingKeys(keys, hit_corrupt_entry=True)
             keys.append(self.ordering_key(position, encoded))
             read_bytes += self.bytes_processed_to_decode(position, encoded)
             if read_bytes > READ_BYTES_MAX:
                 break
-        return keys, False
+        return OrderingKeys(keys, hit_corrupt_entry=False)

@@ -131,7 +131,10 @@ class TokenSource:
         return waiter
 
     def try_replace_rejected_token(self, token: AccessToken) -> bool:
-        """Report that `token` was rejected; return whether `get_token` will try another."""
+        """Discard an access token that the server rejected, so that a new one is requested.
+
+        Returns False and keeps the token if the previous one was discarded too recently.
+        """
         if token is self._token:
             has_worked = self._accepted_s > self._discarded_s
             if self._seconds() < self._discarded_s + (RETRY_S if has_worked else REJECTED_RETRY_S):
@@ -139,7 +142,7 @@ class TokenSource:
             self._token, self._discarded_s = None, self._seconds()
         return True
 
-    def record_token_accepted(self, token: AccessToken) -> None:
+    def record_server_accepted_token(self, token: AccessToken) -> None:
         """Report that `token` was accepted, so that a later rejection replaces it promptly."""
         if token is self._token:
             self._accepted_s = self._seconds()
@@ -162,7 +165,7 @@ class TokenSource:
     def _build_request(self) -> BufferedExchange:
         definition = self._definition
         client_id = OAUTH2.client_id.value_in(definition) or ""
-        (secret,) = self._keyring.current_keys()
+        (secret,) = self._keyring.get_or_reload_keys()
         fields: dict[str, str | bytes | None] = {
             "grant_type": "client_credentials",
             "scope": " ".join(OAUTH2.scopes.value_in(definition)),

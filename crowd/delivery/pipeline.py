@@ -20,7 +20,7 @@ from crowd.config.options import BODY_CONVERSION, REPLAY_TEXT, message_filter_of
 from crowd.config.replays import is_replay
 from crowd.delivery.client_response import consumer_gets_unmodified_request, has_response_for_client
 from crowd.delivery.dead_letter_loader import DeadLetterLoader
-from crowd.delivery.filter_scanner import BacklogFilterScanner, UndeliverableByFilterError
+from crowd.delivery.filter_scanner import ConsumerFilterApplier, UndeliverableByFilterError
 from crowd.delivery.formats.conversion import convert_body
 from crowd.delivery.health import ConsumerHealth
 from crowd.delivery.message_reader import REPAIR_WAIT_S, MessageReader, inspects_message_content
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from crowd.delivery.budgets import InFlightMemoryBudget
     from crowd.delivery.interfaces import MessageSender, RaftLeaderOperations, SenderFactory
     from crowd.delivery.message_reader import LogEntryMessageCache, ParsedMessageCache
-    from crowd.delivery.response_waiters import FinalState, ResponseWaiters
+    from crowd.delivery.response_waiters import ClientsAwaitingDelivery, FinalDeliveryState
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.retry_state import (
@@ -85,7 +85,7 @@ class PipelineDependencies(NamedTuple):
     leadership: RaftLeaderOperations
     entries: LogEntryMessageCache
     senders: SenderFactory
-    waiters: ResponseWaiters
+    waiters: ClientsAwaitingDelivery
     history: AttemptHistory
     memory: InFlightMemoryBudget
     request_run: Callable[..., None]
@@ -97,7 +97,7 @@ class PipelineDependencies(NamedTuple):
 
 
 class _InFlightMessage(msgspec.Struct, gc=False):
-    """The circumstances of one message's attempt, needed to handle its result."""
+    """What is remembered about a message being sent, until the attempt's result arrives."""
 
     position: Position
     size_bytes: int = 0
@@ -159,11 +159,11 @@ class DeliveryPipeline:
             self._postpone_first_attempt("waiting for earlier attempts to finish", now_s)
 
         self._reader = reader = MessageReader(ledger, leadership, deps.entries, settings.order)
-        self._filter: BacklogFilterScanner | None = None
+        self._filter: ConsumerFilterApplier | None = None
         if (message_filter := message_filter_of(definition)) is not None:
             # A replaced pipeline's attempts in flight may still turn out to be deliveries.
             start_s = now_s if predecessor is None else self._load_from_s
-            self._filter = BacklogFilterScanner(
+            self._filter = ConsumerFilterApplier(
                 consumer, message_filter, ledger, leadership, reader, deps.waiters, start_s
             )
         self.stats = DeliveryStats(consumer, ledger, deps.history, leadership.log_time_us, now_s)
@@ -182,7 +182,7 @@ class DeliveryPipeline:
         if settings.order.is_ordered and not self.is_replay:
             key_reader = reader if settings.order.key_depends_on_content else None
             self._barrier = SameKeyReplayBarrier(definition.name, ledger, key_reader)
-            scheduler.queue.replay_blocking_key = self._barrier.replay_blocking_key
+            scheduler.queue.replay_blocking_key = self._barrier.find_replay_with_pending_key
         self.dead_letters = DeadLetterLoader(consumer, scheduler, ledger, leadership, reader, clock)
         self._apply_consumer_definition(definition)
 
@@ -260,11 +260,11 @@ class DeliveryPipeline:
 
     # --- Polling ---
 
-    def is_poll_due(self, now_s: float) -> bool:
+    def is_due_to_run(self, now_s: float) -> bool:
         return self.needs_poll or (self.due_s is not None and self.due_s <= now_s)
 
     def load_changes_from_ledger(self, now_s: float) -> None:
-        """Catch up with the ledger, and queue new messages if the scheduler has capacity."""
+        """Apply newly committed progress, pauses and skips, and queue more messages if they fit."""
         ledger, scheduler, queue = self._deps.ledger, self.scheduler, self.scheduler.queue
         state = ledger.consumers[self.consumer]
         paused = state.paused or self._sender is None
@@ -314,7 +314,11 @@ class DeliveryPipeline:
     def _positions_not_awaiting_upstream(
         self, pending: Sequence[Position], now_s: float
     ) -> Sequence[Position]:
-        """Return `pending` up to the first write that another consumer may reject to its client."""
+        """Return the leading messages of `pending` that may be delivered to this consumer now.
+
+        The list ends at the first message for which a client awaits another consumer's response: if
+        that consumer rejects the request, no other may receive it.
+        """
         count = self._passthrough.count_not_awaiting_upstream(pending, now_s)
         if count == len(pending):
             return pending
@@ -340,7 +344,10 @@ class DeliveryPipeline:
     def _queue_messages_in_scheduler(
         self, pending: Sequence[Position], now_s: float, filtered_out: Sequence[Position] = ()
     ) -> None:
-        """Queue as many of `pending` as can be read at once; `filtered_out` ones are not sent."""
+        """Queue the `pending` messages for delivery, except those that are `filtered_out`.
+
+        If ordering keys must be read from the messages, only a limited number is queued per call.
+        """
         keys: list[bytes | None] = []
         if self.scheduler.settings.order.key_depends_on_content:
             keys, is_corrupt = self._reader.read_ordering_keys(pending)
@@ -356,7 +363,7 @@ class DeliveryPipeline:
         self.stats.activity.sample_throughput(now_s, self.stats.counts.delivered)
         self.health.log_changes(now_s)
 
-    def next_due_s(self) -> float | None:
+    def next_run_s(self) -> float | None:
         """Return when the next poll is due, or None if only an event requires one."""
         scheduler, deps = self.scheduler, self._deps
         # Without memory a request is in flight, and its result triggers the next poll.
@@ -367,12 +374,12 @@ class DeliveryPipeline:
             scheduler.uncommitted.next_redelivery_timeout_s(),
             self.dead_letters.scan_due_s,
             self.dead_letters.keys_due_s,
-            deps.waiters.next_poll_s(self.consumer),
+            deps.waiters.next_commit_check_s(self.consumer),
             self.stats.burst.ends_at_s(),
-            self._passthrough.next_poll_s(),
+            self._passthrough.next_client_check_s(),
         ]
         if self._filter is not None:
-            dues.append(self._filter.next_poll_s())
+            dues.append(self._filter.next_filter_run_s())
         may_load = self._has_more and not scheduler.paused and scheduler.can_accept_more_work
         if (may_load and scheduler.message_count_to_load()) or self.dead_letters.has_unread_keys:
             dues.append(self._load_from_s)
@@ -387,7 +394,7 @@ class DeliveryPipeline:
 
     # --- Attempts ---
 
-    def start_next_attempt(self, now_s: float) -> bool:
+    def try_start_next_attempt(self, now_s: float) -> bool:
         """Start one attempt if one is due; return whether one was."""
         sender = self._sender
         if sender is None or not self._deps.memory.has_capacity_for(self):
@@ -437,7 +444,10 @@ class DeliveryPipeline:
     def _decode_for_sending(
         self, position: Position, stored: bytes, *, is_dead_letter: bool = False
     ) -> Message:
-        """Return the message to send, or raise MalformedMessageError or BlockedByFilterError."""
+        """Decode a stored message, check it against the filter, and convert its body if configured.
+
+        Raises MalformedMessageError or UndeliverableByFilterError.
+        """
         message = self._reader.decode(position, stored)
         if self._filter is not None:
             self._filter.raise_if_filter_blocks_delivery(
@@ -484,7 +494,7 @@ class DeliveryPipeline:
             sent.relays_response = self._passthrough.is_response_relay_requested(message.headers)
             if sent.relays_response and not sent.safe_to_resend:
                 self._passthrough.send_504_if_client_times_out(position)
-            on_slow_body = partial(self._on_slow_response_body, position)
+            on_slow_body = partial(self._arm_502_for_slow_response_body, position)
         metadata = DeliveryMetadata(
             deps.ledger.ids.id_for_position(position), position, attempt.number, is_replay,
             sent.asks_to_wait, sent.safe_to_resend, on_slow_body,
@@ -569,13 +579,15 @@ class DeliveryPipeline:
         if not sent.safe_to_resend:
             self._reporter.propose_outcomes_soon(now_s)  # until then a new leader would repeat it
         if awaited and (is_delivered or is_dead):
-            state: FinalState = "dead" if is_dead else "rejected" if is_logged else "delivered"
+            state: FinalDeliveryState = (
+                "dead" if is_dead else "rejected" if is_logged else "delivered"
+            )
             self._notify_client(state, position, result, now_s, relays_response=relays)
         elif awaited and relays:
             deps.waiters.ack_waiters_without_response(self.consumer, position, now_s)
-        self._request_poll_after_result(now_s, is_delivered=is_delivered)
+        self._schedule_run_after_result(now_s, is_delivered=is_delivered)
 
-    def _request_poll_after_result(self, now_s: float, *, is_delivered: bool) -> None:
+    def _schedule_run_after_result(self, now_s: float, *, is_delivered: bool) -> None:
         self.needs_poll = True
         if self._deps.is_run_due(now_s):  # usually requested by an earlier result
             return
@@ -591,21 +603,24 @@ class DeliveryPipeline:
     # --- Waiting clients ---
 
     def should_ack_client_early(self, position: Position) -> bool:
-        """Return whether to confirm storage to a waiting client now: the consumer will be late."""
+        """Return whether a waiting client should get a plain 200 now, as delivery is delayed."""
         should_ack_early = self._passthrough.should_ack_client_early(position)
         if self.scheduler.bypass_queue:
             self._request_poll()
         return should_ack_early
 
-    def _on_slow_response_body(self, position: Position) -> None:
+    def _arm_502_for_slow_response_body(self, position: Position) -> None:
         self._passthrough.send_502_if_client_times_out(position)
         self._request_poll()
 
     def _notify_client(
-        self, state: FinalState, position: Position, result: AttemptResult, now_s: float,
+        self, state: FinalDeliveryState, position: Position, result: AttemptResult, now_s: float,
         *, relays_response: bool = False,
     ) -> None:  # fmt: skip
-        """Report a message's final state to a waiting client, after its commit if necessary."""
+        """Tell a message's waiting client how the delivery ended.
+
+        A dead letter or a relayed response is reported only once Raft has committed the outcome.
+        """
         waiters = self._deps.waiters
         if state == "dead" or relays_response:
             report = self._passthrough.result_for_waiting_client(state, result)
@@ -617,7 +632,7 @@ class DeliveryPipeline:
 
     # --- Shutdown ---
 
-    def propose_final_progress(self, now_s: float) -> None:
+    def propose_results_before_handover(self, now_s: float) -> None:
         """Propose all outcomes and retry state now, before another pipeline or leader takes over.
 
         Requests in flight to a consumer that is not idempotent are aborted first and become dead
@@ -629,10 +644,10 @@ class DeliveryPipeline:
             self._recreate_sender_from_definition()  # an aborted sender fails every later attempt
         self.report_progress(now_s, force=True)
 
-    def close_for_replacement(self) -> SavedSchedulerState:
+    def close_and_export_retry_state(self) -> SavedSchedulerState:
         """Close and return the retry state. Attempts in flight still count if they succeed."""
         now_s = self._deps.clock.seconds()
-        self.propose_final_progress(now_s)
+        self.propose_results_before_handover(now_s)
         self._is_replaced = True
         self.close()
         return self.scheduler.export_state(now_s)
@@ -640,9 +655,10 @@ class DeliveryPipeline:
     def _propose_late_successful_attempts(
         self, results: Mapping[Position, AttemptResult], with_waiting_clients: Container[Position]
     ) -> None:
-        """Record in the Raft log the attempts that succeeded after this pipeline was replaced.
+        """Log deliveries that succeeded after a change of settings replaced this pipeline.
 
-        `with_waiting_clients` has the messages whose clients were waiting when the attempts started.
+        `with_waiting_clients` has the messages whose clients were waiting when the attempts
+        started.
         """
         deps, now_s = self._deps, self._deps.clock.seconds()
         delivered = []

@@ -167,7 +167,7 @@ class DeliveryResultProposer:
             return False
         self._is_urgent = False
         # A rejection must precede the entry that settles its message, but follow its dead letter.
-        if not self._try_propose_rejections(self._rejected, are_dead_letters=False):
+        if not self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False):
             return False
         self._rejected = []
         done = (
@@ -178,7 +178,7 @@ class DeliveryResultProposer:
         unproposed = {dead.position for dead in self._uncommitted.dead}
         proposed = [each for each in self._rejected_dead if each not in unproposed]
         self._rejected_dead = [each for each in self._rejected_dead if each in unproposed]
-        self._try_propose_rejections(proposed, are_dead_letters=True)
+        self._try_propose_upstream_rejections(proposed, are_dead_letters=True)
         return all(done)
 
     def _try_propose_all_deliveries(self) -> bool:
@@ -191,7 +191,7 @@ class DeliveryResultProposer:
         return not results.delivered
 
     def _try_remove_delivered_dead_letters(self, now_s: float) -> bool:
-        """Propose the removal of dead letters that were delivered; return whether none is left."""
+        """Propose deleting the redelivered dead letters; return whether all were proposed."""
         redelivered = self._uncommitted.redelivered[:DEAD_LETTER_BATCH_MAX]
         if not redelivered:
             return True
@@ -204,9 +204,10 @@ class DeliveryResultProposer:
     # --- Rejected writes ---
 
     def ensure_log_can_store_rejections(self) -> bool:
-        """Return whether the Raft log can record rejected writes; propose an upgrade if needed.
+        """Return whether the Raft log can record that a consumer rejected a client's request.
 
-        It cannot while its format is too old and a member is disconnected or runs an older version.
+        Proposes a format upgrade if needed, which is impossible while a member is disconnected or
+        runs an older version.
         """
         if self._ledger.format >= REJECT_SINCE or self._is_upgrading:
             return True
@@ -215,15 +216,24 @@ class DeliveryResultProposer:
         return self._is_upgrading
 
     def queue_upstream_rejection(self, position: Position, *, is_dead_letter: bool) -> None:
-        """Queue a write that the consumer rejected, once `ensure_log_can_store_rejections` has succeeded."""
+        """Queue for the Raft log that this consumer rejected a waiting client's request.
+
+        `ensure_log_can_store_rejections` must have returned True.
+        """
         (self._rejected_dead if is_dead_letter else self._rejected).append(position)
 
     @property
     def _awaits_log_format_upgrade(self) -> bool:
-        """Whether rejected writes await a newer log format. No other outcome may overtake them."""
+        """Whether the log format is too old to store the queued rejections of clients' requests.
+
+        No delivery result is proposed meanwhile, because a message's rejection must be logged
+        first.
+        """
         return bool(self._rejected or self._rejected_dead) and self._ledger.format < REJECT_SINCE
 
-    def _try_propose_rejections(self, positions: list[Position], *, are_dead_letters: bool) -> bool:
+    def _try_propose_upstream_rejections(
+        self, positions: list[Position], *, are_dead_letters: bool
+    ) -> bool:
         ordered = tuple(sorted(set(positions)))
         return all(
             self._leadership.try_propose(
@@ -243,10 +253,10 @@ class DeliveryResultProposer:
         """
         results = self._uncommitted
         while results.dead and results.proposals_in_flight < SETTLE_PROPOSED_MAX:
-            results.drop_stale_dead_letters(self._is_assigned_to_consumer)
+            results.drop_stale_dead_letters(self._is_dead_letter_for_this_consumer)
             if not results.dead:
                 break
-            payloads = self._next_dead_letter_batch(now_s)
+            payloads = self._next_dead_letters_to_propose(now_s)
             if payloads is None:
                 self._scheduler.on_dead_letter_queue_full(results.dead.pop(0), now_s)
                 continue
@@ -262,12 +272,12 @@ class DeliveryResultProposer:
             results.on_dead_letters_proposed(len(payloads), now_s)
         return not results.dead
 
-    def _is_assigned_to_consumer(self, letter_number: int) -> bool:
+    def _is_dead_letter_for_this_consumer(self, letter_number: int) -> bool:
         letter = self._ledger.dead_letters.get(letter_number)
         return letter is not None and letter.target == self._consumer
 
     def _consumer_before_replay(self, dead: MessageToDeadLetter) -> ConsumerId:
-        """Return the message's original consumer: a dead letter may be replayed to another."""
+        """Return the consumer that a failed message was first meant for, before any redelivery."""
         if dead.position > 0:
             return self._consumer
         return self._ledger.dead_letters[dead_letter_number(dead.position)].consumer
@@ -283,7 +293,7 @@ class DeliveryResultProposer:
             for proposal in self._proposals:
                 proposal.since_s = now_s
 
-    def _next_dead_letter_batch(self, now_s: float) -> list[DeadLetterPayload] | None:
+    def _next_dead_letters_to_propose(self, now_s: float) -> list[DeadLetterPayload] | None:
         """Return the payloads for the next proposal that creates dead letters.
 
         Returns None if the first does not fit in the dead-letter queue, and an empty list if it is
@@ -322,7 +332,11 @@ class DeliveryResultProposer:
         return payloads
 
     def _attach_last_failure(self, dead: MessageToDeadLetter) -> MessageToDeadLetter:
-        """Fill in the last error of a message being parked (copied out of the Raft log)."""
+        """Add the last attempt's error to a failing message that is copied out of the Raft log.
+
+        Such a *parked* message is stored like a dead letter, but still retried. Others are
+        unchanged.
+        """
         is_parked = dead.reason == "window"
         result = self._history.last_failure(self._consumer, dead.position) if is_parked else None
         if result is None:
@@ -378,8 +392,8 @@ class DeliveryResultProposer:
         self._save_s = now_s + SAVE_STATE_EVERY_S
 
 
-def _monotonic_s_to_log_time_us(at_s: float, now_s: float, log_time_us: int) -> int:
-    return max(0, log_time_us + round((at_s - now_s) * 1e6))
+def _monotonic_s_to_log_time_us(at_s: float, now_s: float, now_log_time_us: int) -> int:
+    return max(0, now_log_time_us + round((at_s - now_s) * 1e6))
 
 
 def restore_retry_state(

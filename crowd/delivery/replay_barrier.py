@@ -33,7 +33,7 @@ BARRIER_POLL_S: Final = 0.02
 
 
 class _ReplayPositionsByKey(msgspec.Struct):
-    """The messages that one replay has yet to send, by ordering key, as far as they were read."""
+    """The messages that one replay has yet to send, by ordering key, indexed up to ``cursor``."""
 
     cursor: Position = Position(0)  # the last position read
     is_complete: bool = False
@@ -42,9 +42,10 @@ class _ReplayPositionsByKey(msgspec.Struct):
 
 
 class SameKeyReplayBarrier:
-    """Holds back the new messages of consumer `name` while a replay has older ones of their key.
+    """Holds back a consumer's new messages while older ones with the same key are redelivered.
 
-    `reader` extracts ordering keys; it is None if all messages have the same key.
+    `name` is the consumer. `reader` extracts ordering keys; it is None if all messages have the
+    same key.
     """
 
     def __init__(self, name: str, ledger: LedgerQueries, reader: MessageReader | None) -> None:
@@ -57,7 +58,7 @@ class SameKeyReplayBarrier:
         """Whether `read_ordering_keys_of_replays` has more messages to read right away."""
 
     def read_ordering_keys_of_replays(self) -> None:
-        """Detect replays that started or ended, and read more of their messages' ordering keys."""
+        """Find this consumer's running replays, and index more of their messages by ordering key."""
         consumers = self._ledger.consumers
         seen = len(consumers), next(reversed(consumers.keys()))  # type: ignore[call-overload]  # a dict
         if seen != self._seen:
@@ -75,7 +76,7 @@ class SameKeyReplayBarrier:
     def _read_keys_and_check_for_more(
         self, replay: ConsumerId, keys: _ReplayPositionsByKey, reader: MessageReader
     ) -> bool:
-        """Read the keys of more messages that `replay` must send; return whether to go on now."""
+        """Index more of a replay's messages by key; return whether to call again without waiting."""
         if keys.count >= POSITIONS_MAX:
             if self._ledger.delivery_watermark(replay) < keys.cursor:
                 return False
@@ -90,8 +91,8 @@ class SameKeyReplayBarrier:
                 keys.count += 1
         return bool(pending) and not is_corrupt
 
-    def replay_blocking_key(self, ordering_key: bytes) -> ConsumerId | None:
-        """Return the consumer id of a replay that may still send a message with this key."""
+    def find_replay_with_pending_key(self, ordering_key: bytes) -> ConsumerId | None:
+        """Return the id of a replay that may still send a message with this key, or else None."""
         ledger = self._ledger
         for replay, keys in self._replays.items():
             if replay not in ledger.consumers or not ledger.consumers[replay].backlog:

@@ -6,7 +6,7 @@ against the replay's rate, and the next leader does not search it again.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.body_search import BodySearch
 
@@ -25,6 +25,11 @@ SCAN_EVERY_S: Final = 0.002
 """Pause between scans, so that many non-matching messages leave the leader mostly free."""
 
 
+class SearchedMessages(NamedTuple):
+    searched: Sequence[Position]
+    unmatched: list[Position]
+
+
 class ReplayTextFilter:
     """Filter that selects the messages to replay whose bodies contain `text`.
 
@@ -38,10 +43,8 @@ class ReplayTextFilter:
         self._search: Generator[int, None, bool] | None = None
         self.hit_corrupt_entry = False
 
-    def search_bodies(
-        self, positions: Sequence[Position]
-    ) -> tuple[Sequence[Position], list[Position]]:
-        """Search up to `SCAN_BYTES_MAX`; return the messages searched, and those with no match."""
+    def search_bodies(self, positions: Sequence[Position]) -> SearchedMessages:
+        """Search the first messages' bodies for the filter's text, up to `SCAN_BYTES_MAX`."""
         budget_bytes, self.hit_corrupt_entry = SCAN_BYTES_MAX, False
         unmatched: list[Position] = []
         for count, position in enumerate(positions[:SCAN_MESSAGES_MAX]):
@@ -49,7 +52,7 @@ class ReplayTextFilter:
                 stored = self._read_message(position)
                 self.hit_corrupt_entry = stored is None
                 if stored is None:
-                    return positions[:count], unmatched
+                    return SearchedMessages(positions[:count], unmatched)
                 self._position, self._search = position, self._text.search(stored)
             while budget_bytes > 0:
                 try:
@@ -60,5 +63,5 @@ class ReplayTextFilter:
                         unmatched.append(position)
                     break
             else:
-                return positions[:count], unmatched
-        return positions[:SCAN_MESSAGES_MAX], unmatched
+                return SearchedMessages(positions[:count], unmatched)
+        return SearchedMessages(positions[:SCAN_MESSAGES_MAX], unmatched)

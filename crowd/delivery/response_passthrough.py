@@ -55,7 +55,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.delivery.message_reader import MessageReader
-    from crowd.delivery.response_waiters import DeliveryReport, FinalState, ResponseWaiters
+    from crowd.delivery.response_waiters import (
+        ClientsAwaitingDelivery,
+        FinalDeliveryState,
+        WaitingClientResult,
+    )
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
     from crowd.ledger.queries import LedgerQueries
@@ -92,7 +96,7 @@ _HEAD_BYTES_MAX: Final = 64 << 10
 
 class ResponseRelay:
     def __init__(
-        self, consumer: ConsumerId, scheduler: DeliveryScheduler, waiters: ResponseWaiters,
+        self, consumer: ConsumerId, scheduler: DeliveryScheduler, waiters: ClientsAwaitingDelivery,
         ledger: LedgerQueries, clock: Clock, reader: MessageReader,
     ) -> None:  # fmt: skip
         self._consumer = consumer
@@ -113,11 +117,11 @@ class ResponseRelay:
         """Ordering keys whose first message failed at its last attempt."""
         self._needs_recheck = False
         self._to_recheck: list[Position] = []  # waits that are still to be re-examined
-        self._at_deadline: dict[Position, DeliveryReport] = {}
+        self._at_deadline: dict[Position, WaitingClientResult] = {}
         """In-flight requests whose client gets this error, not a 200, when its wait ends."""
 
     def is_response_relay_requested(self, headers: tuple[tuple[bytes, bytes], ...]) -> bool:
-        """Return whether a message's last headers ask to relay this consumer's response."""
+        """Return whether a message is marked to relay this consumer's response to its client."""
         return headers[-2:] == self._marks
 
     def respond_to_clients_before_timeout(self, now_s: float) -> None:
@@ -142,7 +146,7 @@ class ResponseRelay:
             if is_waiting and not self.client_deadline_allows_response(position):
                 waiters.end_waits(consumer, position, error)
 
-    def next_poll_s(self) -> float | None:
+    def next_client_check_s(self) -> float | None:
         if self._to_recheck:
             return -math.inf
         return self._clock.seconds() + DEADLINES_EVERY_S if self._at_deadline else None
@@ -150,7 +154,7 @@ class ResponseRelay:
     # --- Progress of delivery ---
 
     def update_is_lagging_at_first_attempt(self, position: Position) -> None:
-        """Note that delivery lags if a message's first attempt is `LAG_FACTOR` seconds late."""
+        """Mark delivery as lagging if this message, first sent now, is several seconds old."""
         self._is_behind = position <= self._older_positions[0]
 
     def on_no_more_messages_to_load(self) -> None:
@@ -167,7 +171,7 @@ class ResponseRelay:
             self._needs_recheck = True
 
     def record_failure(self, position: Position, result: AttemptResult, outcome: Outcome) -> None:
-        """Record a failed attempt for the policy on which clients bypass the circuit breaker."""
+        """Count a failed attempt against its client, who may then no longer bypass the breaker."""
         message = self._reader.read_message(position)
         if message is not None:
             self.bypass.record_failure(
@@ -177,11 +181,11 @@ class ResponseRelay:
                 self._needs_recheck = True
 
     def send_504_if_client_times_out(self, position: Position) -> None:
-        """Record a request that cannot be resent: its client gets 504 if it times out waiting."""
+        """Make the client of a non-idempotent request in flight get 504, not 200, on timeout."""
         self._at_deadline[position] = build_504_response_timed_out("unknown")
 
     def send_502_if_client_times_out(self, position: Position) -> None:
-        """Record a 2xx with an unfinished body: its client gets 502 if it times out waiting."""
+        """Make a client get 502, not 200, if it times out while a 2xx body is still arriving."""
         self._at_deadline[position] = build_502_response_unavailable("unknown", INCOMPLETE)
 
     def clear_client_timeout_error(self, position: Position) -> None:
@@ -190,7 +194,11 @@ class ResponseRelay:
     # --- Writes that another consumer may reject ---
 
     def count_not_awaiting_upstream(self, pending: Sequence[Position], now_s: float) -> int:
-        """Return how many of `pending` precede the first that another consumer may still reject."""
+        """Return how many messages at the start of `pending` may be delivered to this consumer.
+
+        A message is withheld while its client waits for another consumer, which may still reject
+        it.
+        """
         if len(self._ledger.consumers) > 1:
             for count, position in enumerate(pending):
                 is_recent = position > self._old_through
@@ -228,10 +236,11 @@ class ResponseRelay:
     # --- One client ---
 
     def should_ack_client_early(self, position: Position) -> bool:
-        """Return whether to confirm storage to a waiting client now: the consumer will be late.
+        """Return whether a waiting client should get a plain 200 now, as delivery is delayed.
 
-        If the request may instead bypass the circuit breaker, it is queued to do so. A client that
-        sent ``Prefer: wait`` always keeps waiting.
+        That 200 only confirms that the message is stored. If the message may instead be sent ahead
+        of the backlog, despite the circuit breaker, it is queued for that and the client keeps
+        waiting. So does a client that sent ``Prefer: wait``.
         """
         scheduler = self._scheduler
         is_delayed = self._is_stopped or self._is_behind
@@ -257,7 +266,7 @@ class ResponseRelay:
         return (is_delayed or is_key_failing) and self.is_response_relay_requested(message.headers)
 
     def may_have_waiting_client(self, position: Position) -> bool:
-        """Return whether a client waits for this response, or may not have registered yet."""
+        """Return whether a message's client is waiting, or the message is too recent to know."""
         return position > self._old_through or self._waiters.is_waiting(self._consumer, position)
 
     def client_deadline_allows_response(self, position: Position) -> bool:
@@ -266,11 +275,20 @@ class ResponseRelay:
         return self._waiters.is_waiting(self._consumer, position, until_s)
 
     def client_may_receive_response(self, position: Position) -> bool:
-        """Return whether a client has time left for a response, or may not have registered yet."""
+        """Return whether the consumer's response can still reach the message's producer in time.
+
+        This is assumed for a recent message, since the leader may not know yet that its client
+        waits.
+        """
         return position > self._old_through or self.client_deadline_allows_response(position)
 
-    def result_for_waiting_client(self, state: FinalState, result: AttemptResult) -> DeliveryReport:
-        """Return what a waiting client gets for an attempt that left its message in `state`."""
+    def result_for_waiting_client(
+        self, state: FinalDeliveryState, result: AttemptResult
+    ) -> WaitingClientResult:
+        """Convert a message's last attempt to the result for its client: usually the response.
+
+        If there is no memory to keep that response, the result is a 502.
+        """
         response = client_result_from_attempt(state, result)
         has_capacity = self._waiters.has_capacity_for(response)
         return response if has_capacity else build_502_response_unavailable(state, NO_MEMORY)
@@ -278,9 +296,10 @@ class ResponseRelay:
     def delay_rejection_for_client(
         self, result: AttemptResult, position: Position
     ) -> Deferred[AttemptResult] | None:
-        """If `result` rejects a write, fire with it once it is known whether a client is waiting.
+        """Hold a consumer's error response until the leader knows whether a client waits for it.
 
-        That takes up to `REGISTER_WAIT_S`. Returns None for any other result.
+        The Deferred fires with `result` within `REGISTER_WAIT_S`. Returns None if there is no need
+        to wait: `result` is a success, or is not returned to clients.
         """
         overrides = self._scheduler.settings.overrides
         is_rejected = is_write_rejected_by_consumer(result, overrides)

@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, Position
 
 Field = tuple[bytes, bytes]
-FinalState: TypeAlias = Literal["delivered", "rejected", "dead", "filtered", "settled", "unknown"]
+FinalDeliveryState: TypeAlias = Literal[
+    "delivered", "rejected", "dead", "filtered", "settled", "unknown"
+]
 
 PINNED_S: Final = 5.0
 """How long a response is safe from eviction while no waiter has registered for it."""
@@ -64,14 +66,14 @@ _REJECTED_AFTER_SKIP: Final = (
 )
 
 
-class DeliveryReport(msgspec.Struct, frozen=True, gc=False):
+class WaitingClientResult(msgspec.Struct, frozen=True, gc=False):
     """How a message's delivery ended, for a waiting client, with the response if it is available.
 
     Without a response, ``status`` is 0. The state ``settled`` means that the message needs no more
     delivery but the reason is not recorded, and ``unknown`` that the state cannot be determined.
     """
 
-    state: FinalState
+    state: FinalDeliveryState
     status: int = 0
     headers: tuple[Field, ...] = ()
     body: bytes = b""
@@ -81,30 +83,31 @@ class DeliveryReport(msgspec.Struct, frozen=True, gc=False):
         return len(self.body) + sum(map(len, chain.from_iterable(self.headers)))
 
 
-UNKNOWN: Final = DeliveryReport("unknown")
+UNKNOWN: Final = WaitingClientResult("unknown")
 
 
 class _ResponseWaiter(msgspec.Struct, frozen=True):
     until_s: float
-    callback: Callable[[DeliveryReport], None]
+    callback: Callable[[WaitingClientResult], None]
 
 
 class _CachedResponse(msgspec.Struct, gc=False):
     until_s: float
-    result: DeliveryReport
+    result: WaitingClientResult
     size_bytes: int
     is_safe_to_report: bool  # if False, the ledger must confirm it first
 
-    def try_confirm_with_committed_state(self, committed_state: FinalState | None) -> bool:
-        """Mark the result as final if it agrees with the ledger's state; return whether it does.
+    def try_confirm_with_committed_state(self, committed_state: FinalDeliveryState | None) -> bool:
+        """Mark the cached result as reportable if it matches the committed state; return if it does.
 
-        The ledger may record only ``settled``, not why. It always records a rejection, unless a
-        skip or an erasure was committed first. The client must then not be told that the write is
-        void, nor that it succeeded, so the result becomes an error.
+        The state ``settled`` says only that the message needs no more delivery. A rejection is
+        always recorded as such, unless a skip or an erasure was committed first. The client must
+        then learn neither that its write had no effect nor that it succeeded, so the result
+        becomes a 502.
         """
         if committed_state == "settled" and self.result.state == "rejected":
             reply = problem_reply(RESPONSE_UNAVAILABLE, _REJECTED_AFTER_SKIP)
-            self.result = DeliveryReport("settled", reply.status, reply.headers, reply.body)
+            self.result = WaitingClientResult("settled", reply.status, reply.headers, reply.body)
         agrees = committed_state == self.result.state or (
             committed_state == "settled" and self.result.state in {"delivered", "filtered"}
         )
@@ -122,7 +125,7 @@ class _ConsumerWaiters(msgspec.Struct):
     is_poll_deferred: bool = False
 
 
-class ResponseWaiters:
+class ClientsAwaitingDelivery:
     def __init__(self) -> None:
         self._by_consumer: dict[ConsumerId, _ConsumerWaiters] = defaultdict(_ConsumerWaiters)
         self.waiter_count = 0  # includes expired waiters
@@ -140,7 +143,7 @@ class ResponseWaiters:
             not table.uncommitted.isdisjoint(table.waiters) for table in self._by_consumer.values()
         )
 
-    def has_capacity_for(self, result: DeliveryReport) -> bool:
+    def has_capacity_for(self, result: WaitingClientResult) -> bool:
         size = result.size_bytes
         return size <= SMALL_BYTES or self._pinned_bytes + size <= PINNED_BYTES_MAX
 
@@ -149,7 +152,10 @@ class ResponseWaiters:
         return any(position in table.waiters for table in self._by_consumer.values())
 
     def has_final_result_for_client(self, consumer: ConsumerId, position: Position) -> bool:
-        """Return whether a client's result is decided: a response, or that it will be late."""
+        """Return whether the result for a message's client is cached and may be reported.
+
+        It is the consumer's response, or ``unknown`` if the client was acknowledged without one.
+        """
         cached = self._cached_result(consumer, position)
         return cached is not None and cached.is_safe_to_report
 
@@ -172,8 +178,8 @@ class ResponseWaiters:
 
     def add_waiter(
         self, consumer: ConsumerId, position: Position, client_node: str,
-        callback: Callable[[DeliveryReport], None], now_s: float, until_s: float,
-        committed_state: FinalState | None,
+        callback: Callable[[WaitingClientResult], None], now_s: float, until_s: float,
+        committed_state: FinalDeliveryState | None,
     ) -> None:  # fmt: skip
         """Register `callback` to be called once with the message's result, possibly at once.
 
@@ -191,7 +197,7 @@ class ResponseWaiters:
             callback(cached.result)
             return
         if committed_state is not None:
-            callback(DeliveryReport(committed_state))
+            callback(WaitingClientResult(committed_state))
             return
         should_ack_early = cached is None and self.should_ack_early(consumer, position)
         if should_ack_early:
@@ -218,7 +224,7 @@ class ResponseWaiters:
     # --- Calls from pipelines ---
 
     def notify_waiters_without_commit(
-        self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float
+        self, consumer: ConsumerId, position: Position, result: WaitingClientResult, now_s: float
     ) -> None:
         """Notify the message's waiters, and cache the response for later ones."""
         self._cache_result(consumer, position, result, now_s, is_safe_to_report=True)
@@ -235,8 +241,13 @@ class ResponseWaiters:
         self.end_waits(consumer, position, UNKNOWN)
         self._make_response_evictable(consumer, position)
 
-    def end_waits(self, consumer: ConsumerId, position: Position, result: DeliveryReport) -> None:
-        """Notify the clients that are waiting for a message now, without caching `result`."""
+    def end_waits(
+        self, consumer: ConsumerId, position: Position, result: WaitingClientResult
+    ) -> None:
+        """Pass `result` to the clients that wait for a message, and stop tracking them.
+
+        It is not cached, so a client that asks later does not get it.
+        """
         table = self._by_consumer.get(consumer)
         if table is not None:
             table.uncommitted.discard(position)
@@ -245,7 +256,7 @@ class ResponseWaiters:
                 self._notify_each_node(table.waiters.pop(position), result)
 
     def notify_waiters_after_commit(
-        self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float
+        self, consumer: ConsumerId, position: Position, result: WaitingClientResult, now_s: float
     ) -> None:  # fmt: skip
         """Cache a response, to be reported once the message's outcome is committed."""
         self._cache_result(consumer, position, result, now_s, is_safe_to_report=False)
@@ -275,11 +286,11 @@ class ResponseWaiters:
                 result = (
                     cached.result
                     if cached and cached.try_confirm_with_committed_state(state)
-                    else DeliveryReport(state)
+                    else WaitingClientResult(state)
                 )
                 self.end_waits(consumer, position, result)
 
-    def next_poll_s(self, consumer: ConsumerId) -> float | None:
+    def next_commit_check_s(self, consumer: ConsumerId) -> float | None:
         """Return when to call `notify_waiters_of_committed` again; None to wait for a new Raft log entry."""
         table = self._by_consumer.get(consumer)
         return table.poll_s if table is not None and table.is_poll_deferred else None
@@ -292,10 +303,10 @@ class ResponseWaiters:
                 self._notify_each_node(table.waiters.pop(position, {}), UNKNOWN)
 
     def clear(self) -> None:
-        """Drop all waiters and cached responses, on loss of leadership.
+        """Drop all waiting clients and cached responses, when this node loses leadership.
 
-        Waiters are notified that the state is unknown, unless their message's outcome may still be
-        committed. Those ask the next leader instead.
+        Clients get the result ``unknown``, unless their message's outcome may still be committed.
+        Those ask the next leader instead.
         """
         self._cache.clear()
         self._pinned.clear()
@@ -312,17 +323,20 @@ class ResponseWaiters:
         return self._pinned.get((consumer, position)) or self._cache.get((consumer, position))
 
     def _notify_each_node(
-        self, waiters: dict[str, _ResponseWaiter], result: DeliveryReport
+        self, waiter_by_node: dict[str, _ResponseWaiter], result: WaitingClientResult
     ) -> None:
-        self.waiter_count -= len(waiters)
-        for waiter in waiters.values():
+        self.waiter_count -= len(waiter_by_node)
+        for waiter in waiter_by_node.values():
             waiter.callback(result)
 
     def _cache_result(
-        self, consumer: ConsumerId, position: Position, result: DeliveryReport, now_s: float,
+        self, consumer: ConsumerId, position: Position, result: WaitingClientResult, now_s: float,
         *, is_safe_to_report: bool,
     ) -> None:  # fmt: skip
-        """Cache a response. Unless `is_safe_to_report`, it is used only once the ledger agrees."""
+        """Cache a result for clients that ask later. An unsafe one is first checked against Raft.
+
+        Unless `is_safe_to_report`, it is used only once the message's committed state matches it.
+        """
         self._evict_expired(now_s)
         self._make_response_evictable(consumer, position)
         before = self._cache.pop((consumer, position), None)

@@ -63,7 +63,7 @@ class SecretKeyring(Generic[ParsedKey]):
         self._error: SecretUnreadableError | None = None
         self._read_at_s = self._last_read_s = float("-inf")
 
-    def current_keys(self) -> tuple[ParsedKey, ...]:
+    def get_or_reload_keys(self) -> tuple[ParsedKey, ...]:
         """Return one key per reference, in order.
 
         Raises SecretUnreadableError if any is unreadable. Previously loaded keys are not used then,

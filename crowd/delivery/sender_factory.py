@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 def create_sender(
     reactor: Any,
     definition: ConsumerDefinition,
-    may_send: Callable[[], bool],
-    charge_reactor_time: Callable[[float], None],
+    holds_leader_lease: Callable[[], bool],
+    record_reactor_time_s: Callable[[float], None],
 ) -> MessageSender:
     """Return a sender for a consumer; raise ValueError if this node cannot create one.
 
-    `may_send` is called before each write and returns whether this node is still the leader.
-    `charge_reactor_time` receives the seconds of reactor time that the sender uses.
+    `holds_leader_lease` is checked before each write.
+    `record_reactor_time_s` receives the seconds of reactor time that the sender uses.
     """
     if destination_of(definition.url) is None:
-        return HTTPSender(reactor, definition, may_send, charge_reactor_time)
+        return HTTPSender(reactor, definition, holds_leader_lease, record_reactor_time_s)
     if error := error_text_if_library_missing(definition):
         raise ValueError(error)
     scheme = definition.url.partition(":")[0]
@@ -40,17 +40,17 @@ def create_sender(
     if scheme.startswith("kafka"):
         from crowd.delivery.destinations.kafka import KafkaSender  # noqa: PLC0415
 
-        return KafkaSender(reactor, definition, may_send, charge_reactor_time)
+        return KafkaSender(reactor, definition, holds_leader_lease, record_reactor_time_s)
     if scheme in {"amqp", "amqps"}:
         from crowd.delivery.destinations.amqp import AMQPSender  # noqa: PLC0415
 
-        return AMQPSender(reactor, definition, may_send, charge_reactor_time)
+        return AMQPSender(reactor, definition, holds_leader_lease, record_reactor_time_s)
     if scheme == "sqs":
         from crowd.delivery.destinations.sqs import SQSSender  # noqa: PLC0415
 
-        return SQSSender(reactor, definition, may_send, charge_reactor_time)
+        return SQSSender(reactor, definition, holds_leader_lease, record_reactor_time_s)
     if scheme == "postgresql":
         from crowd.delivery.destinations.postgresql import PostgreSQLSender  # noqa: PLC0415
 
-        return PostgreSQLSender(reactor, definition, may_send, charge_reactor_time)
+        return PostgreSQLSender(reactor, definition, holds_leader_lease, record_reactor_time_s)
     raise ValueError(f"this version of crowd does not support the scheme of {definition.url}")

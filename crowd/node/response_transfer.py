@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.response_waiters import DeliveryReport
+from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.peers.wire import ResponseBodyChunk
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ ACK_TIMEOUT_S: Final = 3.0
 class _QueuedResponse(msgspec.Struct):
     position: int
     consumer: int
-    result: DeliveryReport
+    result: WaitingClientResult
     offset: int = 0
 
 
@@ -52,7 +52,7 @@ class ConsumerResponseChunker:
         self.queued_bytes = 0
 
     def try_send_in_chunks(
-        self, peer: str, position: int, consumer: int, result: DeliveryReport
+        self, peer: str, position: int, consumer: int, result: WaitingClientResult
     ) -> bool:
         """Queue a response for a peer; return False if the memory limit does not allow it."""
         if self.queued_bytes + len(result.body) > QUEUED_BYTES_MAX:
@@ -101,7 +101,7 @@ class ConsumerResponseReassembler:
         self._source: tuple[str, int, int, int] | None = None
         self._body = bytearray()
 
-    def reassemble(self, peer: str, chunk: ResponseBodyChunk) -> DeliveryReport | None:
+    def reassemble(self, peer: str, chunk: ResponseBodyChunk) -> WaitingClientResult | None:
         """Add a chunk; return the response if that completes it. One out of sequence is ignored."""
         source = peer, chunk.position, chunk.consumer, chunk.total
         if chunk.offset == 0:
@@ -112,4 +112,4 @@ class ConsumerResponseReassembler:
         if len(self._body) < chunk.total:
             return None
         body, self._source, self._body = self._body, None, bytearray()
-        return DeliveryReport(chunk.state, chunk.status, chunk.headers, bytes(body))
+        return WaitingClientResult(chunk.state, chunk.status, chunk.headers, bytes(body))

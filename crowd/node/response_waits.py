@@ -24,7 +24,7 @@ from crowd.delivery.client_response import (
     build_502_response_unavailable,
     consumer_gets_unmodified_request,
 )
-from crowd.delivery.response_waiters import UNKNOWN, DeliveryReport
+from crowd.delivery.response_waiters import UNKNOWN, WaitingClientResult
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import (
     CHUNKS_SINCE,
@@ -43,7 +43,7 @@ from crowd.peers.wire import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.response_waiters import FinalState, ResponseWaiters
+    from crowd.delivery.response_waiters import ClientsAwaitingDelivery, FinalDeliveryState
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
     from crowd.replica.engine import RaftEngine
@@ -82,7 +82,7 @@ class ResponseWaitCounters(msgspec.Struct):
 class WaitingClientRegistry:
     """Registry of this node's HTTP clients that wait for a consumer's response to their message."""
 
-    def __init__(self, clock: Clock, engine: RaftEngine, waiters: ResponseWaiters) -> None:
+    def __init__(self, clock: Clock, engine: RaftEngine, waiters: ClientsAwaitingDelivery) -> None:
         self.preferred_consumers: Sequence[str] = ()
         """The configuration file's consumer names, in order, to choose whose response is returned."""
         self.counters = ResponseWaitCounters()
@@ -90,7 +90,7 @@ class WaitingClientRegistry:
         self._engine = engine
         self._waiters = waiters
         self._waiting: dict[
-            _WaitKey, dict[Deferred[DeliveryReport | None], tuple[Timer, float]]
+            _WaitKey, dict[Deferred[WaitingClientResult | None], tuple[Timer, float]]
         ] = {}
         self._resent: set[_WaitKey] = set()  # waits re-sent after a leader change
         self._sender = ConsumerResponseChunker(clock, engine.peers.send)
@@ -115,13 +115,13 @@ class WaitingClientRegistry:
 
     def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float
-    ) -> Deferred[DeliveryReport | None]:
+    ) -> Deferred[WaitingClientResult | None]:
         """Fire with the message's outcome for `consumer`, or None if it is not known in time."""
         leader = self._engine.raft.leader
         if self._closed or self.in_flight >= WAITS_MAX or leader is None:
             self.counters.unknown += 1
             return succeed(None)
-        pending: Deferred[DeliveryReport | None] = Deferred()
+        pending: Deferred[WaitingClientResult | None] = Deferred()
         key = (position, consumer)
         timer = self._clock.callLater(within_s, self._on_wait_timeout, key, pending)
         self._waiting.setdefault(key, {})[pending] = timer, self._clock.seconds() + within_s
@@ -142,7 +142,10 @@ class WaitingClientRegistry:
         return raft.leader is not None and self._engine.peers.send(raft.leader, query)
 
     def cancel_delivery_wait(
-        self, position: Position, consumer: ConsumerId, pending: Deferred[DeliveryReport | None]
+        self,
+        position: Position,
+        consumer: ConsumerId,
+        pending: Deferred[WaitingClientResult | None],
     ) -> None:
         """Stop waiting for a consumer's response because the client left. `pending` will not fire."""
         key = (position, consumer)
@@ -180,7 +183,7 @@ class WaitingClientRegistry:
 
     def _subscribe_to_delivery_as_leader(
         self, position: Position, consumer: ConsumerId, within_s: float, subscriber_node: str,
-        on_result: Callable[[DeliveryReport], None],
+        on_result: Callable[[WaitingClientResult], None],
     ) -> None:  # fmt: skip
         """On the leader, arrange to call `on_result` when `consumer` has responded to a message.
 
@@ -188,7 +191,7 @@ class WaitingClientRegistry:
         """
         ledger, now_s = self._engine.ledger, self._clock.seconds()
         exists = consumer in ledger.consumers
-        outcome: FinalState | None = (
+        outcome: FinalDeliveryState | None = (
             ledger.final_outcome(consumer, position) if exists else "unknown"
         )
         self._waiters.add_waiter(
@@ -204,7 +207,9 @@ class WaitingClientRegistry:
             if (result := self._receiver.reassemble(peer, message)) is not None:
                 self._respond_to_clients((position, consumer), result)
         elif isinstance(message, DeliveryResultNotice):
-            result = DeliveryReport(message.state, message.status, message.headers, message.body)
+            result = WaitingClientResult(
+                message.state, message.status, message.headers, message.body
+            )
             self._respond_to_clients((position, consumer), result)
         elif not self._engine.raft.is_leader:
             self._send_response_to_peer(peer, position, consumer, UNKNOWN)
@@ -217,7 +222,7 @@ class WaitingClientRegistry:
             self._waiters.remove_waiter(consumer, position, peer)
 
     def _send_response_to_peer(
-        self, peer: str, position: Position, consumer: ConsumerId, result: DeliveryReport
+        self, peer: str, position: Position, consumer: ConsumerId, result: WaitingClientResult
     ) -> None:
         """Send a response to a peer, or an error if it is too large for the peer's version."""
         version = self._engine.formats.supported_formats().get(peer) or 1
@@ -234,7 +239,7 @@ class WaitingClientRegistry:
         )
         self._engine.peers.send(peer, notice)
 
-    def _respond_to_clients(self, key: _WaitKey, result: DeliveryReport) -> None:
+    def _respond_to_clients(self, key: _WaitKey, result: WaitingClientResult) -> None:
         """Complete all waits for a message. A late or unsolicited outcome is ignored."""
         if key in self._resent and result.state == "delivered" and not result.status:
             result = self._error_if_consumer_response_lost(key) or result
@@ -246,22 +251,22 @@ class WaitingClientRegistry:
             setattr(self.counters, result.state, getattr(self.counters, result.state) + 1)
             pending.callback(None if result == UNKNOWN else result)
 
-    def _on_wait_timeout(self, key: _WaitKey, result: Deferred[DeliveryReport | None]) -> None:
+    def _on_wait_timeout(self, key: _WaitKey, result: Deferred[WaitingClientResult | None]) -> None:
         del self._waiting[key][result]
         self._unsubscribe_from_unawaited_delivery(key)
         self.in_flight -= 1
         self.counters.late += 1
         result.callback(self._locally_known_outcome(key))
 
-    def _locally_known_outcome(self, key: _WaitKey) -> DeliveryReport | None:
+    def _locally_known_outcome(self, key: _WaitKey) -> WaitingClientResult | None:
         """Return a message's outcome from this node's ledger, when the leader has not reported it."""
         (position, consumer), ledger = key, self._engine.ledger
         end = ledger.final_outcome(consumer, position) if consumer in ledger.consumers else None
         if end == "delivered":
             return self._error_if_consumer_response_lost(key)
-        return DeliveryReport(end) if end in {"rejected", "dead", "filtered"} else None
+        return WaitingClientResult(end) if end in {"rejected", "dead", "filtered"} else None
 
-    def _error_if_consumer_response_lost(self, key: _WaitKey) -> DeliveryReport | None:
+    def _error_if_consumer_response_lost(self, key: _WaitKey) -> WaitingClientResult | None:
         """Return the 502 for a delivered message whose consumer's response was lost between nodes.
 
         Returns None if clients never get that consumer's response anyway.

@@ -81,7 +81,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.delivery.response_waiters import DeliveryReport
+    from crowd.delivery.response_waiters import WaitingClientResult
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
     from crowd.model.definition import RouteDefinition
@@ -543,7 +543,7 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
             else store_result
         )
 
-        def respond(result: DeliveryReport | None) -> None:
+        def respond(result: WaitingClientResult | None) -> None:
             message_id = self.message_log.message_id_codec.id_for_position(position).encode("ascii")
             headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
             if isinstance(store_result, DuplicateOfStoredMessage):

@@ -112,7 +112,7 @@ class WebhookChallengeResponder:
         return _rejection(f"The query parameter {self.parameter} is missing")
 
     def _secret(self) -> bytes:
-        return self.keyring.current_keys()[0].reveal()
+        return self.keyring.get_or_reload_keys()[0].reveal()
 
     def _respond_to_get_challenge(
         self, request_view: MessageView, challenge: bytes

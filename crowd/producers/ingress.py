@@ -196,7 +196,7 @@ class RouterBuilder:
         for keyring in [*secrets, *keyrings.values()]:
             # load the secrets in each process now, just after their validation
             with suppress(SecretUnreadableError):
-                keyring.current_keys()
+                keyring.get_or_reload_keys()
         try:
             by_route = {
                 policy.path: RouteAdmissionChecker(policy, keyrings.get(policy.path))

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.response_waiters import DeliveryReport
+    from crowd.delivery.response_waiters import WaitingClientResult
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
@@ -73,14 +73,14 @@ class DeliveryResultSource(Protocol):
 
     def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float
-    ) -> Deferred[DeliveryReport | None]:
+    ) -> Deferred[WaitingClientResult | None]:
         """Wait for a message's delivery to `consumer`. Fires with None on timeout; never fails."""
 
     def cancel_delivery_wait(
         self,
         position: Position,
         consumer: ConsumerId,
-        result_deferred: Deferred[DeliveryReport | None],
+        result_deferred: Deferred[WaitingClientResult | None],
         /,
     ) -> None:
         """Stop waiting for a delivery result: the producer left. The Deferred will not fire."""
@@ -162,13 +162,13 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
     is_upstream_route: bool
     has_cors: bool
     _is_disconnected: bool = False
-    _started: tuple[Position, ConsumerId, Deferred[DeliveryReport | None]] | None = None
+    _started: tuple[Position, ConsumerId, Deferred[WaitingClientResult | None]] | None = None
 
     def start(
         self,
         request: Request,
         position: Position,
-        on_result: Callable[[DeliveryReport | None], None],
+        on_result: Callable[[WaitingClientResult | None], None],
     ) -> None:
         """Wait for the stored message's delivery result, and free the request's body meanwhile.
 
@@ -185,7 +185,7 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         self._started = (position, self.consumer, pending)
         pending.addCallback(on_result)
 
-    def cancel_and_take_deferred(self) -> Deferred[DeliveryReport | None] | None:
+    def cancel_and_take_deferred(self) -> Deferred[WaitingClientResult | None] | None:
         """Stop waiting because the client left; return the result's unfired Deferred, if any."""
         self._is_disconnected = True
         if self._started is None:
@@ -204,7 +204,7 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         self.relay.clock.callLater(HALF_CLOSED_S, end_wait)
 
     def delivery_status_headers(
-        self, result: DeliveryReport | None, message_id: bytes
+        self, result: WaitingClientResult | None, message_id: bytes
     ) -> tuple[Header, ...]:
         """Return the headers that crowd's own response gets when it has no response to relay.
 
@@ -218,7 +218,7 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         return (state, *self.preference_applied, location)
 
     def try_relay_response(
-        self, request: Request, result: DeliveryReport, extra_headers: tuple[Header, ...]
+        self, request: Request, result: WaitingClientResult, extra_headers: tuple[Header, ...]
     ) -> bool:
         """Send the producer the consumer's response or an error; False if there is neither."""
         if not result.status and result.state == "dead" and self.is_upstream_route:
@@ -237,7 +237,7 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         request.reply(reply, extra_headers)
         return True
 
-    def _build_relayed_reply(self, result: DeliveryReport) -> Reply:
+    def _build_relayed_reply(self, result: WaitingClientResult) -> Reply:
         headers = [*result.headers]
         if self.has_cors:
             headers = [header for header in headers if not header[0].lower().startswith(_CORS)]

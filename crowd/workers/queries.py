@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, fail, succeed
 
-from crowd.delivery.response_waiters import UNKNOWN, DeliveryReport
+from crowd.delivery.response_waiters import UNKNOWN, WaitingClientResult
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import ConsumerId, MessageIdCodec
@@ -44,9 +44,9 @@ class DeliveryQueryClient:
         self._last_query_id = 0
         self._consumers: dict[RouteId, ConsumerId] = {}
         self._lookups: dict[int, tuple[Position, Deferred[MessageStatus | NotFoundReason]]] = {}
-        self._waits: dict[int, Deferred[DeliveryReport | None]] = {}
+        self._waits: dict[int, Deferred[WaitingClientResult | None]] = {}
         self._query_id_by_waiter: dict[
-            Deferred[DeliveryReport | None], int
+            Deferred[WaitingClientResult | None], int
         ] = {}  # inverse of `_waits`
         self._exit_error: DrainingError | None = None
 
@@ -77,14 +77,14 @@ class DeliveryQueryClient:
 
     def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float
-    ) -> Deferred[DeliveryReport | None]:
+    ) -> Deferred[WaitingClientResult | None]:
         """Fire with the message's result for `consumer`, or None if it is not known in time.
 
         The main process enforces the timeout.
         """
         if self._exit_error is not None or self._is_at_query_limit:
             return succeed(None)
-        waiter: Deferred[DeliveryReport | None] = Deferred()
+        waiter: Deferred[WaitingClientResult | None] = Deferred()
         self._last_query_id += 1
         query_id = self._query_id_by_waiter[waiter] = self._last_query_id
         self._waits[query_id] = waiter
@@ -92,7 +92,7 @@ class DeliveryQueryClient:
         return waiter
 
     def cancel_delivery_wait(
-        self, position: Position, consumer: ConsumerId, waiter: Deferred[DeliveryReport | None]
+        self, position: Position, consumer: ConsumerId, waiter: Deferred[WaitingClientResult | None]
     ) -> None:
         """Cancel the wait of a disconnected producer; its Deferred `waiter` will not fire."""
         del position, consumer  # the query id identifies the wait
@@ -134,7 +134,7 @@ class DeliveryQueryClient:
         waiter = self._waits.pop(frame.query_id, None)
         if waiter is not None:
             del self._query_id_by_waiter[waiter]
-            result = DeliveryReport(frame.state, frame.status, frame.headers, frame.body)
+            result = WaitingClientResult(frame.state, frame.status, frame.headers, frame.body)
             waiter.callback(None if result == UNKNOWN else result)
 
     def on_main_process_exit(self, reason: str) -> None:

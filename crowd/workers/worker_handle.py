@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.response_waiters import DeliveryReport
+    from crowd.delivery.response_waiters import WaitingClientResult
     from crowd.ledger.message_status import MessageStatus
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
@@ -253,7 +253,7 @@ class WorkerHandle:
         status.addCallback(to_ipc_frame).addCallback(self.send_frame)
 
     def _start_consumer_result_wait(self, wait: AwaitDeliveryResult) -> None:
-        def respond(outcome: DeliveryReport | None) -> None:
+        def respond(outcome: WaitingClientResult | None) -> None:
             self._waits.pop(wait.query_id, None)
             result = UNKNOWN if outcome is None else outcome
             self.send_frame(

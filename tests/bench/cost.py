@@ -154,7 +154,7 @@ class Workload:
 
         def sender(definition):
             return HTTPSender(
-                clock, definition, engine.lease.is_valid, dispatcher.charge_reactor_time
+                clock, definition, engine.lease.is_valid, dispatcher.record_reactor_time_s
             )
 
         dispatcher = Dispatcher(

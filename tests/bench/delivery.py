@@ -211,7 +211,7 @@ async def dispatched(log):
         random.Random(1),
         log.ledger,
         log,
-        lambda known: HTTPSender(reactor, known, lambda: True, dispatcher.charge_reactor_time),
+        lambda known: HTTPSender(reactor, known, lambda: True, dispatcher.record_reactor_time_s),
         lambda: False,
         print,
     )

@@ -48,7 +48,7 @@ DELIVERY = (
     Mutation(
         "no round-robin", "each consumer gets one attempt before any gets two",
         "crowd/delivery/dispatcher.py",
-        "            if may_start and (pipeline.is_replay or pipeline.start_next_attempt(now_s)):\n                active.append(pipeline)\n",
+        "            if may_start and (pipeline.is_replay or pipeline.try_start_next_attempt(now_s)):\n                active.append(pipeline)\n",
         "            active.append(pipeline)\n",
         test=OF_DISPATCHER + "test_every_consumer_gets_a_turn_then_smallest_backlog_has_priority",
     ),
@@ -765,7 +765,7 @@ DELIVERY = (
         "report a rejection that a skip overtook",
         "a client gets the API's rejection only if the log records it",
         "crowd/delivery/response_waiters.py",
-        'self.result = DeliveryReport("settled", reply.status, reply.headers, reply.body)', "return True",
+        'self.result = WaitingClientResult("settled", reply.status, reply.headers, reply.body)', "return True",
         test="tests/unit/delivery/test_response_waiters.py::"
         "test_rejection_that_a_skip_overtakes_is_not_reported_as_final",
     ),

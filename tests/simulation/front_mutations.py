@@ -26,8 +26,8 @@ FRONT = (
     ),
     Mutation(
         "a rejection is settled first", "MarkMessagesDelivered does not overtake RecordConsumerRejections",
-        "crowd/delivery/progress_reporter.py", "        if not self._try_propose_rejections(self._rejected, are_dead_letters=False):\n",
-        "        if not (self._try_propose_all_deliveries() and self._try_propose_rejections(self._rejected, are_dead_letters=False)):\n", profile="front",
+        "crowd/delivery/progress_reporter.py", "        if not self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False):\n",
+        "        if not (self._try_propose_all_deliveries() and self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False)):\n", profile="front",
     ),
     Mutation(
         "a rejected key stays", "a retry after a rejection is stored", LEDGER,
@@ -96,7 +96,7 @@ FRONT = (
     ),
     Mutation(
         "new messages overtake a replay", "a key's new messages wait for its replayed ones", PIPELINE,
-        "            scheduler.queue.replay_blocking_key = self._barrier.replay_blocking_key\n", "", profile="replays",
+        "            scheduler.queue.replay_blocking_key = self._barrier.find_replay_with_pending_key\n", "", profile="replays",
     ),
     Mutation(
         "no memory budget", "messages in flight share a limit", "crowd/delivery/budgets.py",

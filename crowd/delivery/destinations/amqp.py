@@ -418,7 +418,7 @@ class AMQPSender(QueueOrTableSender):
         self._size_rejection = size_bytes, self.reactor.seconds() + CONNECTION_AGE_MAX_S, failure
 
     def failure_if_oversized(self, size_bytes: int) -> AttemptFailure | None:
-        """Return the broker's error if it has just rejected a body of at most this size."""
+        """Return the broker's recent size error if a body of `size_bytes` would cause it again."""
         rejected_bytes, until_s, failure = self._size_rejection
         is_oversized = size_bytes >= rejected_bytes and self.reactor.seconds() < until_s
         return failure if is_oversized else None

@@ -63,7 +63,7 @@ class ConfiguredAWSKey:
     def current_key(self) -> Deferred[AWSKey]:
         """Fire at once with the AWS key. Raises SecretUnreadableError if a secret is unreadable."""
         key_id, secret = self._login.user_and_password() or ("", "")
-        tokens = (token.reveal().decode("latin-1") for token in self._token.current_keys())
+        tokens = (token.reveal().decode("latin-1") for token in self._token.get_or_reload_keys())
         return succeed(AWSKey(key_id, secret, *tokens))
 
 
@@ -148,7 +148,12 @@ class CredentialChain:
     def _fetch_aws_key_in_thread(
         self, lookup_timer: Any, botocore_credentials: Any, started_s: float
     ) -> None:
-        """Get an AWS key in a thread, by renewing the previous lookup's credentials, if any."""
+        """Fetch an AWS access key, blocking this thread, and pass the result to the reactor.
+
+        `botocore_credentials` from an earlier fetch are renewed; with None, all sources are
+        searched. `lookup_timer` identifies this fetch, so that a result after its timeout is
+        ignored.
+        """
         result: _KeyLookupResult | AttemptFailedError
         try:
             result = _look_up_key(self._region, botocore_credentials)

@@ -192,11 +192,10 @@ class KafkaSender(QueueOrTableSender):
         results = await self._produce(token, records, one_record_per_batch=one_record_per_batch)
         first = results[0]
         if first is CONFIRMED:
-            tokens.record_token_accepted(token)
+            tokens.record_server_accepted_token(token)
         elif isinstance(first, AttemptFailure) and first.kind is FailureKind.MISPLACED:
-            tokens.try_replace_rejected_token(
-                token
-            )  # it may have been revoked, or lack a new permission
+            # The token may have been revoked, or lack a new permission.
+            tokens.try_replace_rejected_token(token)
         return results
 
     def _produce(

@@ -96,9 +96,7 @@ class KafkaClient:
         """
         self._sender, self._reactor, self._topic = sender, sender.reactor, topic
         self._producer: Producer | None = None
-        self._waiting: list[
-            InFlightRecords[KafkaRecord]
-        ] = []  # sent before the producer was created
+        self._waiting: list[InFlightRecords[KafkaRecord]] = []  # until there is a producer
         self._in_flight = 0  # records without a result
         self._stop_failure: AttemptFailure | None = None  # the failure that stopped this client
         self.is_closing = False  # if true, it must not be given more records
@@ -130,16 +128,16 @@ class KafkaClient:
         self.is_closing = True
 
     def abort(self) -> None:
-        self._stop_and_fail_records(STOPPED, in_flight=True)
+        self._stop_and_fail_records(STOPPED, include_sent=True)
 
     # --- In the reactor -------------------------------------------------------------------------------
 
-    def _stop_and_fail_records(self, result: AttemptFailure, *, in_flight: bool = False) -> None:
-        """Stop sending and fail queued records with `result`; with `in_flight`, sent ones too."""
+    def _stop_and_fail_records(self, result: AttemptFailure, *, include_sent: bool = False) -> None:
+        """Stop producing, and fail the queued records with `result`; optionally sent ones too."""
         self.is_closing = True
         self._stop_failure = self._stop_failure or result
         if self._producer is not None and self._in_flight:  # else the thread may have closed it
-            self._producer.purge(in_queue=True, in_flight=in_flight, blocking=False)
+            self._producer.purge(in_queue=True, in_flight=include_sent, blocking=False)
 
     def _on_producer_created(self, result: Producer | AttemptFailure) -> None:
         """Send the waiting batches, or fail them if the producer could not be created."""

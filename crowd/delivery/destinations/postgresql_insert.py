@@ -204,7 +204,7 @@ class PostgreSQLSession:
         return [_DISCARDED if record.id in missing else CONFIRMED for record in records]
 
     def _on_server_notice(self, _: Any, notice: Any) -> None:
-        """Detect the notice that a commit stopped waiting for the standby, yet reports success."""
+        """Keep a warning that a commit skipped the synchronous standby, to fail that INSERT."""
         if notice.server_source_function == "SyncRepWaitForLSN":
             self._standby_warning = notice.message
 

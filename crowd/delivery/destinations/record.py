@@ -60,7 +60,7 @@ def combine_repeated_headers(headers: Iterable[tuple[str, str]]) -> dict[str, st
     return combined
 
 
-class RecordEncoder:
+class QueueRecordEncoder:
     def __init__(self, definition: ConsumerDefinition) -> None:
         """Set up a consumer's record encoding; raise ValueError if its ``order`` is invalid."""
         self._order = OrderingKeyExtractor.from_text(definition.order)

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 
 from crowd.config import options
 from crowd.delivery.credentials import clean_single_line_secret
-from crowd.delivery.destinations.record import RecordEncoder
+from crowd.delivery.destinations.record import QueueRecordEncoder
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.failure import FailureKind
@@ -60,7 +60,7 @@ class QueueOrTableSender(ABC):
         self.holds_leader_lease = holds_leader_lease
         self.record_reactor_time_s = record_reactor_time_s
         self.timeout_s = definition.timeout_us / 1e6
-        self._encoder = RecordEncoder(definition)
+        self._encoder = QueueRecordEncoder(definition)
         self._init_destination_client(definition)
 
     @abstractmethod
@@ -93,7 +93,8 @@ class DestinationCredentials:
         Raises SecretUnreadableError if either cannot be read.
         """
         secrets = [
-            secret.reveal().decode("utf-8", "replace") for secret in self._keyring.current_keys()
+            secret.reveal().decode("utf-8", "replace")
+            for secret in self._keyring.get_or_reload_keys()
         ]
         if not secrets:
             return None

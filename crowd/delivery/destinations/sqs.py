@@ -104,7 +104,11 @@ class BatchEntry(msgspec.Struct, frozen=True):
 
 
 def to_sqs_batch_entry(record: QueueRecord, *, is_fifo: bool, consumer_name: str) -> BatchEntry:
-    """Convert a record to an SQS entry. In a replay, `consumer_name` extends the deduplication id."""
+    """Convert a record to an entry of an SQS ``SendMessageBatch`` request.
+
+    In a FIFO queue, a redelivery that an operator requested gets `consumer_name` appended to its
+    deduplication id, so that SQS does not drop it as a duplicate.
+    """
     attributes = combine_repeated_headers(
         (name.lower(), _FORBIDDEN_CHARACTERS.sub("\ufffd", header_value_as_utf8(value)))
         for name, value in record.headers

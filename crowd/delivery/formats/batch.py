@@ -1,6 +1,6 @@
 """Encoding of several messages as one HTTP request.
 
-``crowd.delivery.scheduling.batcher`` chooses the messages of a batch.
+``crowd.delivery.scheduling.batch_scheduler`` chooses the messages of a batch.
 """
 
 from __future__ import annotations

@@ -41,10 +41,11 @@ _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class PostedEvent(msgspec.Struct, frozen=True, gc=False):
-    """A parsed CloudEvent. ``attributes`` keeps the original order and omits those about the data.
+    """A CloudEvent that a producer posted.
 
-    ``json_object`` is the whole body of a structured-mode event. Neither includes crowd's own
-    extensions.
+    ``attributes`` are its context attributes in their original order, without the payload and its
+    content type. ``json_object`` is the whole body of a structured-mode event. Neither includes
+    crowd's own extensions.
     """
 
     attributes: dict[str, str]

@@ -64,7 +64,7 @@ class SymmetricKey:
 
 
 class AsymmetricKey:
-    """Creates ``v1a`` signatures (ed25519)."""
+    """Ed25519 private key that signs outgoing webhooks (Standard Webhooks signature ``v1a``)."""
 
     __slots__ = ("_key",)
 

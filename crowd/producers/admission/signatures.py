@@ -163,7 +163,7 @@ class SignatureAuthenticator:
             return presented
         timestamp = presented.timestamp
         try:
-            secrets = self._secrets.current_keys()
+            secrets = self._secrets.get_or_reload_keys()
         except SecretUnreadableError:
             detail = "The signing secrets cannot be read; retry later"
             return RequestRejection(RejectionReason.UNCHECKED, detail, retry_after_s=5)

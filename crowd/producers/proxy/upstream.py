@@ -9,7 +9,7 @@ from twisted.internet.defer import fail
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.delivery.credentials import Credentials
+from crowd.delivery.credentials import HTTPAuthCredentials
 from crowd.delivery.formats.encoder import replace_headers
 from crowd.http.client.client import TreqClient
 from crowd.http.client.endpoint import make_endpoint
@@ -105,7 +105,7 @@ class Upstream:
         secure = self._destination.scheme == "https"
         self.pool = Pool(clock, endpoint, route.timeout_us / 1e6, secure=secure)
         self._client = TreqClient(self.pool)
-        self._credentials = Credentials(options.UPSTREAM_LOGIN, route, clock.seconds)
+        self._credentials = HTTPAuthCredentials(options.UPSTREAM_LOGIN, route, clock.seconds)
         self._unlogged = 0
         self._next_log_s = 0.0
 

@@ -7,7 +7,7 @@ import gzip
 import pytest
 
 from crowd.config.loader import from_text
-from crowd.delivery.destinations.record import RecordEncoder
+from crowd.delivery.destinations.record import QueueRecordEncoder
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import ApplyConfig
@@ -93,7 +93,7 @@ def test_queue_record_has_the_converted_body_and_the_original_key():
     cluster.accept(stored(body, headers=(*FORM, (b"Content-Encoding", b"gzip"))))
     node.pass_s(2)
     ((_, message, metadata),) = node.attempts
-    record = RecordEncoder(definition).encode(message, metadata)
+    record = QueueRecordEncoder(definition).encode(message, metadata)
     assert (record.key, record.body) == (b"7", b'{"Email":"a"}')
     assert record.headers == (("Content-Type", "application/json"),)
     assert "content-encoding" not in dict(record.attributes)

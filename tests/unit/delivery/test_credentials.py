@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 from crowd.admin.ops.consumers import config_struct_to_json
 from crowd.config.loader import from_text, load_with_defaults_and_warnings
 from crowd.config.options import LOGIN
-from crowd.delivery.credentials import Credentials
+from crowd.delivery.credentials import HTTPAuthCredentials
 from crowd.delivery.formats.encoder import replace_headers
 from crowd.delivery.secrets import READ_EVERY_S
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
@@ -28,7 +28,7 @@ def consumer_of(text):
 
 
 def fields(text, clock=None):
-    return Credentials(LOGIN, consumer_of(text), (clock or Clock()).seconds).auth_headers()
+    return HTTPAuthCredentials(LOGIN, consumer_of(text), (clock or Clock()).seconds).auth_headers()
 
 
 @pytest.fixture
@@ -69,7 +69,9 @@ def test_bearer_token_and_custom_headers(secret):
 def test_a_changed_password_is_used_a_minute_later(secret):
     clock = Clock()
     secret.write_text("one")
-    credentials = Credentials(LOGIN, consumer_of(f'auth.bearer = "file:{secret}"'), clock.seconds)
+    credentials = HTTPAuthCredentials(
+        LOGIN, consumer_of(f'auth.bearer = "file:{secret}"'), clock.seconds
+    )
     assert credentials.auth_headers() == ((b"Authorization", b"Bearer one"),)
     secret.write_text("two")
     clock.advance(READ_EVERY_S)

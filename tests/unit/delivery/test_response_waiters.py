@@ -14,8 +14,8 @@ from crowd.delivery.response_waiters import (
     POLL_EVERY_S,
     UNKNOWN,
     WAITERS_MAX,
-    DeliveryReport,
-    ResponseWaiters,
+    ClientsAwaitingDelivery,
+    WaitingClientResult,
 )
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.ledger.dead_letter_records import DeadLetterRecords
@@ -24,7 +24,7 @@ from crowd.model.definition import BatchLimits, ResponseStatusRules
 from crowd.model.message import ConsumerId, Position, make_waiting_client_header
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
-DONE = DeliveryReport("delivered", 201, ((b"X-A", b"b"),), b"made")
+DONE = WaitingClientResult("delivered", 201, ((b"X-A", b"b"),), b"made")
 CREATED = ConsumerResponse(
     201, headers_and_body=(((b"X-A", b"b"), (b"Content-Length", b"4")), b"made")
 )
@@ -48,7 +48,7 @@ def deliver(awaited, position=1, now_s=0.0, ending=DONE):
 
 
 def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
-    awaited = ResponseWaiters()
+    awaited = ClientsAwaitingDelivery()
     early = ask(awaited)
     assert (early, awaited.waiter_count) == ([], 1)
     deliver(awaited, now_s=1.0)
@@ -58,19 +58,21 @@ def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
 
 
 def test_cached_response_expires():
-    awaited = ResponseWaiters()
+    awaited = ClientsAwaitingDelivery()
     deliver(awaited, now_s=1.0)
-    assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [DeliveryReport("delivered")]
+    assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [
+        WaitingClientResult("delivered")
+    ]
     assert cached_count(awaited) == 0
 
 
 @pytest.mark.parametrize("end", ["delivered", "dead", "settled", "unknown"])
 def test_uncached_result_comes_from_the_ledger_immediately(end):
-    assert ask(ResponseWaiters(), end=end) == [DeliveryReport(end)]
+    assert ask(ClientsAwaitingDelivery(), end=end) == [WaitingClientResult(end)]
 
 
 def test_each_node_is_notified_once_for_all_its_producers():
-    awaited = ResponseWaiters()
+    awaited = ClientsAwaitingDelivery()
     first, again, elsewhere = ask(awaited), ask(awaited), ask(awaited, who="b")
     assert awaited.waiter_count == 2
     deliver(awaited)
@@ -78,14 +80,14 @@ def test_each_node_is_notified_once_for_all_its_producers():
 
 
 def test_waiter_for_another_consumer_is_not_notified():
-    awaited = ResponseWaiters()
+    awaited = ClientsAwaitingDelivery()
     notified = ask(awaited, of=OTHER)
     deliver(awaited)
     assert notified == []
 
 
 def test_departed_waiter_is_removed():
-    awaited = ResponseWaiters()
+    awaited = ClientsAwaitingDelivery()
     gone, notified = ask(awaited), ask(awaited, who="b")
     awaited.remove_waiter(FIRST, Position(1), "a")
     awaited.remove_waiter(FIRST, Position(9), "a")
@@ -96,7 +98,7 @@ def test_departed_waiter_is_removed():
 
 
 def test_losing_leadership_reports_unknown_to_all_waiters():
-    awaited = ResponseWaiters()
+    awaited = ClientsAwaitingDelivery()
     notified = [ask(awaited, 1), ask(awaited, 2), ask(awaited, 2, who="b")]
     deliver(awaited, 9)
     awaited.clear()
@@ -105,13 +107,13 @@ def test_losing_leadership_reports_unknown_to_all_waiters():
 
 
 def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
-    awaited = ResponseWaiters()
+    awaited = ClientsAwaitingDelivery()
     for position in range(1, CACHED_MAX + 3):
         ask(awaited, position)
         deliver(awaited, position)
     assert cached_count(awaited) == CACHED_MAX
-    assert ask(awaited, 2, end="delivered") == [DeliveryReport("delivered")]
-    large = DeliveryReport("delivered", 200, (), bytes(1 << 20))
+    assert ask(awaited, 2, end="delivered") == [WaitingClientResult("delivered")]
+    large = WaitingClientResult("delivered", 200, (), bytes(1 << 20))
     for position in range(1000, 1000 + CACHED_MAX):
         ask(awaited, position)
         deliver(awaited, position, ending=large)
@@ -119,7 +121,10 @@ def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
 
 
 def test_response_is_not_evicted_before_its_client_asks():
-    awaited, large = ResponseWaiters(), DeliveryReport("delivered", 200, (), bytes(16 << 20))
+    awaited, large = (
+        ClientsAwaitingDelivery(),
+        WaitingClientResult("delivered", 200, (), bytes(16 << 20)),
+    )
     count = 0
     while awaited.has_capacity_for(large):
         count += 1
@@ -133,7 +138,7 @@ def test_response_is_not_evicted_before_its_client_asks():
 
 
 def test_i7_waiters_are_limited_and_expired_ones_free_their_slots():
-    awaited = ResponseWaiters()
+    awaited = ClientsAwaitingDelivery()
     for position in range(1, WAITERS_MAX + 1):
         assert ask(awaited, position, until_s=float(position)) == []
     assert ask(awaited, 9999) == [UNKNOWN]
@@ -236,7 +241,7 @@ def test_batch_delivery_is_reported_without_a_response():
     batch = BatchLimits("ndjson", 10, 1 << 20, 0)
     notified, node = delivered(lambda *_: OK, more=b"another", batch=batch)
     assert len(node.batches[0][1]) == 2
-    assert notified == [DeliveryReport("delivered")]
+    assert notified == [WaitingClientResult("delivered")]
 
 
 def test_rejected_batch_reports_dead_once_the_message_is_isolated():
@@ -248,7 +253,7 @@ def test_rejected_batch_reports_dead_once_the_message_is_isolated():
         batch=batch,
         answers=ResponseStatusRules(dead=("422",)),
     )
-    assert notified == [DeliveryReport("dead")]
+    assert notified == [WaitingClientResult("dead")]
 
 
 def test_stepping_down_reports_unknown():
@@ -287,7 +292,7 @@ def test_awaited_dead_letter_is_proposed_promptly():
     cluster.accept(stored(b"x", headers=(make_waiting_client_header(FIRST),)))
     notified = ask(node.dispatcher.awaited)
     node.pass_s(0.03)
-    assert notified == [DeliveryReport("dead")]
+    assert notified == [WaitingClientResult("dead")]
 
 
 def test_dead_letter_without_capacity_is_not_reported():
@@ -307,14 +312,14 @@ def test_dead_letter_without_capacity_is_not_reported():
 def test_unmarked_message_is_reported_delivered_without_a_response():
     """The original producer did not wait, but a retry with its idempotency key does."""
     notified, node = delivered(lambda *_: CREATED, mark=2)
-    assert notified == [DeliveryReport("delivered")]
+    assert notified == [WaitingClientResult("delivered")]
     assert node.dispatcher.awaited.waiter_count == 0
 
 
 def test_unmarked_message_in_a_batch_is_reported_once_settled():
     batch = BatchLimits("ndjson", 10, 1 << 20, 0)
     notified, _ = delivered(lambda *_: OK, mark=2, batch=batch)
-    assert notified == [DeliveryReport("delivered")]
+    assert notified == [WaitingClientResult("delivered")]
 
 
 def test_skipped_message_is_reported_as_settled():
@@ -322,7 +327,7 @@ def test_skipped_message_is_reported_as_settled():
     assert notified == []
     node.cluster.append(SkipMessages(FIRST, 1))
     node.pass_s(0.2)
-    assert notified == [DeliveryReport("settled")]
+    assert notified == [WaitingClientResult("settled")]
 
 
 @pytest.mark.parametrize("registers", ["before the skip", "after the skip"])
@@ -334,7 +339,9 @@ def test_rejection_that_a_skip_overtakes_is_not_reported_as_final(registers):
     waiters, now_s = node.dispatcher.awaited, cluster.clock.seconds()
     if registers == "before the skip":
         notified = ask(waiters, now_s=now_s, until_s=now_s + 10)
-    waiters.notify_waiters_after_commit(FIRST, Position(1), DeliveryReport("rejected", 422), now_s)
+    waiters.notify_waiters_after_commit(
+        FIRST, Position(1), WaitingClientResult("rejected", 422), now_s
+    )
     cluster.append(SkipMessages(FIRST, 1))
     waiters.notify_waiters_of_committed(FIRST, cluster.ledger, now_s)
     if registers == "after the skip":
@@ -355,7 +362,7 @@ def test_message_settled_by_previous_leader_is_reported():
         cluster.accept(b"x")
         cluster.append(MarkMessagesDelivered(FIRST, ((Position(1), Position(1)),)))
     node.pass_s(0.2)
-    assert notified == [DeliveryReport("delivered")]
+    assert notified == [WaitingClientResult("delivered")]
     assert node.attempts == []
 
 
@@ -367,9 +374,9 @@ def test_ledger_checks_for_waiters_are_throttled():
     notified = [ask(node.dispatcher.awaited, position) for position in (1, 2)]
     for position in (1, 2):
         cluster.append(MarkMessagesDelivered(FIRST, ((Position(position), Position(position)),)))
-    assert notified == [[DeliveryReport("delivered")], []]
+    assert notified == [[WaitingClientResult("delivered")], []]
     node.pass_s(POLL_EVERY_S + 0.02)
-    assert notified[1] == [DeliveryReport("delivered")]
+    assert notified[1] == [WaitingClientResult("delivered")]
 
 
 def test_removing_the_consumer_reports_unknown():

@@ -17,20 +17,20 @@ TWO = "whsec_BBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBB"
 
 
 def signed(keyring):
-    return [key.sign(b"x") for key in keyring.current_keys()]
+    return [key.sign(b"x") for key in keyring.get_or_reload_keys()]
 
 
 def test_keys_load_from_files_and_variables_in_order(tmp_path):
     (tmp_path / "one").write_text(ONE + "\n")
     keyring = SecretKeyring([f"file:{tmp_path}/one", "env:TWO"], Clock().seconds, {"TWO": TWO}.get)
-    keys = keyring.current_keys()
+    keys = keyring.get_or_reload_keys()
     assert [type(key) for key in keys] == [SymmetricKey] * 2
     assert keys[0].sign(b"x") != keys[1].sign(b"x")
-    assert keyring.current_keys() is keys
+    assert keyring.get_or_reload_keys() is keys
 
 
 def test_no_references_give_no_keys():
-    assert SecretKeyring([], Clock().seconds).current_keys() == ()
+    assert SecretKeyring([], Clock().seconds).get_or_reload_keys() == ()
 
 
 def test_changed_file_is_reloaded_after_a_minute(tmp_path):
@@ -50,20 +50,20 @@ def test_missing_file_fails_until_it_appears_and_again_when_removed(tmp_path):
     keyring = SecretKeyring([f"file:{path}"], clock.seconds)
     for _ in range(3):
         with pytest.raises(SecretUnreadableError) as caught:
-            keyring.current_keys()
+            keyring.get_or_reload_keys()
     assert str(caught.value) == (
         f"the secret file:{path} cannot be used: No such file or directory"
     )
     assert len(traceback.extract_tb(caught.value.__traceback__)) == 2  # the traceback does not grow
     path.write_text(ONE)
     with pytest.raises(SecretUnreadableError):
-        keyring.current_keys()
+        keyring.get_or_reload_keys()
     clock.advance(READ_AGAIN_S)
-    assert len(keyring.current_keys()) == 1
+    assert len(keyring.get_or_reload_keys()) == 1
     path.unlink()
     clock.advance(READ_EVERY_S)
     with pytest.raises(SecretUnreadableError):
-        keyring.current_keys()
+        keyring.get_or_reload_keys()
 
 
 def make_pipe(path):
@@ -90,7 +90,7 @@ def test_unusable_secret_is_reported_without_leaking_it(tmp_path, make, why):
     make(path)
     keyring = SecretKeyring(["env:ONE", f"file:{path}"], Clock().seconds, {"ONE": ONE}.get)
     with pytest.raises(SecretUnreadableError, match=why) as caught:
-        keyring.current_keys()
+        keyring.get_or_reload_keys()
     assert caught.value.reference == f"file:{path}"
     shown = "".join(traceback.format_exception(caught.value))
     frames = [frame for frame, _ in traceback.walk_tb(caught.value.__traceback__)]
@@ -105,14 +105,14 @@ def test_missing_variable_is_named_in_the_error():
     with pytest.raises(
         SecretUnreadableError, match="env:NONE cannot be used: the environment variable is not set"
     ):
-        SecretKeyring(["env:NONE"], Clock().seconds, {}.get).current_keys()
+        SecretKeyring(["env:NONE"], Clock().seconds, {}.get).get_or_reload_keys()
     with pytest.raises(SecretUnreadableError, match="file:/path or env:NAME"):
-        SecretKeyring(["NONE"], Clock().seconds, {}.get).current_keys()
+        SecretKeyring(["NONE"], Clock().seconds, {}.get).get_or_reload_keys()
 
 
 def test_variables_default_to_the_process_environment(monkeypatch):
     monkeypatch.setenv("CROWD_TEST_SECRET", ONE)
-    assert len(SecretKeyring(["env:CROWD_TEST_SECRET"], Clock().seconds).current_keys()) == 1
+    assert len(SecretKeyring(["env:CROWD_TEST_SECRET"], Clock().seconds).get_or_reload_keys()) == 1
 
 
 def test_unreadable_secret_is_reported_once_per_reload(tmp_path):
@@ -120,9 +120,9 @@ def test_unreadable_secret_is_reported_once_per_reload(tmp_path):
     keyring = SecretKeyring([f"file:{tmp_path}/none"], clock.seconds, on_error=errors.append)
     for _ in range(3):
         with pytest.raises(SecretUnreadableError):
-            keyring.current_keys()
+            keyring.get_or_reload_keys()
     assert [error.reference for error in errors] == [f"file:{tmp_path}/none"]
     clock.advance(READ_AGAIN_S)
     with pytest.raises(SecretUnreadableError):
-        keyring.current_keys()
+        keyring.get_or_reload_keys()
     assert len(errors) == 2

@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from crowd.delivery.response_waiters import DeliveryReport, ResponseWaiters
+from crowd.delivery.response_waiters import ClientsAwaitingDelivery, WaitingClientResult
 from crowd.model.command import (
     ApplyConfig,
     MarkMessagesDelivered,
@@ -26,14 +26,14 @@ from crowd.peers.wire import (
 )
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
-DONE = DeliveryReport("delivered", 201, ((b"X-A", b"b"),), b"made")
+DONE = WaitingClientResult("delivered", 201, ((b"X-A", b"b"),), b"made")
 FIRST = ConsumerId(1)
 
 
 @pytest.fixture
 def cluster():
     made = Cluster().start().run(4)
-    made.awaited = {name: ResponseWaiters() for name in made.names}
+    made.awaited = {name: ClientsAwaitingDelivery() for name in made.names}
     made.waits = {
         name: WaitingClientRegistry(made.clock, made.engines[name], made.awaited[name])
         for name in made.names
@@ -79,7 +79,11 @@ def test_follower_that_waits_after_delivery_still_gets_the_result(cluster):
 def test_long_response_is_sent_only_to_members_that_support_it(cluster):
     """A 0.1.0 node would close the peer connection on receiving it."""
     cluster.fill(1)
-    end(cluster, 1, long := DeliveryReport("delivered", 200, (), bytes(LEGACY_BODY_BYTES_MAX + 1)))
+    end(
+        cluster,
+        1,
+        long := WaitingClientResult("delivered", 200, (), bytes(LEGACY_BODY_BYTES_MAX + 1)),
+    )
     new, old = cluster.followers
     cluster.engines[cluster.leader].formats.record_peer_format(old, 1)
     results = [wait(cluster, name, 1) for name in (new, old)]
@@ -91,7 +95,7 @@ def test_long_response_is_sent_only_to_members_that_support_it(cluster):
 def test_large_responses_reach_a_follower_in_parts(cluster):
     cluster.fill(2)
     bodies = [random.Random(seed).randbytes(INLINE_BODY_BYTES_MAX + seed) for seed in (1, 700_001)]
-    results_sent = [DeliveryReport("delivered", 200, DONE.headers, body) for body in bodies]
+    results_sent = [WaitingClientResult("delivered", 200, DONE.headers, body) for body in bodies]
     results = [wait(cluster, cluster.followers[0], position) for position in (1, 2)]
     cluster.run(0.1)
     for position, result in enumerate(results_sent, 1):
@@ -103,7 +107,7 @@ def test_large_responses_reach_a_follower_in_parts(cluster):
 
 def test_member_of_the_previous_release_gets_502_for_a_large_response(cluster):
     cluster.fill(1)
-    end(cluster, 1, DeliveryReport("delivered", 200, (), bytes(INLINE_BODY_BYTES_MAX + 1)))
+    end(cluster, 1, WaitingClientResult("delivered", 200, (), bytes(INLINE_BODY_BYTES_MAX + 1)))
     cluster.engines[cluster.leader].formats.record_peer_format(cluster.followers[0], 2)
     results = wait(cluster, cluster.followers[0], 1)
     cluster.run(0.1)
@@ -140,7 +144,7 @@ def test_wait_for_a_settled_message_returns_immediately(cluster):
     cluster.run(0.5)
     results = wait(cluster, cluster.followers[0], 1)
     cluster.run(0.1)
-    assert results == [DeliveryReport("delivered")]
+    assert results == [WaitingClientResult("delivered")]
 
 
 def test_a_message_that_the_leader_has_not_applied_yet_is_waited_for(cluster):

@@ -8,7 +8,7 @@ import pytest
 
 from crowd.config import value_types
 from crowd.config.policy import AdmissionPolicy, RateLimitPolicy
-from crowd.delivery.response_waiters import DeliveryReport
+from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.model.errors import BacklogFullError
 from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import Position
@@ -88,7 +88,7 @@ def test_rejected_form_is_redirected_to_sorry_page(make_server, post):
 
 def test_consumer_response_takes_precedence_over_redirect(server, ask):
     """The redirect is used only if the wait ends without a response."""
-    for ending, expected in ((DeliveryReport("delivered", 201, (), b""), 201), (None, 303)):
+    for ending, expected in ((WaitingClientResult("delivered", 201, (), b""), 201), (None, 303)):
         producer = ask(BROWSER, b"Prefer: wait=10")
         server.message_log.answer_all()
         server.waits.asked[-1][-1].callback(ending)

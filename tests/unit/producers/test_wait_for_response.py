@@ -14,7 +14,7 @@ from crowd.config.policy import (
     CorsPolicy,
     RateLimitPolicy,
 )
-from crowd.delivery.response_waiters import DeliveryReport
+from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.model.errors import NoQuorumError
 from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import Position
@@ -25,7 +25,7 @@ SHOWN = b"Authorization: Bearer crowd_one"
 PAGE = b"Origin: https://shop.example"
 CORS = CorsPolicy(("https://shop.example",), ("Authorization",), ("Location",), False, 600)
 ID = b"0123abcd-%016x"
-CREATED = DeliveryReport(
+CREATED = WaitingClientResult(
     "delivered", 201, ((b"Content-Type", b"a/b"), (b"Location", b"/made"), (b"Via", b"1.1 crowd")),
     b"made",
 )  # fmt: skip
@@ -84,7 +84,7 @@ def test_waiting_producer_gets_consumer_response(waiting, post):
 
 def test_dead_letter_response_is_returned_unchanged(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=10")
-    waiting.waits.asked[0][3].callback(DeliveryReport("dead", 422, ((b"A", b"b"),), b"no"))
+    waiting.waits.asked[0][3].callback(WaitingClientResult("dead", 422, ((b"A", b"b"),), b"no"))
     (answer,) = producer.answers
     assert (answer.status, answer.body) == (422, b"no")
     assert answer.fields[b"crowd-state"] == b"dead"
@@ -95,7 +95,7 @@ def test_204_and_304_have_no_content_length(waiting, post, status):
     """RFC 9110, 8.6 and 15.4.5: a 204 must not have one, and 0 would be wrong for a 304."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
     waiting.waits.asked[0][3].callback(
-        DeliveryReport("delivered", status, ((b"ETag", b'"a"'),), b"")
+        WaitingClientResult("delivered", status, ((b"ETag", b'"a"'),), b"")
     )
     (answer,) = producer.answers
     assert answer.status == status
@@ -106,7 +106,7 @@ def test_204_and_304_have_no_content_length(waiting, post, status):
 def test_205_has_empty_body(waiting, post):
     """RFC 9110, 15.3.6: this holds regardless of what the consumer sends."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
-    waiting.waits.asked[0][3].callback(DeliveryReport("delivered", 205, (), b"made"))
+    waiting.waits.asked[0][3].callback(WaitingClientResult("delivered", 205, (), b"made"))
     (answer,) = producer.answers
     assert (answer.status, answer.body) == (205, b"")
     assert answer.fields[b"content-length"] == b"0"
@@ -116,8 +116,8 @@ def test_205_has_empty_body(waiting, post):
     ("ending", "state"),
     [
         (None, b"accepted"),
-        (DeliveryReport("delivered"), b"delivered"),
-        (DeliveryReport("settled"), b"settled"),
+        (WaitingClientResult("delivered"), b"delivered"),
+        (WaitingClientResult("settled"), b"settled"),
     ],
 )
 def test_wait_without_response_returns_200_with_status_location(waiting, post, ending, state):
@@ -172,7 +172,7 @@ def test_conditional_write_waits_without_prefer(server, post, condition):
     assert producer.answers == []
     ((_, _, within_s, ended),) = server.waits.asked
     assert within_s == CONDITIONAL_S
-    ended.callback(DeliveryReport("dead", 412, (), b"changed"))
+    ended.callback(WaitingClientResult("dead", 412, (), b"changed"))
     (answer,) = producer.answers
     assert (answer.status, answer.body) == (412, b"changed")
     assert answer.fields[b"crowd-state"] == b"dead"
@@ -186,9 +186,9 @@ def test_conditional_write_waits_without_prefer(server, post, condition):
     ("ending", "status", "state"),
     [
         (None, 202, b"accepted"),
-        (DeliveryReport("dead", 0, (), b""), 202, b"dead"),
-        (DeliveryReport("settled", 0, (), b""), 202, b"settled"),
-        (DeliveryReport("delivered", 0, (), b""), 200, b"delivered"),
+        (WaitingClientResult("dead", 0, (), b""), 202, b"dead"),
+        (WaitingClientResult("settled", 0, (), b""), 202, b"settled"),
+        (WaitingClientResult("delivered", 0, (), b""), 200, b"delivered"),
     ],
 )
 def test_conditional_write_gets_200_only_if_delivered(server, post, ending, status, state):
@@ -317,7 +317,7 @@ def test_route_cors_headers_replace_consumer_cors_headers(make_server, post):
     server = make_server(policies=[AdmissionPolicy("/leads", ("POST",), cors=CORS, wait_s=9.0)])
     producer = accepted(server, post, b"Prefer: wait=5", PAGE)
     headers = ((b"Access-Control-Allow-Origin", b"*"), (b"X-A", b"b"))
-    server.waits.asked[0][3].callback(DeliveryReport("delivered", 200, headers, b""))
+    server.waits.asked[0][3].callback(WaitingClientResult("delivered", 200, headers, b""))
     (answer,) = producer.answers
     origins = [v for name, v in answer.headers if name == b"Access-Control-Allow-Origin"]
     assert origins == [b"https://shop.example"]
@@ -334,7 +334,7 @@ def fronted(make_server):
 
 
 @pytest.mark.parametrize(
-    "ending", [CREATED, DeliveryReport("delivered", 422, ((b"A", b"b"),), b"no")]
+    "ending", [CREATED, WaitingClientResult("delivered", 422, ((b"A", b"b"),), b"no")]
 )
 def test_upstream_response_is_returned_without_prefer(fronted, post, ending):
     producer = accepted(fronted, post)
@@ -353,7 +353,7 @@ def test_upstream_response_is_returned_without_prefer(fronted, post, ending):
     assert b"Preference-Applied" not in fields
 
 
-@pytest.mark.parametrize("ending", [None, DeliveryReport("delivered")])
+@pytest.mark.parametrize("ending", [None, WaitingClientResult("delivered")])
 def test_fallback_response_has_no_location(fronted, post, ending):
     """A client could mistake `Location` for the URL of the resource it created."""
     producer = accepted(fronted, post)
@@ -390,7 +390,7 @@ def test_repeated_key_gets_retained_upstream_response(fronted, post):
 def test_all_set_cookie_headers_are_returned(fronted, post):
     producer = accepted(fronted, post)
     cookies = ((b"Set-Cookie", b"a=b"), (b"Set-Cookie", b"c=d"))
-    fronted.waits.asked[0][3].callback(DeliveryReport("delivered", 303, cookies, b""))
+    fronted.waits.asked[0][3].callback(WaitingClientResult("delivered", 303, cookies, b""))
     (answer,) = producer.answers
     assert tuple(field for field in answer.headers if field[0] == b"Set-Cookie") == cookies
 

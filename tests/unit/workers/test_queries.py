@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.response_waiters import DeliveryReport
+from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import MessageIdCodec
@@ -62,7 +62,7 @@ def test_replies_are_matched_to_their_queries(client):
         MessageStatus(5, "/leads", "retrying", (PerConsumerStatus("api", "retrying", 2),))
     ]
     assert second == [NotFoundReason.RELEASED]
-    assert waits == [DeliveryReport("dead", 422, ((b"A", b"b"),), b"no")]
+    assert waits == [WaitingClientResult("dead", 422, ((b"A", b"b"),), b"no")]
 
 
 @pytest.mark.parametrize("position", [0, 2**63, 2**64 - 1])

@@ -10,7 +10,7 @@ import pytest
 from twisted.logger import capturedLogs
 
 from crowd.config.loader import from_text
-from crowd.delivery.response_waiters import DeliveryReport
+from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.model.errors import BacklogFullError, ConfigurationError, KeyReusedError, NoQuorumError
 from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import decode_message
@@ -398,7 +398,7 @@ def test_producer_can_wait_for_consumer_through_worker(authenticated_node):
     ((position, consumer, within_s, ended),) = authenticated_node.waits.requests
     assert (position, consumer, within_s) == (1, 4, 9.0)
     assert producer.statuses == []
-    ended.callback(DeliveryReport("delivered", 201, ((b"Location", b"/made"),), b"made"))
+    ended.callback(WaitingClientResult("delivered", 201, ((b"Location", b"/made"),), b"made"))
     settle(authenticated_node.clock)
     (answer,) = producer.answers
     assert (answer.status, answer.body) == (201, b"made")

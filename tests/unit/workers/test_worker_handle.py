@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
-from crowd.delivery.response_waiters import DeliveryReport
+from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.model.errors import BacklogFullError, KeyReusedError, MalformedFrameError, NoQuorumError
 from crowd.model.idempotency import (
     BulkRequestResult,
@@ -274,7 +274,7 @@ def test_wait_query_gets_consumer_response(harness):
     assert first[:3] == (5, 2, 1.5)
     assert harness.received() == []
     second[3].callback(None)
-    first[3].callback(DeliveryReport("delivered", 201, ((b"A", b"b"),), b"made"))
+    first[3].callback(WaitingClientResult("delivered", 201, ((b"A", b"b"),), b"made"))
     assert harness.received() == [
         DeliveryResultResponse(8, "unknown", 0, (), b""), DeliveryResultResponse(7, "delivered", 201, ((b"A", b"b"),), b"made"),
     ]  # fmt: skip

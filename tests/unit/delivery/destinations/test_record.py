@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from crowd.config.loader import from_text
-from crowd.delivery.destinations.record import RecordEncoder
+from crowd.delivery.destinations.record import QueueRecordEncoder
 from crowd.delivery.scheduling.outcome import CONFIRMED, Outcome, describe_result, outcome_of
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata
@@ -34,7 +34,7 @@ def consumer(lines="", destination="url = 'kafka://k1'\nkafka.topic = 'leads'"):
 
 def queue_record(lines="", **metadata):
     metadata = DeliveryMetadata("0123abcd-0000000000000007", 7, 3, **metadata)
-    return RecordEncoder(consumer(lines)).encode(MESSAGE, metadata)
+    return QueueRecordEncoder(consumer(lines)).encode(MESSAGE, metadata)
 
 
 def test_record_has_original_body_and_only_passed_headers():
@@ -65,7 +65,7 @@ def test_record_carries_the_ordering_key(order, key):
 def test_key_is_a_strings_own_bytes_unless_key_format_is_json(value, text_key, json_key):
     message = replace(MESSAGE, body=b'{"shop": %b}' % value)
     keys = [
-        RecordEncoder(consumer(f"order = 'json:/shop'\n{lines}"))
+        QueueRecordEncoder(consumer(f"order = 'json:/shop'\n{lines}"))
         .encode(message, DeliveryMetadata("a-7", 7, 1))
         .key
         for lines in ("", "key_format = 'json'")
@@ -81,7 +81,7 @@ def test_keys_change_only_once_no_member_is_older_than_log_format_3():
 
     released = replace(consumer(), order="json:/shop")  # as stored by 0.2.0
     assert (
-        RecordEncoder(released).encode(MESSAGE, DeliveryMetadata("a-7", 7, 1)).key
+        QueueRecordEncoder(released).encode(MESSAGE, DeliveryMetadata("a-7", 7, 1)).key
         == '"Zoë"'.encode()
     )
     assert consumer("order = 'json:/shop'\nkey_format = 'json'") == released
@@ -100,7 +100,7 @@ def test_attributes_describe_the_request():
     )  # fmt: skip
 
     def encode(lines):
-        return RecordEncoder(consumer(lines)).encode(message, DeliveryMetadata("a-7", 7, 1))
+        return QueueRecordEncoder(consumer(lines)).encode(message, DeliveryMetadata("a-7", 7, 1))
 
     record = encode("pass_headers = ['Content-Encoding', 'Crowd-Producer']")
     assert (record.attributes, record.headers) == ((("content-encoding", "gzip"), *request), ())
@@ -109,7 +109,7 @@ def test_attributes_describe_the_request():
 
 
 def test_record_is_identical_across_attempts_and_flags_replays():
-    again = RecordEncoder(consumer()).encode(
+    again = QueueRecordEncoder(consumer()).encode(
         MESSAGE, DeliveryMetadata("0123abcd-0000000000000007", 7, 9)
     )
     assert again == queue_record()

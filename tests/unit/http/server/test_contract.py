@@ -17,7 +17,7 @@ from twisted.internet import defer, endpoints, protocol, reactor, task
 from twisted.trial.unittest import TestCase
 
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy, CertificatePolicy, CorsPolicy
-from crowd.delivery.response_waiters import DeliveryReport
+from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory, ProducerListener
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
@@ -103,11 +103,11 @@ class Waits:
 
     def wait_for_delivery_result(
         self, _: Position, __: ConsumerId, ___: float
-    ) -> defer.Deferred[DeliveryReport | None]:
-        ended: defer.Deferred[DeliveryReport | None] = defer.Deferred()
+    ) -> defer.Deferred[WaitingClientResult | None]:
+        ended: defer.Deferred[WaitingClientResult | None] = defer.Deferred()
         self.late = not self.late
         headers = ((b"Content-Type", b"a/b"), (b"Location", b"/made"), (b"ETag", b"x"))
-        made = DeliveryReport("delivered", 201, headers, b"made")
+        made = WaitingClientResult("delivered", 201, headers, b"made")
         reactor.callLater(0, ended.callback, made if self.late else None)
         return ended
 

@@ -97,7 +97,7 @@ class Secrets:
         self.keys = [secret_parser_for_scheme(form)(Secret(text)) for text in texts]
         self.trouble = None
 
-    def current_keys(self):
+    def get_or_reload_keys(self):
         if self.trouble is not None:
             raise self.trouble
         return self.keys

@@ -36,7 +36,7 @@ OF_URL, OF_CALL_SHA256 = (
 
 def admit(settings, target, body, headers, method=b"POST"):
     (policy,) = from_text(ROUTE + settings, "node.toml").policies
-    secrets = SimpleNamespace(current_keys=lambda: [SharedSecret(Secret(b"12345"))])
+    secrets = SimpleNamespace(get_or_reload_keys=lambda: [SharedSecret(Secret(b"12345"))])
     request = RequestToCheck(method, headers, body, b"", NOW, 0.0, target=target)
     return RouteAdmissionChecker(policy, secrets).check_request(request)
 

@@ -166,7 +166,9 @@ class DeliveryPipeline:
             self._filter = ConsumerFilterApplier(
                 consumer, message_filter, ledger, leadership, reader, deps.waiters, start_s
             )
-        self.stats = DeliveryStats(consumer, ledger, deps.history, leadership.log_time_us, now_s)
+        self.stats = DeliveryStats(
+            consumer, ledger, deps.history, leadership.current_log_timestamp_us, now_s
+        )
         self.health = ConsumerHealth(
             definition.name, scheduler, self.stats, is_replay=self.is_replay
         )

@@ -73,7 +73,7 @@ class AlertConditionDebouncer:
         self._inherited: set[AlertCondition] = set()
 
     def reset_for_new_leader(self, previous_leader_alerts: Collection[AlertCondition]) -> None:
-        """Forget all alerts, but expect to report the end of those `previous_leader_alerts` from the last leader."""
+        """Forget all alerts, but still report the end of those that the previous leader raised."""
         self._since_s.clear()
         self._reported.clear()
         self._inherited = set(previous_leader_alerts)

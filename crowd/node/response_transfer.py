@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.model.clock import Clock, Timer
+    from crowd.model.message import ConsumerId, Position
     from crowd.peers.wire import ResponseBodyChunkAck
 
 CHUNKS_SINCE: Final = 3
@@ -52,7 +53,7 @@ class ConsumerResponseChunker:
         self.queued_bytes = 0
 
     def try_send_in_chunks(
-        self, peer: str, position: int, consumer: int, result: WaitingClientResult
+        self, peer: str, position: Position, consumer: ConsumerId, result: WaitingClientResult
     ) -> bool:
         """Queue a response for a peer; return False if the memory limit does not allow it."""
         if self.queued_bytes + len(result.body) > QUEUED_BYTES_MAX:

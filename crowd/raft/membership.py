@@ -262,10 +262,10 @@ class Membership:
     ) -> bool:
         """Record a peer's handshake, and adopt its Raft configuration if this node needs one.
 
-        Return True if its configuration was adopted; then persist `encoded_config`. `is_local_log_empty`
-        means that this node has no entries and has not been contacted by a leader. Its
-        configuration is then provisional: it may have come from a leftover node of an earlier
-        cluster, and is replaced by that of any peer that has data.
+        Return True if its configuration was adopted; then persist `encoded_config`.
+        `is_local_log_empty` means that this node has no entries and has not been contacted by a
+        leader. Its configuration is then provisional: it may have come from a leftover node of an
+        earlier cluster, and is replaced by that of any peer that has data.
 
         Raises MalformedError if the peer's configuration is invalid, and PeerRejectedError if it is
         another cluster's.

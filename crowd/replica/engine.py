@@ -461,8 +461,8 @@ class RaftEngine(Service):
     def _can_change_membership(self, command: MembershipChange) -> bool:
         """Return whether the leader may append a membership change now.
 
-        Only one may be uncommitted (pysyncobj defect D14). If the change would remove or demote this
-        node, start a leadership transfer instead.
+        Only one may be uncommitted (pysyncobj defect D14). If the change would remove or demote
+        this node, start a leadership transfer instead.
         """
         if isinstance(command, RemoveMember | DemoteVoter) and command.name == self.member.node:
             self._start_leadership_transfer()

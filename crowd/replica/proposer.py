@@ -203,9 +203,9 @@ class Proposer:
         the request. There must be 1 to `BATCH_MESSAGES_MAX` messages. If there is more than one,
         their `max_encoded_size_of_messages` must not exceed `BATCH_BYTES_MAX`.
 
-        The Deferred fires with the request's result, or fails like that of `accept_message`. It fails with
-        KeyReusedError if any key was used for a different request, and also with RefusedError if
-        the queue would exceed `QUEUED_BULK_BYTES_MAX`.
+        The Deferred fires with the request's result, or fails like that of `accept_message`. It
+        fails with KeyReusedError if any key was used for a different request, and also with
+        RefusedError if the queue would exceed `QUEUED_BULK_BYTES_MAX`.
         """
         waiter: Deferred[Any] = Deferred()
         self.accept_requests([(route, messages, idempotency_keys, waiter)])
@@ -216,9 +216,9 @@ class Proposer:
     ) -> None:
         """Submit several requests for storage in the log; each has its own result callback.
 
-        They are handled as by `accept_message` and `accept_bulk_request`. `already_waited_s` is deducted
-        from their timeout. Deadlines in the queue never decrease, so theirs may be extended to that
-        of the preceding message.
+        They are handled as by `accept_message` and `accept_bulk_request`. `already_waited_s` is
+        deducted from their timeout. Deadlines in the queue never decrease, so theirs may be
+        extended to that of the preceding message.
         """
         deadline_s = self._clock.seconds() + self._within_s - already_waited_s
         if self._queue:
@@ -262,8 +262,8 @@ class Proposer:
     ) -> None:
         """Fail a request with `error`, unless its idempotency keys show that it is already stored.
 
-        `bulk_message_count` is 0 for a single message. Retry-After is staggered so that producers rejected
-        together do not retry together.
+        `bulk_message_count` is 0 for a single message. Retry-After is staggered so that producers
+        rejected together do not retry together.
         """
         if idempotency_keys and self._ledger is not None:
             if not bulk_message_count:

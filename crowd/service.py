@@ -240,7 +240,7 @@ class Node(Service):
         if self._reload is not None:
             self._reload.start()
         node = self._configuration.node
-        set_log_level(options.LOG_LEVEL.value_in(node))
+        set_log_level(options.LOG_LEVEL.value_or_default(node))
         raise_open_file_soft_limit()
         try:
             consensus.install_clock_and_rng(time.monotonic, self._rng)
@@ -405,7 +405,7 @@ class Node(Service):
                 limits.backlog_bytes,
                 limits.retention_us,
                 backlog_messages=limits.backlog_messages,
-                retention_bytes=options.RETAIN.value_in(node) or 0,
+                retention_bytes=options.RETAIN.value_or_default(node) or 0,
             ),
         )
 
@@ -457,7 +457,9 @@ class Node(Service):
         engine.applied_hooks.append(dispatcher.on_entries_applied)
         engine.leaving_hooks.append(dispatcher.propose_pending_progress)
         engine.letter_hooks.append(dispatcher.on_dead_letters_fetched)
-        dispatcher.memory.limit_bytes = options.DELIVERY_MEMORY.value_in(self._configuration.limits)
+        dispatcher.memory.limit_bytes = options.DELIVERY_MEMORY.value_or_default(
+            self._configuration.limits
+        )
         return dispatcher
 
     def _make_notifier(self) -> WebhookNotifier | None:

@@ -82,11 +82,13 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
     if consumer.batch is not None and consumer.form == "cloudevents-binary":
         expected = '"request" or "cloudevents-structured", because a batch has no per-event headers'
         table.add_problem("form", expected)
-    if consumer.batch is not None and options.KEEP_HOST.value_in(consumer):
+    if consumer.batch is not None and options.KEEP_HOST.value_or_default(consumer):
         table.add_problem("keep_host", "false, because a batch can mix messages for several hosts")
     if consumer.order == "none":
         table.warn_no_effect("on_dead", 'order is "none"')
-    if destinations.destination_of(consumer.url) and not options.IDEMPOTENT.value_in(consumer):
+    if destinations.destination_of(consumer.url) and not options.IDEMPOTENT.value_or_default(
+        consumer
+    ):
         table.add_problem(
             "idempotent", "true, because only HTTP consumers support idempotent = false"
         )
@@ -95,7 +97,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
     _check_consumer_selectors(table, consumer, consumer.routes or route_paths)
     _check_retry_delays(table, consumer)
     _check_status_rules(table.subtable("answers"), consumer)
-    token_url = options.OAUTH2.token_url.value_in(consumer) or ""
+    token_url = options.OAUTH2.token_url.value_or_default(consumer) or ""
     tls_url = token_url if token_url.startswith("https://") else consumer.url
     _check_tls_and_egress_settings(table, "url", tls_url, consumer)
     _check_credentials(table, options.LOGIN, consumer)
@@ -167,8 +169,14 @@ def _check_credentials(
     definition: ConsumerDefinition | RouteDefinition,
 ) -> None:
     """Report incomplete or conflicting credentials. A request has one Authorization header."""
-    user, password = auth_keys.user.value_in(definition), auth_keys.password.value_in(definition)
-    bearer, headers = auth_keys.bearer.value_in(definition), auth_keys.headers.value_in(definition)
+    user, password = (
+        auth_keys.user.value_or_default(definition),
+        auth_keys.password.value_or_default(definition),
+    )
+    bearer, headers = (
+        auth_keys.bearer.value_or_default(definition),
+        auth_keys.headers.value_or_default(definition),
+    )
     both = f"{auth_keys.user.name} and {auth_keys.password.name}"
     if (user is None) != (password is None):
         missing = "password" if password is None else "user"
@@ -192,7 +200,7 @@ def _check_oauth2(table: TableReader, consumer: ConsumerDefinition) -> None:
             auth.subtable("oauth2").add_problem(name, "a value, because auth.oauth2 is set")
     for name in filter(auth.has, ("user", "password", "bearer")):
         auth.add_problem(name, "no value, because auth.oauth2 is set", found="a value")
-    for name, _ in options.LOGIN.headers.value_in(consumer):
+    for name, _ in options.LOGIN.headers.value_or_default(consumer):
         if name.lower() == "authorization":
             table.add_problem("headers", "no Authorization header, because auth.oauth2 is set")
     if not consumer.url.startswith(("http", "kafka")) and consumer.url:
@@ -215,7 +223,10 @@ def _check_consumer_selectors(
                 expected = f'a variable of one of the consumer\'s routes, as in "/shops/<{name}>"'
                 table.add_problem(key, expected, found=f'"path:{name}"')
 
-    only, unless = options.ONLY.value_in(consumer) or (), options.UNLESS.value_in(consumer) or ()
+    only, unless = (
+        options.ONLY.value_or_default(consumer) or (),
+        options.UNLESS.value_or_default(consumer) or (),
+    )
     for key, tables in (("only", only), ("unless", unless)):
         check_path_variables(key, (condition.selector for each in tables for condition in each))
     if consumer.order.startswith("path:"):
@@ -223,7 +234,9 @@ def _check_consumer_selectors(
     if only and all(any(conditions_imply(wanted, each) for each in unless) for wanted in only):
         expected = "conditions that do not exclude every message that matches only"
         table.add_problem("unless", expected)
-    check_path_variables("body", _selectors_in_template(options.BODY_CONVERSION.value_in(consumer)))
+    check_path_variables(
+        "body", _selectors_in_template(options.BODY_CONVERSION.value_or_default(consumer))
+    )
 
 
 def _selectors_in_template(
@@ -246,7 +259,7 @@ def _check_retry_delays(table: TableReader, consumer: ConsumerDefinition) -> Non
 
 def _check_status_rules(table: TableReader, consumer: ConsumerDefinition) -> None:
     rules = consumer.answers
-    statuses = [*rules.retry, *rules.hold, *rules.dead, *options.DONE.value_in(consumer)]
+    statuses = [*rules.retry, *rules.hold, *rules.dead, *options.DONE.value_or_default(consumer)]
     expected = (
         "each status in only one of answers.retry, answers.hold, answers.dead and answers.done"
     )

@@ -39,7 +39,7 @@ def with_replicated_key_quoting(
         table.warn_no_effect(
             KEY_FORMAT.name, 'it applies only to a queue or table with order = "json:..."'
         )
-    elif KEY_FORMAT.value_in(consumer) == "text":
+    elif KEY_FORMAT.value_or_default(consumer) == "text":
         stored.append(_TEXT_KEYS)
     return replace(consumer, options=tuple(sorted(stored)))
 

@@ -110,7 +110,7 @@ def read_limits(
     table: TableReader, node: NodeSettings
 ) -> tuple[NodeResourceLimits, IdempotencyKeyLimits]:
     """Read ``[limits]`` into the node's limits and the cluster-wide idempotency key limits."""
-    has_retain = options.RETAIN.value_in(node) is not None
+    has_retain = options.RETAIN.value_or_default(node) is not None
     limits = NodeResourceLimits(
         **options.LIMITS.parse_to_struct_kwargs(table, has_retain=has_retain)
     )

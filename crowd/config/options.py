@@ -1,6 +1,6 @@
 """Every configuration key, declared once with its type, default and description.
 
-To add one, call `add_option` on its table, read it with `Option.value_in`, and regenerate the reference
+To add one, call `add_option` on its table, read it with `Option.value_or_default`, and regenerate the reference
 page: see "Add an option" in docs/internals/architecture.md. Keys are read and listed in the order of
 declaration. `crowd.config.destinations` adds the keys of queues and databases to `CONSUMER`. Checks
 that involve several keys are in `node_tables`, `definition_tables` and `policy_tables`.
@@ -591,5 +591,5 @@ REPLAY_TEXT: Final = CONSUMER.add_key_not_settable_in_file(
 
 
 def message_filter_of(consumer: definition.ConsumerDefinition) -> MessageFilter | None:
-    only, unless = ONLY.value_in(consumer), UNLESS.value_in(consumer)
+    only, unless = ONLY.value_or_default(consumer), UNLESS.value_or_default(consumer)
     return MessageFilter(only or (), unless or ()) if only or unless else None

@@ -50,7 +50,7 @@ def erase_replay_search_text(definition: ConsumerDefinition) -> ConsumerDefiniti
 
 def is_replay(definition: ConsumerDefinition) -> bool:
     """Return whether this is a replay: a temporary consumer that redelivers another's messages."""
-    return options.REPLAY_OF.value_in(definition) is not None
+    return options.REPLAY_OF.value_or_default(definition) is not None
 
 
 def build_replay_consumer(

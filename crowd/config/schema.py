@@ -70,7 +70,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     only_if: Callable[[KeysReadSoFar], object] | None = None
     type_for: Callable[[KeysReadSoFar], ValueType[T]] | None = None
 
-    def value_in(self, parsed_settings: _ParsedTomlTable) -> T:
+    def value_or_default(self, parsed_settings: _ParsedTomlTable) -> T:
         """Return the value that a parsed table, such as a consumer, has for this key, or the default.
 
         It is parsed on each call, so cache it. A value from a newer version that is invalid here

@@ -32,12 +32,12 @@ class HTTPAuthCredentials:
         seconds: Callable[[], float],
     ) -> None:  # fmt: skip
         """Prepare the `auth` headers, reading secrets lazily. `seconds` is a monotonic clock."""
-        self._user = auth.user.value_in(definition)
-        self._bearer = auth.bearer.value_in(definition)
-        headers = auth.headers.value_in(definition)
+        self._user = auth.user.value_or_default(definition)
+        self._bearer = auth.bearer.value_or_default(definition)
+        headers = auth.headers.value_or_default(definition)
         self._names = [name.encode() for name, _ in headers]
         custom = [reference for _, reference in headers]
-        values = (auth.password.value_in(definition), self._bearer, self._user)
+        values = (auth.password.value_or_default(definition), self._bearer, self._user)
         # A secret reference contains a colon; a literal user name cannot.
         references = custom + [value for value in values if value is not None and ":" in value]
         self._keyring: SecretKeyring[Secret] = SecretKeyring(

@@ -85,7 +85,7 @@ class HTTPSender:
         self._destination = destination = parse_destination(
             definition.url,
             definition.path,
-            preserves_host_header=options.KEEP_HOST.value_in(definition),
+            preserves_host_header=options.KEEP_HOST.value_or_default(definition),
         )
         self._pool = make_pool(
             reactor, destination, definition, holds_leader_lease, record_reactor_time_s
@@ -95,7 +95,7 @@ class HTTPSender:
             definition.secrets, reactor.seconds
         )
         self._credentials = HTTPAuthCredentials(options.LOGIN, definition, reactor.seconds)
-        has_oauth2 = options.OAUTH2.token_url.value_in(definition) is not None
+        has_oauth2 = options.OAUTH2.token_url.value_or_default(definition) is not None
         self._tokens = TokenSource(reactor, definition) if has_oauth2 else None
         self._has_credentials = self._credentials.is_configured or has_oauth2
         self._name = definition.name

@@ -92,7 +92,7 @@ class TokenSource:
 
     def __init__(self, reactor: Any, definition: ConsumerDefinition) -> None:
         """Use the consumer's TLS settings and egress filter. Raises ValueError for a bad URL."""
-        url = OAUTH2.token_url.value_in(definition) or ""
+        url = OAUTH2.token_url.value_or_default(definition) or ""
         self._origin = url_origin(url)
         self._address = parse_destination(self._origin, url[len(self._origin) :])
         endpoint = make_endpoint(reactor, self._address, definition)
@@ -100,7 +100,7 @@ class TokenSource:
         self._client = TreqClient(self._pool)
         self._seconds = reactor.seconds
         self._definition = definition
-        reference = OAUTH2.client_secret.value_in(definition) or ""
+        reference = OAUTH2.client_secret.value_or_default(definition) or ""
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
             [reference], reactor.seconds, parse=clean_single_line_secret
         )
@@ -164,12 +164,12 @@ class TokenSource:
 
     def _build_request(self) -> BufferedExchange:
         definition = self._definition
-        client_id = OAUTH2.client_id.value_in(definition) or ""
+        client_id = OAUTH2.client_id.value_or_default(definition) or ""
         (secret,) = self._keyring.get_or_reload_keys()
         fields: dict[str, str | bytes | None] = {
             "grant_type": "client_credentials",
-            "scope": " ".join(OAUTH2.scopes.value_in(definition)),
-            "audience": OAUTH2.audience.value_in(definition),
+            "scope": " ".join(OAUTH2.scopes.value_or_default(definition)),
+            "audience": OAUTH2.audience.value_or_default(definition),
         }
         lines = [
             b"POST %b HTTP/1.1" % (self._address.path or b"/"),
@@ -178,7 +178,7 @@ class TokenSource:
             b"Accept: application/json",
             b"Content-Type: application/x-www-form-urlencoded",
         ]
-        if OAUTH2.client_auth.value_in(definition) == "body":
+        if OAUTH2.client_auth.value_or_default(definition) == "body":
             fields |= {"client_id": client_id, "client_secret": secret.reveal()}
         else:  # RFC 6749, 2.3.1: unlike in plain Basic authentication, both are percent-encoded
             pair = f"{quote(client_id, safe='')}:{quote(secret.reveal(), safe='')}"

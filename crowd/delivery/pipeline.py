@@ -176,7 +176,7 @@ class DeliveryPipeline:
             consumer, scheduler, ledger, leadership, reader, deps.history
         )
         self._passthrough = ResponseRelay(consumer, scheduler, deps.waiters, ledger, clock, reader)
-        text = REPLAY_TEXT.value_in(definition)  # fixed for a replay's lifetime
+        text = REPLAY_TEXT.value_or_default(definition)  # fixed for a replay's lifetime
         self._replay_filter = (
             None if text is None else ReplayTextFilter(text, reader.read_encoded_unless_corrupt)
         )
@@ -216,7 +216,7 @@ class DeliveryPipeline:
 
     def _apply_consumer_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition
-        self._conversion = BODY_CONVERSION.value_in(definition)
+        self._conversion = BODY_CONVERSION.value_or_default(definition)
         self._reader.views = self._deps.views if inspects_message_content(definition) else None
         self._reporter.dead_bytes_max = definition.dead.bytes_max
         self._recreate_sender_from_definition()

@@ -144,9 +144,9 @@ class Consumer:
 
     def set_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition
-        self.replay_of = options.REPLAY_OF.value_in(definition)
+        self.replay_of = options.REPLAY_OF.value_or_default(definition)
         """Name of the target consumer if this is a replay, otherwise None."""
-        self.is_filtered = options.REPLAY_TEXT.value_in(definition) is not None
+        self.is_filtered = options.REPLAY_TEXT.value_or_default(definition) is not None
         """Whether this is a replay with a text filter, which settles non-matching messages."""
         self._bytes_max = definition.backlog_bytes or INTEGER_MAX
         self._messages_max = definition.backlog_messages or INTEGER_MAX

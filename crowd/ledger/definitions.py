@@ -184,7 +184,7 @@ class RoutesAndConsumers:
     def _add_consumer(
         self, definition: ConsumerDefinition, resolve_start: StartPositionResolver
     ) -> None:
-        target = options.REPLAY_OF.value_in(definition)
+        target = options.REPLAY_OF.value_or_default(definition)
         if target is not None and target not in self.consumer_ids:
             return  # the replay's consumer was removed before this entry
         self.last_consumer += 1
@@ -212,7 +212,7 @@ class RoutesAndConsumers:
             self._index,
         )
         if consumer.replay_of is not None:
-            through = options.REPLAY_THROUGH.value_in(definition) or self._index.last
+            through = options.REPLAY_THROUGH.value_or_default(definition) or self._index.last
             consumer.subscribe(0, Position(min(max(from_position, through), self._index.last)))
         consumer.initialize_backlog_counts()
         return consumer

@@ -262,8 +262,8 @@ class InProcessIngress(Service):
         self._balancers = configuration.node.balancers
         limits = configuration.limits
         self._limiter = PassThroughConnectionLimiter(
-            max(1, options.PASS_THROUGH.value_in(limits) // process_count),
-            max(1, options.STREAMS.value_in(limits) // process_count),
+            max(1, options.PASS_THROUGH.value_or_default(limits) // process_count),
+            max(1, options.STREAMS.value_or_default(limits) // process_count),
         )
         self._upstreams = UpstreamRegistry(reactor, max(1, limits.reads // process_count), node_id)
         self._routes = RouterBuilder(backend, self._upstreams, self._limiter)

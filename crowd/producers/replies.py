@@ -77,8 +77,8 @@ def replies_by_route(
     }
     for policy in policies:
         replies = found.get(policy.path, DEFAULT_REPLIES)._replace(
-            success_redirect=_redirect_if_configured(options.THANKS.value_in(policy)),
-            failure_redirect=_redirect_if_configured(options.SORRY.value_in(policy)),
+            success_redirect=_redirect_if_configured(options.THANKS.value_or_default(policy)),
+            failure_redirect=_redirect_if_configured(options.SORRY.value_or_default(policy)),
         )
         if policy.reply is not None:
             headers = tuple(

@@ -117,7 +117,7 @@ class ReplayAdmin:
         """Fire with the replay's positions whose messages contain `text`; None on timeout."""
         ledger, routes = self.engine.ledger, definition.routes
         after = ledger.build_unregistered_consumer(definition).watermark
-        last = options.REPLAY_THROUGH.value_in(definition)
+        last = options.REPLAY_THROUGH.value_or_default(definition)
         assert last is not None, "a replay has an end"
         done: Deferred[list[int] | None] = Deferred()
         matches: list[int] = []
@@ -177,7 +177,7 @@ class ReplayAdmin:
                 "until": self._message_id(_last_position_to_replay(replay) + 1),
                 "routes": replay.definition.routes,
                 "rate": replay.definition.rate,
-                "text": options.REPLAY_TEXT.value_in(replay.definition),
+                "text": options.REPLAY_TEXT.value_or_default(replay.definition),
             },
         }
 
@@ -248,7 +248,7 @@ class ReplayAdmin:
             "consumer": replay.replay_of,
             "messages": replay.backlog,
             "bytes": replay.backlog_bytes,
-            "text": options.REPLAY_TEXT.value_in(definition),
+            "text": options.REPLAY_TEXT.value_or_default(definition),
             "meant": None,
             "rate": rate,
             "takes_s": replay.backlog / parse_rate_per_s(rate),
@@ -271,7 +271,7 @@ class ReplayAdmin:
         """
         ledger = self.engine.ledger
         consumer = ledger.consumers[get_consumer_id_or_raise(ledger, request.consumer)]
-        last = options.REPLAY_THROUGH.value_in(definition) or 0
+        last = options.REPLAY_THROUGH.value_or_default(definition) or 0
         first = (
             text_match_positions[0]
             if text_match_positions
@@ -412,7 +412,7 @@ class ReplayAdmin:
             "dead": self.engine.ledger.dead_letters.counts_by_state(replay.id)["dead"],
             "rate": replay.definition.rate,
             "routes": replay.definition.routes,
-            "text": options.REPLAY_TEXT.value_in(replay.definition),
+            "text": options.REPLAY_TEXT.value_or_default(replay.definition),
             "per_s": per_s,
             "ends_in_s": replay.backlog / per_s if has_estimate else None,
             "troubles": troubles,
@@ -436,4 +436,4 @@ def _validate_filter_text(text: str | None) -> str | None:
 
 
 def _last_position_to_replay(replay: Consumer) -> int:
-    return options.REPLAY_THROUGH.value_in(replay.definition) or replay.from_position
+    return options.REPLAY_THROUGH.value_or_default(replay.definition) or replay.from_position

@@ -237,7 +237,11 @@ class MessageDeliveryExplainer:
     def _was_unsafe_to_retry(self, letter: DeadLetterEntry) -> bool:
         """Return whether a message was dead-lettered because its consumer has `idempotent = false`."""
         known = self.engine.ledger.consumers.get(letter.consumer)
-        if known is None or letter.state != "dead" or options.IDEMPOTENT.value_in(known.definition):
+        if (
+            known is None
+            or letter.state != "dead"
+            or options.IDEMPOTENT.value_or_default(known.definition)
+        ):
             return False
         return letter.status >= 500 or (letter.reason == "attempts" and not letter.status)
 

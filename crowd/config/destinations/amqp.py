@@ -73,7 +73,7 @@ def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> N
     amqp = table.subtable("amqp")
     if amqp.has("queue") == amqp.has("exchange"):
         amqp.add_problem("queue", "either a queue or an exchange")
-    if ROUTING_KEY.value_in(consumer) and not EXCHANGE.value_in(consumer):
+    if ROUTING_KEY.value_or_default(consumer) and not EXCHANGE.value_or_default(consumer):
         amqp.add_problem("routing_key", "no value, because amqp.exchange is not set")
 
 

@@ -38,12 +38,14 @@ def _validate_and_trim_url(text: str) -> str:
 
 
 def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> None:
-    if TOPIC.value_in(consumer) is None and not table.subtable("kafka").has("topic"):
+    if TOPIC.value_or_default(consumer) is None and not table.subtable("kafka").has("topic"):
         table.subtable("kafka").add_problem("topic", _TOPIC.expected)
     if consumer.proof != TlsFiles() and not consumer.url.startswith(TLS_SCHEME):
         table.add_problem("url", f"a {TLS_SCHEME}:// URL, because tls is set")
     kafka, has_oauth2 = table.subtable("kafka"), options.OAUTH2.is_used_by_consumer(table, consumer)
-    if kafka.has("mechanism") and has_oauth2 != (MECHANISM.value_in(consumer) == OAUTHBEARER):
+    if kafka.has("mechanism") and has_oauth2 != (
+        MECHANISM.value_or_default(consumer) == OAUTHBEARER
+    ):
         kafka.add_problem("mechanism", f'"{OAUTHBEARER}" if auth.oauth2 is set, and only then')
     if kafka.has("oauth2_extensions") and not has_oauth2:
         kafka.add_problem("oauth2_extensions", "no value, because auth.oauth2 is not set")

@@ -59,7 +59,11 @@ def ssl_mode(consumer: ConsumerDefinition) -> str:
     """Return libpq's `sslmode` for a consumer. Unlike libpq's, the default is never "prefer"."""
     if match := _SSL_MODE.fullmatch(consumer.url.partition("?")[2]):
         return match[1]
-    return "verify-full" if TLS.value_in(consumer) or consumer.proof != TlsFiles() else "disable"
+    return (
+        "verify-full"
+        if TLS.value_or_default(consumer) or consumer.proof != TlsFiles()
+        else "disable"
+    )
 
 
 def _normalize_url(text: str) -> str:
@@ -68,10 +72,10 @@ def _normalize_url(text: str) -> str:
 
 
 def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> None:
-    if TABLE.value_in(consumer) is None and not table.subtable("postgresql").has("table"):
+    if TABLE.value_or_default(consumer) is None and not table.subtable("postgresql").has("table"):
         table.subtable("postgresql").add_problem("table", _TABLE.expected)
     mode = ssl_mode(consumer)
-    if TLS.value_in(consumer) and mode != "verify-full":
+    if TLS.value_or_default(consumer) and mode != "verify-full":
         table.subtable("postgresql").add_problem("tls", f"no value, because url has sslmode={mode}")
     if mode == "disable" and consumer.proof != TlsFiles():
         table.add_problem("tls", "no value, because url has sslmode=disable")

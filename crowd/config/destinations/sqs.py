@@ -42,13 +42,13 @@ def parse_sqs_queue(consumer: ConsumerDefinition) -> SQSQueueAddress:
     if match is None:
         raise ValueError(f"found the URL {consumer.url}; expected one such as {SQS.example_url}")
     region, account, name = match.groups()
-    endpoint = ENDPOINT.value_in(consumer) or f"https://sqs.{region}.amazonaws.com"
+    endpoint = ENDPOINT.value_or_default(consumer) or f"https://sqs.{region}.amazonaws.com"
     return SQSQueueAddress(region, endpoint, f"{endpoint}/{account}/{name}", name.endswith(".fifo"))
 
 
 def uses_credential_chain(consumer: ConsumerDefinition) -> bool:
     """Return whether a consumer has no access key of its own, and so uses the node's AWS role."""
-    return options.LOGIN.password.value_in(consumer) is None
+    return options.LOGIN.password.value_or_default(consumer) is None
 
 
 def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> FeatureNameOrEmpty:
@@ -56,18 +56,22 @@ def _feature_needing_log_format_3(consumer: ConsumerDefinition) -> FeatureNameOr
 
 
 def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> None:
-    if SESSION_TOKEN.value_in(consumer) and not table.has("auth"):
+    if SESSION_TOKEN.value_or_default(consumer) and not table.has("auth"):
         table.subtable("sqs").add_problem("session_token", "no value, because auth is not set")
     if consumer.order != "none" and not consumer.url.endswith(".fifo"):
         table.add_problem("order", '"none", because only ".fifo" queues preserve order')
     if consumer.form == "cloudevents-binary":
         expected = '"request" or "cloudevents-structured", because SQS allows only 10 attributes'
         table.add_problem("form", expected)
-    passed = {name.lower() for name in options.PASS_HEADERS.value_in(consumer)} - {"content-type"}
+    passed = {name.lower() for name in options.PASS_HEADERS.value_or_default(consumer)} - {
+        "content-type"
+    }
     if len(passed) > PASSED_HEADERS_MAX or not all(map(_ATTRIBUTE.match, passed)):
         expected = f"at most {PASSED_HEADERS_MAX} names besides Content-Type, using only letters, digits, -, _ and ."
         table.add_problem("pass_headers", expected)
-    if consumer.proof != TlsFiles() and (ENDPOINT.value_in(consumer) or "").startswith("http://"):
+    if consumer.proof != TlsFiles() and (ENDPOINT.value_or_default(consumer) or "").startswith(
+        "http://"
+    ):
         table.subtable("sqs").add_problem("endpoint", "an https:// URL, because tls is set")
 
 

@@ -392,9 +392,9 @@ class AMQPSender(QueueOrTableSender):
                 tls = ConsumerTLS(self.reactor, broker.host, definition.proof)
                 endpoint = TLSEndpoint(endpoint, tls)
             self.brokers.append(_BrokerEndpoint(broker, endpoint))
-        queue, exchange = QUEUE.value_in(definition), EXCHANGE.value_in(definition)
+        queue, exchange = QUEUE.value_or_default(definition), EXCHANGE.value_or_default(definition)
         self.exchange = exchange or ""  # the default exchange routes by queue name
-        self.routing_key = queue or ROUTING_KEY.value_in(definition) or ""
+        self.routing_key = queue or ROUTING_KEY.value_or_default(definition) or ""
         self.unroutable_failure = AttemptFailure(
             FailureKind.MISPLACED if queue else FailureKind.DENIED,  # an exchange may route by header
             f"queue {queue!r} does not exist" if queue

@@ -103,23 +103,23 @@ def librdkafka_settings(definition: ConsumerDefinition, login: _Login) -> dict[s
         "ssl.key.location": tls_config.private_key,
     }
     if isinstance(login, AccessToken):
-        token, extensions = login.value.reveal().decode(), EXTENSIONS.value_in(definition)
+        token, extensions = login.value.reveal().decode(), EXTENSIONS.value_or_default(definition)
         settings["sasl.mechanism"] = OAUTHBEARER
         # A new token gets a new client, so librdkafka need not know the real expiry.
         settings["oauth_cb"] = lambda _: (token, time.time() + 3_600, "crowd", extensions)
     elif login is not None:
-        settings["sasl.mechanism"] = MECHANISM.value_in(definition)
+        settings["sasl.mechanism"] = MECHANISM.value_or_default(definition)
         settings["sasl.username"], settings["sasl.password"] = login
     return {name: value for name, value in settings.items() if value is not None}
 
 
 class KafkaSender(QueueOrTableSender):
     def _init_destination_client(self, definition: ConsumerDefinition) -> None:
-        self._topic = TOPIC.value_in(definition) or ""
+        self._topic = TOPIC.value_or_default(definition) or ""
         self._brokers = parse_brokers(definition.url)
         self._egress_filter = EgressFilter(definition.reach)
         self._login = DestinationCredentials(definition, self.reactor.seconds)
-        has_oauth2 = OAUTH2.token_url.value_in(definition) is not None
+        has_oauth2 = OAUTH2.token_url.value_or_default(definition) is not None
         self._tokens = TokenSource(self.reactor, definition) if has_oauth2 else None
         self._current_login: _Login = None  # the login that the clients use
         self._clients: dict[bool, KafkaClient] = {}  # keyed by `one_record_per_batch`

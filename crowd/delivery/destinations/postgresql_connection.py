@@ -100,7 +100,7 @@ class PostgreSQLConnector:
         """Parse the database URL without connecting. Raises ValueError for a bad definition."""
         self._host, self._port, self._database = parse_database_url(definition.url)
         self._tls_config = definition.proof
-        self._table = TABLE.value_in(definition) or ""
+        self._table = TABLE.value_or_default(definition) or ""
         self._ssl_mode = ssl_mode(definition)
         self.is_secure = self._ssl_mode != "disable"
         egress_filter = EgressFilter(definition.reach)

@@ -66,7 +66,7 @@ class QueueRecordEncoder:
         self._order = OrderingKeyExtractor.from_text(definition.order)
         self._has_text_keys = unquotes_json_ordering_keys(definition)
         self._passed_headers = {
-            name.lower().encode() for name in options.PASS_HEADERS.value_in(definition)
+            name.lower().encode() for name in options.PASS_HEADERS.value_or_default(definition)
         } - {b"content-encoding", b"crowd-producer"}  # these are attributes
         self._to_event = EVENT_CONVERTER_BY_FORM.get(definition.form)
 

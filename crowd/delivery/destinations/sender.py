@@ -79,8 +79,8 @@ class DestinationCredentials:
 
     def __init__(self, definition: ConsumerDefinition, seconds: Callable[[], float]) -> None:
         """Prepare a consumer's login; its secrets are read lazily. `seconds` is a monotonic clock."""
-        self._user = options.LOGIN.user.value_in(definition) or ""
-        password = options.LOGIN.password.value_in(definition)
+        self._user = options.LOGIN.user.value_or_default(definition) or ""
+        password = options.LOGIN.password.value_or_default(definition)
         # A secret reference contains a colon, and a literal user name does not.
         references = [one for one in (password, self._user) if one is not None and ":" in one]
         self._keyring: SecretKeyring[Secret] = SecretKeyring(

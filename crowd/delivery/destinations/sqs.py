@@ -199,7 +199,7 @@ class SQSSender(QueueOrTableSender):
         if uses_credential_chain(definition):
             self._keys = CredentialChain(self.reactor, self._queue.region)
         else:
-            token_reference = SESSION_TOKEN.value_in(definition)
+            token_reference = SESSION_TOKEN.value_or_default(definition)
             self._keys = ConfiguredAWSKey(definition, token_reference, self.reactor.seconds)
         self._client = TreqClient(self._pool)
         self._host = destination.authority.decode("ascii")

@@ -60,10 +60,12 @@ class RequestEncoder:
         self._destination = destination
         self._gzip = definition.gzip
         self._to_event = EVENT_CONVERTER_BY_FORM.get(definition.form)
-        self._has_body_template = not isinstance(options.BODY_CONVERSION.value_in(definition), str)
+        self._has_body_template = not isinstance(
+            options.BODY_CONVERSION.value_or_default(definition), str
+        )
         self._passed_headers: frozenset[bytes] | None = None
         if options.PASS_HEADERS.name in dict(definition.options):
-            names = options.PASS_HEADERS.value_in(definition)
+            names = options.PASS_HEADERS.value_or_default(definition)
             self._passed_headers = _ALWAYS_PASSED | {name.lower().encode() for name in names}
 
     @property

@@ -119,7 +119,7 @@ class OutcomesByStatus(ResponseStatusRules, frozen=True):
     @classmethod
     def from_definition(cls, definition: ConsumerDefinition) -> OutcomesByStatus:
         rules = definition.answers
-        return cls(rules.retry, rules.hold, rules.dead, options.DONE.value_in(definition))
+        return cls(rules.retry, rules.hold, rules.dead, options.DONE.value_or_default(definition))
 
 
 _NO_OVERRIDES: Final = OutcomesByStatus()

@@ -51,5 +51,5 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
             order,
             definition.on_dead == "hold",
             batch,
-            options.IDEMPOTENT.value_in(definition),
+            options.IDEMPOTENT.value_or_default(definition),
         )

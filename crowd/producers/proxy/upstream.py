@@ -100,7 +100,9 @@ class Upstream:
         endpoint = registry.endpoint_for(clock, parse_destination(route.upstream, None), route)
         self._in_flight = 0
         self._destination = parse_destination(
-            route.upstream, None, preserves_host_header=options.UPSTREAM_KEEP_HOST.value_in(route)
+            route.upstream,
+            None,
+            preserves_host_header=options.UPSTREAM_KEEP_HOST.value_or_default(route),
         )
         secure = self._destination.scheme == "https"
         self.pool = Pool(clock, endpoint, route.timeout_us / 1e6, secure=secure)

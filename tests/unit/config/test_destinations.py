@@ -31,9 +31,9 @@ def test_queue_batch_needs_no_format_and_defaults_to_100_messages():
 
 
 def test_pass_headers_selects_headers_by_name():
-    assert options.PASS_HEADERS.value_in(read(VOID)) == ("Content-Type",)
+    assert options.PASS_HEADERS.value_or_default(read(VOID)) == ("Content-Type",)
     consumer = read(VOID + "pass_headers = ['X-Shop']\n")
-    assert options.PASS_HEADERS.value_in(consumer) == ("X-Shop",)
+    assert options.PASS_HEADERS.value_or_default(consumer) == ("X-Shop",)
 
 
 @pytest.mark.parametrize(

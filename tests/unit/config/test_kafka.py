@@ -19,7 +19,10 @@ def problems(**changes):
 
 def test_topic_and_brokers_are_parsed():
     consumer = read_consumer(GOOD, "t", None)
-    assert (TOPIC.value_in(consumer), MECHANISM.value_in(consumer)) == ("leads", "PLAIN")
+    assert (TOPIC.value_or_default(consumer), MECHANISM.value_or_default(consumer)) == (
+        "leads",
+        "PLAIN",
+    )
     assert parse_brokers(consumer.url) == [("k1", 9092), ("k2", 9092)]
     assert parse_brokers("kafka+ssl://[::1]:9093") == [("::1", 9093)]
 

@@ -117,7 +117,11 @@ def test_option_round_trips_through_file_log_and_checkpoint(declare):
     waits = declare(options.ROUTE, "waits", value_types.FLAG, False)
     before = file_of(TEXT)
     (audit,) = before.consumers
-    assert (done.value_in(audit), age.value_in(audit), user.value_in(audit)) == (
+    assert (
+        done.value_or_default(audit),
+        age.value_or_default(audit),
+        user.value_or_default(audit),
+    ) == (
         (),
         60_000_000,
         None,
@@ -136,12 +140,16 @@ def test_option_round_trips_through_file_log_and_checkpoint(declare):
     (audit,), (leads, read) = define.consumers, define.routes
     assert ledger.consumers[1].definition == audit
     assert [each.definition for each in ledger.routes.values()] == [leads, read]
-    assert (done.value_in(audit), age.value_in(audit), user.value_in(audit)) == (
+    assert (
+        done.value_or_default(audit),
+        age.value_or_default(audit),
+        user.value_or_default(audit),
+    ) == (
         ("410",),
         2_000_000,
         "é",
     )
-    assert (waits.value_in(leads), waits.value_in(read)) == (True, False)
+    assert (waits.value_or_default(leads), waits.value_or_default(read)) == (True, False)
     assert audit.answers.dead == ("409",), "the other keys of its table are unchanged"
 
 
@@ -153,9 +161,12 @@ def test_node_local_option_is_never_written_to_the_log(declare):
     assert from_text(TEXT, "a").file_hash == before.file_hash
     text = "node.cores = 2\nlimits.letters = '1 MiB'\n" + TEXT
     used = from_text(text.replace('path = "/leads"', 'path = "/leads"\ngreets = true'), "a")
-    assert (cores.value_in(used.node), letters.value_in(used.limits)) == (2, 2**20)
-    assert [greets.value_in(policy) for policy in used.policies] == [True]
-    assert (cores.value_in(before.node), letters.value_in(before.limits)) == (1, None)
+    assert (cores.value_or_default(used.node), letters.value_or_default(used.limits)) == (2, 2**20)
+    assert [greets.value_or_default(policy) for policy in used.policies] == [True]
+    assert (cores.value_or_default(before.node), letters.value_or_default(before.limits)) == (
+        1,
+        None,
+    )
     assert (used.routes, used.consumers) == (before.routes, before.consumers)
     assert used.file_hash != before.file_hash, "differing policies must be detected"
 
@@ -216,7 +227,7 @@ def test_option_from_a_newer_version_is_reported_and_defaults_apply(declare):
         (("answers.done", "no JSON"), "answers.done: found no JSON"),
     ):
         later = msgspec.structs.replace(audit, options=(pair,))
-        assert done.value_in(later) == ()
+        assert done.value_or_default(later) == ()
         with pytest.raises(ValueError, match=error):
             options.CONSUMER.check_options_supported(later)
 

@@ -83,8 +83,8 @@ def test_store_flag_stores_the_named_paths_and_keeps_host():
     flags.parseOptions(["--upstream", "http://api", "--store", "/leads", "--store=/a/<id>"])
     configuration = single_node_config(flags["upstream"], stored_paths=flags.store)
     assert [route.path for route in configuration.routes] == ["/leads", "/a/<id>"]
-    assert options.UPSTREAM_KEEP_HOST.value_in(*configuration.pass_through)
-    assert options.KEEP_HOST.value_in(*configuration.consumers)
+    assert options.UPSTREAM_KEEP_HOST.value_or_default(*configuration.pass_through)
+    assert options.KEEP_HOST.value_or_default(*configuration.consumers)
 
 
 def test_without_the_store_flag_every_write_is_stored():

@@ -119,4 +119,4 @@ def test_an_erased_definition_has_the_same_length_and_still_filters(text):
         False,
         True,
     )
-    assert options.REPLAY_TEXT.value_in(erased) == "^"
+    assert options.REPLAY_TEXT.value_or_default(erased) == "^"

@@ -543,8 +543,8 @@ MUTATIONS = (
         "I7 no release on an idle log",
         "on low disk space the leader appends entries so that compaction proceeds",
         "crowd/replica/housekeeping.py",
-        "compaction.compaction_command_to_propose() or compaction.noop_entry_to_trigger_checkpoint()",
-        "compaction.compaction_command_to_propose()",
+        "            or compaction.noop_entry_to_trigger_checkpoint()\n",
+        "",
     ),
     Mutation(
         "I7 only one release on low disk space",

@@ -91,7 +91,7 @@ class Engine:
             disk_space=DiskSpace(500, 1000),
             reserved_disk_bytes=lambda space: space.total_bytes // 4,
         )
-        self.log_time_us = lambda: self.ledger.log_time_us
+        self.current_log_timestamp_us = lambda: self.ledger.log_time_us
         self.journal = SimpleNamespace(
             full=False, disk=SimpleNamespace(is_stalled=False, stall_description=""), first_index=4, last_index=10, durable_index=9, stored_bytes=4096,
             counters=SimpleNamespace(batches=1, written_bytes=2, write_s=0.5, writes=LatencyHistogram()),

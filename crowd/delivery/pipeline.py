@@ -378,7 +378,7 @@ class DeliveryPipeline:
             self.dead_letters.keys_due_s,
             deps.waiters.next_commit_check_s(self.consumer),
             self.stats.burst.ends_at_s(),
-            self._passthrough.next_client_check_s(),
+            self._passthrough.waiter_check_due_s(),
         ]
         if self._filter is not None:
             dues.append(self._filter.next_filter_run_s())
@@ -512,7 +512,7 @@ class DeliveryPipeline:
             self._deps.memory.release(self, sent.size_bytes)
             delayed = None
             if sent.relays_response:
-                delayed = self._passthrough.delay_rejection_for_client(result, sent.position)
+                delayed = self._passthrough.hold_error_until_client_registers(result, sent.position)
             if delayed is None:
                 self._on_attempt_result(result, sent)
             else:

@@ -146,7 +146,7 @@ class ResponseRelay:
             if is_waiting and not self.client_deadline_allows_response(position):
                 waiters.end_waits(consumer, position, error)
 
-    def next_client_check_s(self) -> float | None:
+    def waiter_check_due_s(self) -> float | None:
         if self._to_recheck:
             return -math.inf
         return self._clock.seconds() + DEADLINES_EVERY_S if self._at_deadline else None
@@ -293,7 +293,7 @@ class ResponseRelay:
         has_capacity = self._waiters.has_capacity_for(response)
         return response if has_capacity else build_502_response_unavailable(state, NO_MEMORY)
 
-    def delay_rejection_for_client(
+    def hold_error_until_client_registers(
         self, result: AttemptResult, position: Position
     ) -> Deferred[AttemptResult] | None:
         """Hold a consumer's error response until the leader knows whether a client waits for it.

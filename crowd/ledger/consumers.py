@@ -292,11 +292,11 @@ class Consumer:
                 self.settled_count += messages
                 self.backlog_bytes -= size
                 self.settled_bytes += size
-            self.settled.add(self._start_of_non_pending_range_before(first), last)
+            self.settled.add(self._start_of_unsubscribed_gap_before(first), last)
         self._advance_watermark_to_pending_message()
 
-    def _start_of_non_pending_range_before(self, position: int) -> int:
-        """Return the lowest position from which no message is pending until `position`."""
+    def _start_of_unsubscribed_gap_before(self, position: int) -> int:
+        """Return the start of the run of other routes' messages that ends just before `position`."""
         if position - 1 in self.settled:  # fast path for the usual case
             return position
         below = max(self.watermark, self.settled.end_of_last_range_below(position - 1) or 0)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from twisted.logger import Logger
 
-from crowd.http.server.headers import without_proxy_only_headers
+from crowd.http.server.headers import without_forwarding_headers
 from crowd.model.message import HTTP_1_0_MARK
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class UntrustedProxyHeaderFilter:
         if request.fields.has_proxy_only and (
             self._proxies is None or not self._proxies.is_trusted_peer(peer)
         ):
-            filtered = without_proxy_only_headers(headers)
+            filtered = without_forwarding_headers(headers)
             if len(filtered) < len(headers) and not self._warned:
                 self._warned = True  # warn only once, or any client could flood the log
                 self._log.warn(

@@ -65,7 +65,7 @@ class KleinRouter:
         self._hosts = frozenset(hosts)
         self.check_before_body = self._check_before_body if admissions else None
         self.adapt_error: ErrorResponseAdapter | None = (
-            self._error_reply_and_cors_headers if admissions or replies else None
+            self._adapt_error_for_browser if admissions or replies else None
         )
         self._replies = replies or {}
         self._admissions = admissions
@@ -120,7 +120,7 @@ class KleinRouter:
             endpoint, connection, method, fields, expects_continue=expects_continue
         )
 
-    def _error_reply_and_cors_headers(
+    def _adapt_error_for_browser(
         self, method: bytes, target: bytes, headers: Sequence[Header], reply: Reply
     ) -> tuple[Reply, tuple[Header, ...]]:
         """Return the error response, or the route's error page redirect, and the CORS headers."""

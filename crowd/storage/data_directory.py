@@ -107,7 +107,10 @@ def _align_log_with_checkpoint(
     store: CheckpointStore,
     restored: _LoadedCheckpoint | None,
 ) -> None:
-    """Ensure that the log contains the checkpoint's entry, or raise CorruptDataError."""
+    """Check that the log contains the checkpoint's entry, or restart the log from that entry.
+
+    Raises CorruptDataError if the two cannot be reconciled.
+    """
     if restored is None:
         if journal.first_index > 1:
             raise CorruptDataError(

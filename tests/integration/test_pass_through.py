@@ -253,7 +253,7 @@ def test_node_that_starts_without_a_quorum_passes_requests_through(nodes):
     nodes.kill(*nodes.nodes)
     directory, url = nodes.directory / "nodes", nodes.nodes["a"].http
     port = int(url.rpartition(":")[2])
-    eventually("the killed node's workers to exit", lambda: not listens(port))
+    eventually("the killed node's port to close", lambda: not listens(port))
     command = [
         Path(sys.executable).with_name("twistd"),
         "-n",

@@ -124,7 +124,7 @@ class EraseApi:
         return position
 
     def _consumers_yet_to_receive(self, position: Position) -> list[str]:
-        """Return the names of the consumers that will miss a message if it is erased now."""
+        """Return the first few names of consumers that will miss a message if it is erased now."""
         ledger = self.engine.ledger
         return [
             known.definition.name

@@ -144,7 +144,7 @@ def _quarantine_or_drop_corrupt_data(
     report(repair.scan_for_corruption())
     if not repair.is_single_node_cluster:
         repair.check_can_quarantine(force=options.force)
-        report(repair.format_quarantine_warning())
+        report(repair.format_restart_empty_warning())
         if not options.yes:
             require_confirmation("Quarantine the data? Type yes: ")
         report(repair.quarantine_data())
@@ -329,7 +329,7 @@ class DataDirectoryRepairer:
         self.corruption.quarantine = path
         yield f"Start the node: all other data is intact. Copies of the corrupt files are in {path}."
 
-    def format_quarantine_warning(self) -> Iterator[str]:
+    def format_restart_empty_warning(self) -> Iterator[str]:
         """Yield the warning to show before quarantining. Call after `check_can_quarantine`."""
         node, voters = self._read_node_name_and_voters()
         others = sorted(voters - {node})

@@ -381,7 +381,7 @@ class _BrokerChannel:
 
 
 class AMQPSender(QueueOrTableSender):
-    def _init_destination_client(self, definition: ConsumerDefinition) -> None:
+    def _configure_destination(self, definition: ConsumerDefinition) -> None:
         egress_filter = EgressFilter(definition.reach)
         self.brokers: list[_BrokerEndpoint] = []  # in failover order
         for broker in parse_brokers(definition.url):

@@ -114,7 +114,7 @@ def librdkafka_settings(definition: ConsumerDefinition, login: _Login) -> dict[s
 
 
 class KafkaSender(QueueOrTableSender):
-    def _init_destination_client(self, definition: ConsumerDefinition) -> None:
+    def _configure_destination(self, definition: ConsumerDefinition) -> None:
         self._topic = TOPIC.value_or_default(definition) or ""
         self._brokers = parse_brokers(definition.url)
         self._egress_filter = EgressFilter(definition.reach)

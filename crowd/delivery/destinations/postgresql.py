@@ -46,7 +46,7 @@ class PostgreSQLSender(QueueOrTableSender):
     A batch is one transaction, so a row that the server rejects fails all its messages.
     """
 
-    def _init_destination_client(self, definition: ConsumerDefinition) -> None:
+    def _configure_destination(self, definition: ConsumerDefinition) -> None:
         self._connector = PostgreSQLConnector(self.reactor, definition)
         self._login = DestinationCredentials(definition, self.reactor.seconds)
         self._loop = asyncio_loop_for(self.reactor)

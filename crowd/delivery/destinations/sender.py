@@ -61,10 +61,10 @@ class QueueOrTableSender(ABC):
         self.record_reactor_time_s = record_reactor_time_s
         self.timeout_s = definition.timeout_us / 1e6
         self._encoder = QueueRecordEncoder(definition)
-        self._init_destination_client(definition)
+        self._configure_destination(definition)
 
     @abstractmethod
-    def _init_destination_client(self, definition: ConsumerDefinition) -> None:
+    def _configure_destination(self, definition: ConsumerDefinition) -> None:
         """Initialize the state of the subclass, without connecting."""
 
     @abstractmethod

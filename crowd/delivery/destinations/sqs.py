@@ -185,7 +185,7 @@ def classify_error(status: int, code: str, reason: str) -> AttemptFailure:
 
 
 class SQSSender(QueueOrTableSender):
-    def _init_destination_client(self, definition: ConsumerDefinition) -> None:
+    def _configure_destination(self, definition: ConsumerDefinition) -> None:
         self._queue = parse_sqs_queue(definition)
         destination = parse_destination(self._queue.endpoint, None)
         self._pool = make_pool(

@@ -211,7 +211,7 @@ class DeadLetterQueuesByOrderingKey:
             return None
         return self._unkeyed[0][1].position
 
-    def set_next_key_and_pop_if_first(self, key: bytes | None) -> PendingMessage | None:
+    def enqueue_oldest_unkeyed_letter(self, key: bytes | None) -> PendingMessage | None:
         """Queue the oldest dead letter whose ordering key was unread, now known to be `key`.
 
         Returns the dead letter if it is first for that key, and so may be sent.

@@ -368,7 +368,7 @@ class PendingMessageQueue:
         """Supply the ordering key of the oldest dead letter that lacks one, so it can be sent."""
         assert self.dead_letter_order is not None
         if (
-            first := self.dead_letter_order.set_next_key_and_pop_if_first(ordering_key)
+            first := self.dead_letter_order.enqueue_oldest_unkeyed_letter(ordering_key)
         ) is not None:
             heappush(self.dead_letters, first)
 

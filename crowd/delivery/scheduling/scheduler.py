@@ -499,8 +499,8 @@ class DeliveryScheduler:
         """Schedule a retry of `message`, which failed in request `flight`, or dead-letter it.
 
         A positive `batch_limit` means that the result is for a whole batch. The message is then
-        always retried, and if one message may have caused the failure, in a batch of at most that
-        size. For the other parameters, see `complete_attempt`.
+        retried unless resending is unsafe; if one message may have caused the failure, in a batch of
+        at most that size. For the other parameters, see `complete_attempt`.
         """
         self.revision += 1
         settings, queue, delivered = self.settings, self.queue, self.breaker.delivered

@@ -148,7 +148,7 @@ class UncommittedDeliveryResults:
     ) -> list[int]:
         """Return the numbers of dead letters to send again, because their last result was lost.
 
-        A result counts as lost if its dead letter is still among `numbers_to_deliver`,
+        A result counts as lost if its dead letter is still among `dead_letters_to_redeliver`,
         `LETTER_RESULT_TIMEOUT_S` after the result was proposed to the Raft log.
         """
         if not self._proposed_at_s:

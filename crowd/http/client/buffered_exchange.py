@@ -69,8 +69,8 @@ class LargeResponseSemaphore:
 class BufferedResponse(TwistedResponseAdapter):
     """A buffered response, whose body may be truncated.
 
-    `headers` is populated only for a non-2xx status or with Retry-After. `raw_headers` has all
-    headers as received. `is_complete` means that `body` is complete.
+    `headers` has only `_KEPT_HEADERS`, and only for a non-2xx status or with Retry-After.
+    `raw_headers` has all headers as received. `is_complete` means that `body` is complete.
     """
 
     def __init__(self, connection: ClientConnection, body: bytes, *, is_complete: bool) -> None:

@@ -566,7 +566,7 @@ class HTTPChannel(DirectWriteProtocol):
             return None
         return BodyProgress(self._timer.deadline_s, self._parser.body_bytes)
 
-    def reject_stalled_body(self) -> None:
+    def evict_stalled_body(self) -> None:
         """Respond 503 to a request whose stalled body holds memory that other requests wait for."""
         self._parser.reject(problems.memory_budget_full_reply())
 

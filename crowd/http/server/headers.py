@@ -212,7 +212,7 @@ def classify_headers(headers: Iterable[Header]) -> ParsedRequestHeaders:
     return fields
 
 
-def without_proxy_only_headers(headers: Iterable[Header]) -> list[Header]:
+def without_forwarding_headers(headers: Iterable[Header]) -> list[Header]:
     return [header for header in headers if classify_header_name(header[0]) is not _PROXY_ONLY]
 
 

@@ -202,7 +202,7 @@ class HTTPChannelFactory(Factory):
             if (progress := channel.large_body_progress) is not None:
                 received[channel, progress.deadline_s] = progress.received_bytes
         for channel, _ in self._stall_detector.find_stalled_bodies(received):
-            channel.reject_stalled_body()
+            channel.evict_stalled_body()
 
     @property
     def connection_count(self) -> int:

@@ -238,7 +238,7 @@ class _SalvagePlanner:
                 # Record it so that a joining node reaches the same state from the log.
                 ranges = (Position(1), each.watermark), *each.settled
                 self._append_command(MarkMessagesDelivered(each.id, ranges[:RANGES_MAX]))
-        lost_copies = self._find_messages_with_lost_copies(last_compacted)
+        lost_copies = self._handle_lost_compaction_copies(last_compacted)
         tombstones = (
             position
             for position in map(Position, self._tombstones)
@@ -283,7 +283,7 @@ class _SalvagePlanner:
                 MarkMessagesDelivered(consumer, tuple(ranges[start : start + RANGES_MAX]))
             )
 
-    def _find_messages_with_lost_copies(self, last_compacted: Position) -> list[Position]:
+    def _handle_lost_compaction_copies(self, last_compacted: Position) -> list[Position]:
         """Return the undelivered messages that were lost with a corrupt entry that held their copies.
 
         Undelivered messages are copied to the end of the log, so that compaction can delete the

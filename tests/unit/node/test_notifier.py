@@ -54,7 +54,7 @@ class Node:
         self.pipeline = Pipeline("api")
         known = SimpleNamespace(id=1, definition=self.pipeline.definition, replay_of=None)
         self.ledger = SimpleNamespace(
-            consumers={1: known}, backlog=lambda _: 5,
+            consumers={1: known}, pending_message_count=lambda _: 5,
             saved_retry_states=lambda _: SimpleNamespace(opened=int(held_before)),
         )  # fmt: skip
         self.engine = SimpleNamespace(

@@ -60,7 +60,9 @@ def test_case_table_is_consistent():
         assert len(case.stored) == case.answers.count(200)
 
 
-@pytest.mark.parametrize("whole", [True, False], ids=["whole", "bytewise"])
+@pytest.mark.parametrize(
+    "whole", [True, pytest.param(False, marks=pytest.mark.long)], ids=["whole", "bytewise"]
+)
 @pytest.mark.parametrize("theme", THEMES)
 def test_hostile_cases_in_memory(make_server, theme, whole):
     """The cases run against the channel alone; bytes after a rejection are ignored."""

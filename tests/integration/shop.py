@@ -42,7 +42,8 @@ def make_shop():
         data = request.get_json()
         if problems := validate_product(data):
             return {"errors": problems}, 422
-        if any(data["name"] == product["name"] for product in products.values()):
+        existing = list(products.values())  # other threads add products meanwhile
+        if any(data["name"] == product["name"] for product in existing):
             return {"errors": {"name": "is taken"}}, 409
         number = next(numbers)
         products[number] = {"id": number, "name": data["name"], "price": data["price"]}

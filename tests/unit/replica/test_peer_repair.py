@@ -467,7 +467,7 @@ def test_single_node_retries_unreadable_entry():
     engine = alone.engines["a"]
     alone.run_until(lambda: engine.repairs.corrupt_entry_count, 20)
     alone.run(1)
-    engine.scrubber.step = lambda **_: None  # a scrub of a long log can take hours
+    engine.scrubber.scrub_next_chunk = lambda **_: None  # a scrub of a long log can take hours
     for inode in alone.disks["a"].inodes.values():
         inode.bad.clear()
     alone.run_until(lambda: not engine.repairs.corrupt_entry_count, 2 * REREAD_INTERVAL_S)

@@ -28,7 +28,7 @@ os.environ.update(
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Exclude the collected tests from garbage collection, which took a third of the time."""
+    """Keep the garbage collector from rescanning the collected tests, which all stay alive."""
     gc.disable()
     try:
         return (yield)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 RELEASED = "f6f02491d9614ddcd0b617181f5c2278eb86f911"
 RELEASED_0_2 = "abe04818553f2cd274e67cc7c1e81934fce43dca"
+RELEASED_0_3 = "737c88207b51c6c3e70686b97318ebde2a783427"
 _ROOT = Path(__file__).parents[1]
 
 

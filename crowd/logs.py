@@ -1,13 +1,16 @@
-"""JSON log output: ``twistd --logger crowd.logs.json_lines -n crowd …``.
+"""Log filtering, and JSON log output: ``twistd --logger crowd.logs.json_lines -n crowd …``.
 
-Each Twisted log event becomes one line with ``time`` (RFC 3339, UTC), ``level``, ``source``,
-``message`` and the event's named fields. There is no redaction, because crowd never logs message
-bodies or secrets.
+In JSON, each Twisted log event becomes one line with ``time`` (RFC 3339, UTC), ``level``,
+``source``, ``message`` and the event's named fields.
+
+In every output format, tracebacks and `ErrorText` fields are reduced to their public form
+(``crowd.model.disclosure``). That includes the tracebacks that Twisted logs itself.
 """
 
 from __future__ import annotations
 
 import sys
+from copy import copy
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -20,13 +23,39 @@ from twisted.logger import (
     globalLogPublisher,
 )
 
+from crowd.model.disclosure import ErrorText, public_exception_text
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import TextIO
 
     from twisted.logger import LogEvent
+    from twisted.python.failure import Failure
 
 _OMITTED_FIELDS = {"time", "system", "message", "isError", "format", "printed", "why", "failure"}
+
+_WITHHELD = "(text withheld, because it may quote a message)"
+
+
+def to_public_event(event: LogEvent) -> LogEvent:
+    """Return a copy of a log event without private error text. Tracebacks keep their frames."""
+    public = {
+        key: value.public if isinstance(value, ErrorText) else value for key, value in event.items()
+    }
+    for key in ("log_failure", "failure"):
+        if hasattr(event.get(key), "getTraceback"):
+            public[key] = _to_public_failure(event[key])
+    if "log_text" in event and hasattr(event.get("failure"), "getTraceback"):
+        # Twisted's legacy API, which the reactor uses, has already formatted the traceback.
+        public["log_text"] = event.get("why") or "Unhandled Error"
+        public["log_failure"] = public["failure"]
+    return public
+
+
+def _to_public_failure(failure: Failure) -> Failure:
+    public: Any = copy(failure)  # Failure.__getstate__ keeps the frames
+    public.value = Exception(public_exception_text(failure.value) or _WITHHELD)
+    return public  # type: ignore[no-any-return]  # Twisted's
 
 
 def format_json_line(event: LogEvent) -> str:
@@ -47,13 +76,21 @@ def format_json_line(event: LogEvent) -> str:
     return msgspec.json.encode(record).decode()
 
 
-def set_log_level(level: str) -> None:
-    """Filter out events below `level` for all current log observers. Call it only once."""
+def install_log_filter(level: str) -> None:
+    """Withhold private text, and events below `level`, from all current log observers.
+
+    Call it only once.
+    """
     is_enabled: Any = LogLevelFilterPredicate(defaultLogLevel=LogLevel.levelWithName(level))
     for observer in list(globalLogPublisher._observers):  # noqa: SLF001  twistd does not expose its observer
         globalLogPublisher.removeObserver(observer)
-        filtered: Any = FilteringLogObserver(observer, [is_enabled])
+        filtered: Any = FilteringLogObserver(public_observer(observer), [is_enabled])
         globalLogPublisher.addObserver(filtered)
+
+
+def public_observer(observer: Callable[[LogEvent], None]) -> Any:
+    """Return a log observer that passes the public form of each event to `observer`."""
+    return lambda event: observer(to_public_event(event))
 
 
 def json_lines(stream: TextIO | None = None) -> Callable[[LogEvent], None]:

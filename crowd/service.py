@@ -35,7 +35,7 @@ from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.server.tls import ProducerTLS
-from crowd.logs import set_log_level
+from crowd.logs import install_log_filter
 from crowd.model.errors import (
     ConfigurationError,
     CorruptDataError,
@@ -240,7 +240,7 @@ class Node(Service):
         if self._reload is not None:
             self._reload.start()
         node = self._configuration.node
-        set_log_level(options.LOG_LEVEL.value_or_default(node))
+        install_log_filter(options.LOG_LEVEL.value_or_default(node))
         raise_open_file_soft_limit()
         try:
             consensus.install_clock_and_rng(time.monotonic, self._rng)

@@ -25,6 +25,7 @@ from crowd.model.command import (
     encode_command,
     encode_entry_timestamp,
 )
+from crowd.model.disclosure import describe_exception
 from crowd.model.errors import FatalError
 from crowd.peers.wire import ForwardedProposal
 from crowd.raft.consensus import RaftConsensus
@@ -297,7 +298,9 @@ class RaftEngine(Service):
             self.is_transferring = False
 
         def on_failure(failure: Failure) -> None:
-            detail = f"unexpected error in the Raft engine: {failure.getErrorMessage()}"
+            detail = (
+                f"unexpected error in the Raft engine: {describe_exception(failure.value).public}"
+            )
             self.scheduler.on_fatal_error(FatalError(detail))
 
         if not self.is_transferring:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
+from crowd.model.disclosure import describe_exception
 from crowd.model.errors import FatalError
 from crowd.storage.journal.stall_detector import POLL_INTERVAL_S
 
@@ -84,7 +85,8 @@ class TickScheduler:
             self.on_fatal_error(error)
         except Exception as error:  # noqa: BLE001  every error is fatal
             self._log.failure("unexpected error in the Raft engine")
-            self.on_fatal_error(FatalError(f"unexpected error in the Raft engine: {error!r}"))
+            cause = describe_exception(error).public
+            self.on_fatal_error(FatalError(f"unexpected error in the Raft engine: {cause}"))
 
     def on_fatal_error(self, error: FatalError) -> None:
         """Log the error and shut the node down, so that no further message is acknowledged."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from crowd.model.disclosure import describe_exception
 from crowd.sockets.frames import FrameDecoder, encode_frame
 
 if TYPE_CHECKING:
@@ -52,5 +53,5 @@ def run_helper_process(
 
 
 def describe_internal_error(error: BaseException) -> str:
-    """Return a truncated description of `error` for the parent's log."""
-    return f"{type(error).__name__}: {error}"[:500]
+    """Return a truncated, public description of `error` for the parent's log."""
+    return describe_exception(error).public[:500]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.threads import deferToThread
 from twisted.logger import globalLogBeginner
 
-from crowd.logs import json_lines
+from crowd.logs import json_lines, public_observer
 from crowd.node import gc_tuning, reactor_patch
 from crowd.sockets.child_process import attach_protocol_to_socket
 from crowd.sockets.dns import install_threaded_resolver
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Serve requests until the worker is drained or the main process exits."""
     options = _parse_arguments(arguments)
-    observer: Any = json_lines(sys.stderr)
+    observer = public_observer(json_lines(sys.stderr))
     globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)
     from twisted.internet import reactor as installed  # noqa: PLC0415  importing it installs it
 

@@ -25,8 +25,9 @@ LAYERS = (
     "crowd.sockets",
     "crowd.ledger",
     "crowd.config",
+    "crowd.logs",
     "crowd.model",
-    "crowd.logs", "crowd",
+    "crowd",
 )  # fmt: skip
 """Packages from the top down: each may import itself and those below it."""
 

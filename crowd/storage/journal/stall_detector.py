@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from twisted.logger import Logger
 
+from crowd.model.disclosure import describe_exception
 from crowd.model.errors import FatalError, StorageFailedError
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ class StallDetectingIoExecutor:
         except Exception as error:  # noqa: BLE001  any error leaves the state unreliable
             work = self._purpose
             self._log.failure("internal error while handling the result of {work}", work=work)
+            cause = describe_exception(error).public
             self._on_fatal(
-                FatalError(f"internal error while handling the result of {work}: {error!r}")
+                FatalError(f"internal error while handling the result of {work}: {cause}")
             )

@@ -63,7 +63,7 @@ def test_unexpected_error_on_peer_connection_is_fatal(cluster):
     cluster.wires.disconnect(*cluster.names[:2], "forced reconnect")
     cluster.wires.disconnect(*cluster.names[1:], "forced reconnect")
     cluster.run(0.1)
-    assert ["not callable" in str(error) for error in cluster.fatal] == [True]
+    assert ["Raft engine: TypeError" in str(error) for error in cluster.fatal] == [True]
 
 
 def test_unexpected_error_in_proposer_timer_is_fatal(cluster):
@@ -72,4 +72,4 @@ def test_unexpected_error_in_proposer_timer_is_fatal(cluster):
     cluster.engines[one].proposer._send = None
     cluster.post(one)
     cluster.run(0.1)
-    assert ["not callable" in str(error) for error in cluster.fatal] == [True]
+    assert ["Raft engine: TypeError" in str(error) for error in cluster.fatal] == [True]

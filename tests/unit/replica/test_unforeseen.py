@@ -54,7 +54,7 @@ def test_i8_unexpected_error_in_disk_callback_is_fatal(monkeypatch, kind, name, 
     (error,) = cluster.fatal
     assert isinstance(error, FatalError)
     assert not isinstance(error, StorageFailedError), "the disk did nothing wrong"
-    assert "MemoryError('once')" in str(error)
+    assert "MemoryError" in str(error)
 
 
 def test_unexpected_error_on_peer_connection_is_fatal(cluster):

@@ -6,13 +6,18 @@ entry. No other state is replicated: a new leader, or a changed filter, starts a
 pending message.
 
 Invariant: the queue gets a message only after the scanner has passed it, so a filtered message
-never takes an attempt, a share of the rate limit or an ordering key. A message whose body is
-unreadable is passed, and `raise_if_filter_blocks_delivery` then turns it into a dead letter.
+never takes an attempt, a share of the rate limit or an ordering key.
+
+Invariant: a message is dropped only if both the current filter and the one in force at its
+acceptance exclude it. If only the current one does, or a filter cannot be evaluated, the scanner
+passes the message, and `raise_if_filter_blocks_delivery` turns it into a dead letter when it is due.
+Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
@@ -20,7 +25,6 @@ from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_P
 from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.model.command import MarkMessagesFilteredOut
-from crowd.model.errors import MalformedMessageError
 from crowd.model.message import Position, make_waiting_client_header
 from crowd.model.selector import MessageView, UnreadableBodyError
 
@@ -28,6 +32,7 @@ if TYPE_CHECKING:
     from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.response_waiters import ClientsAwaitingDelivery
+    from crowd.ledger.filter_history import FilterText
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Message
     from crowd.model.message_filter import MessageFilter
@@ -57,7 +62,8 @@ class ConsumerFilterApplier:
         self._wait_mark = (make_waiting_client_header(consumer),)
         self._cursor = ledger.delivery_watermark(consumer)  # the last position examined
         self._queued_through = self._cursor  # the queue needs no position up to here
-        self._last_unreadable = 0
+        self._recheck_through = 0  # the last position that was queued without passing the filter
+        self._earlier_filters: dict[FilterText, MessageFilter] = {}
         self._has_more = True
         self._scan_from_s = start_s
         self._unproposed: list[Position] = []
@@ -128,11 +134,7 @@ class ConsumerFilterApplier:
                 self._scan_from_s = now_s + REPAIR_WAIT_S
                 break
             self._cursor = position
-            try:
-                message = self._reader.decode(position, stored)
-            except MalformedMessageError:
-                continue  # its attempt will fail as undeliverable
-            if self._does_filter_exclude(position, MessageView.from_message(message)):
+            if (message := self._message_to_drop(position, stored)) is not None:
                 excluded.append(position)
                 if message.headers[-1:] == self._wait_mark:
                     result = WaitingClientResult("filtered")
@@ -148,12 +150,26 @@ class ConsumerFilterApplier:
         self._uncommitted.update(excluded)
         return excluded
 
-    def _does_filter_exclude(self, position: Position, view: MessageView) -> bool:
-        try:
-            return self._filter.excluding_conditions(view) is not None
-        except UnreadableBodyError:
-            self._last_unreadable = position
-            return False
+    def _message_to_drop(self, position: Position, stored: bytes) -> Message | None:
+        """Return the decoded message if it is to be filtered out; None if it is to be queued."""
+        with suppress(Exception):  # its attempt repeats the error, which makes it a dead letter
+            message = self._reader.decode(position, stored)
+            view = MessageView.from_message(message)
+            if self._filter.excluding_conditions(view) is None:
+                return None
+            if self._was_excluded_at_acceptance(position, view):
+                return message
+        self._recheck_through = position
+        return None
+
+    def _was_excluded_at_acceptance(self, position: Position, view: MessageView) -> bool:
+        """Return whether a message that the current filter excludes was excluded from the start."""
+        earlier = self._ledger.consumers[self._consumer].filter_history.at(position)
+        if earlier is None:
+            return True
+        if earlier not in self._earlier_filters:
+            self._earlier_filters[earlier] = earlier.parse()
+        return self._earlier_filters[earlier].excluding_conditions(view) is not None
 
     def next_positions_passing_filter(self, after: Position, limit: int) -> list[Position]:
         """Return up to `limit` pending positions above `after` that have passed the filter."""
@@ -171,14 +187,17 @@ class ConsumerFilterApplier:
     ) -> None:
         """Raise UndeliverableByFilterError unless a message passes the consumer's filter.
 
-        This catches what filtering the backlog lets through: unreadable bodies, and dead letters.
-        An excluded dead letter is kept, because it may be the last copy, replayed to the wrong
-        consumer.
+        This catches what filtering the backlog lets through: unreadable bodies, messages that
+        passed an earlier filter, and dead letters. An excluded dead letter is kept, because it may
+        be the last copy, replayed to the wrong consumer.
         """
-        if is_dead_letter or position <= self._last_unreadable:
+        if is_dead_letter or position <= self._recheck_through:
             try:
                 reason = self._filter.describe_exclusion(MessageView.from_message(message))
             except UnreadableBodyError as error:
                 raise UndeliverableByFilterError(f"the filter {error}") from None
             if reason:
-                raise UndeliverableByFilterError(f"the filter excludes it: {reason}"[:1_000])
+                changed = "" if is_dead_letter else "changed after the message was accepted, and "
+                raise UndeliverableByFilterError(
+                    f"the filter {changed}excludes it: {reason}"[:1_000]
+                )

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.config import options
+from crowd.ledger.filter_history import FilterHistory, FilterText
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.definition import definition_as_cbor_values
@@ -112,7 +113,8 @@ class Consumer:
     ) -> None:
         self.id = consumer
         self._index = position_index
-        self.set_definition(definition)
+        self._set_definition(definition)
+        self.filter_history = FilterHistory()
         self.from_position = from_position
         self.watermark = from_position
         self.settled = RangeSet()
@@ -142,7 +144,14 @@ class Consumer:
         )
         self._advance_watermark_to_pending_message()
 
-    def set_definition(self, definition: ConsumerDefinition) -> None:
+    def redefine(self, definition: ConsumerDefinition, log_format: int) -> None:
+        """Replace the definition, and remember the filter under which the backlog was accepted."""
+        replaced = FilterText.of(self.definition)
+        if replaced != FilterText.of(definition):
+            self.filter_history.add(replaced, self._index.last, self.watermark, log_format)
+        self._set_definition(definition)
+
+    def _set_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition
         self.replay_of = options.REPLAY_OF.value_or_default(definition)
         """Name of the target consumer if this is a replay, otherwise None."""
@@ -434,6 +443,9 @@ class Consumer:
         return count, size
 
     def snapshot_state(self) -> SnapshotFields:
+        optional = self.filtered.snapshot_state()
+        if earlier_filters := self.filter_history.snapshot_state():
+            optional = [*(optional or [None]), earlier_filters]
         return [
             self.id,
             definition_as_cbor_values(self.definition),
@@ -446,7 +458,7 @@ class Consumer:
             self.skipped,
             self.backlog_bytes,
             [[each.after, f"{each.route_mask:x}"] for each in self._subscriptions],
-            *self.filtered.snapshot_state(),
+            *optional,
         ]
 
     def restore(self, snapshot: ConsumerSnapshot, header: SnapshotHeader) -> None:
@@ -462,6 +474,7 @@ class Consumer:
         last_position = header.accepted.last_position
         if snapshot.filtered is not None:
             self.filtered.restore(*snapshot.filtered, last_position)
+        self.filter_history.restore(snapshot.earlier_filters, last_position, header.format)
         require_consistent_snapshot(
             snapshot.from_position <= snapshot.watermark <= last_position,
             header.position_index.first <= snapshot.watermark + 1

@@ -119,11 +119,11 @@ class RoutesAndConsumers:
             if consumer_id is None:
                 self._add_consumer(definition, resolve_start)
             else:
-                self.consumers[consumer_id].set_definition(definition)
-        self._recompute_route_subscriptions()
+                self.consumers[consumer_id].redefine(definition, log_format)
+        self._recompute_route_subscriptions(log_format)
         return True
 
-    def _recompute_route_subscriptions(self) -> None:
+    def _recompute_route_subscriptions(self, log_format: int) -> None:
         """Resolve each consumer's route paths to ids, and pass its settings on to its replays.
 
         Covers all consumers, because one node may define a route that another's consumer uses.
@@ -137,7 +137,7 @@ class RoutesAndConsumers:
                 target = self.consumers[self.consumer_ids[consumer.replay_of]]
                 updated = inherit_consumer_settings(consumer.definition, target.definition)
                 if updated != consumer.definition:
-                    consumer.set_definition(updated)
+                    consumer.redefine(updated, log_format)
 
     def route_and_consumer_counts_with(
         self,

@@ -38,6 +38,9 @@ PREDECESSORS_MAX: Final = 256
 REMOVED_CONSUMERS_MAX: Final = 1_024
 """Maximum tombstones of removed consumers. The oldest without dead letters is dropped first."""
 
+EARLIER_FILTERS_MAX: Final = 8
+"""Maximum replaced filters remembered for one backlog: at most 64 KiB per consumer."""
+
 TIME_SAMPLES_MAX: Final = 4_096
 """Maximum samples in the time index: 64 KiB, copied in microseconds."""
 
@@ -191,7 +194,8 @@ class ConsumerSnapshot(CborStruct, frozen=True):
 
     - ``settled``: the positions that are no longer pending, as a serialized `RangeSet`.
     - ``subscriptions``: each position after which its routes changed, and their ids as a bit mask.
-    - ``filtered``: the state of `FilteredOutMessages`, absent while that is empty.
+    - ``filtered``: the state of `FilteredOutMessages`, null or absent while that is empty.
+    - ``earlier_filters``: the state of `FilterHistory`, absent while that is empty (log format 4).
     """
 
     id: _Id
@@ -206,6 +210,9 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     backlog_bytes: Amount
     subscriptions: Annotated[tuple[tuple[Amount, _Mask], ...], Meta(min_length=1)]
     filtered: tuple[Amount, Amount, bytes] | None = None
+    earlier_filters: Annotated[
+        tuple[tuple[Amount, str, str], ...], Meta(max_length=EARLIER_FILTERS_MAX)
+    ] = ()
 
 
 class RemovedConsumer(CborStruct, frozen=True):

@@ -58,13 +58,13 @@ Term = NewType("Term", int)
 SessionId = NewType("SessionId", int)
 """A proposal session's id: the index of the entry that opened it."""
 
-FORMAT: Final = 3
+FORMAT: Final = 4
 """The newest version of the ledger's state and commands that this code supports.
 
 docs/internals/log-format.md lists what each version introduced, and when to raise this.
 """
 
-PREVIOUS_FORMAT: Final = 2
+PREVIOUS_FORMAT: Final = 3
 """The newest format of the previous release. A node can be downgraded until the log exceeds it."""
 
 ERASE_SINCE: Final = 2
@@ -78,6 +78,9 @@ RELOCATE_SINCE: Final = 3
 
 FILTER_SINCE: Final = 3
 """The format that introduced consumer filters, and every selector as an ordering key."""
+
+FILTER_HISTORY_SINCE: Final = 4
+"""The format from which the ledger's state includes the earlier filters of a consumer's backlog."""
 
 BOOTSTRAP_FORMAT: Final = 1
 """The format of a new log. `UpgradeLogFormat` raises it when a feature first needs a later one."""

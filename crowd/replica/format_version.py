@@ -18,8 +18,10 @@ from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.config.destinations import feature_needing_log_format_3
+from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.model.command import (
     ERASE_SINCE,
+    FILTER_HISTORY_SINCE,
     FILTER_SINCE,
     FORMAT,
     REJECT_SINCE,
@@ -37,7 +39,7 @@ from crowd.model.idempotency import PRODUCER_TAGS_SINCE
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from crowd.ledger import Ledger
+    from crowd.ledger import Consumer, Ledger
     from crowd.model.command import Command
 
 _KEY_FORMAT_NOTE: Final = ' = "text" (the default; set "json" to keep the keys of 0.2.0)'
@@ -135,7 +137,7 @@ class LogFormatNegotiator:
         """
         if reason := self._route_or_consumer_limit_error(command):
             return reason
-        version, feature = self._log_format_needed_to_append(command)
+        version, feature = self._log_format_needed_to_propose(command)
         if version <= self._ledger.format:
             return ""
         blockers = self.describe_upgrade_blockers(version)
@@ -155,7 +157,7 @@ class LogFormatNegotiator:
             progress = blockers or f"requesting log format {PRODUCER_TAGS_SINCE}"
             waiting = f"a third of the capacity for idempotency keys is in use, so the keys will be partitioned by producer; {progress}"
         for command in commands:
-            version, feature = self._log_format_needed_to_append(command)
+            version, feature = self._log_format_needed_to_propose(command)
             if reason := self.rejection_reason(command):
                 waiting, log = reason, self._log.warn
             elif version <= self._ledger.format:
@@ -185,6 +187,37 @@ class LogFormatNegotiator:
             return not self.describe_upgrade_blockers(command.version)
         version, _ = self._log_format_needed_to_append(command)
         return version <= self._ledger.format and not self._route_or_consumer_limit_error(command)
+
+    def _log_format_needed_to_propose(self, command: Command) -> FormatRequirement:
+        """Like `_log_format_needed_to_append`, but also protects backlogs from a changed filter.
+
+        An older leader would drop the messages that the new filter excludes, so while an older
+        member is connected, the filter of a backlog cannot change. A member that is merely
+        unreachable does not prevent the change: a wrong filter must be correctable in an outage.
+        """
+        needed = self._log_format_needed_to_append(command)
+        can_upgrade = not self.describe_upgrade_blockers(FILTER_HISTORY_SINCE)
+        has_older_member = any(each < FILTER_HISTORY_SINCE for each in self._peer_formats.values())
+        for consumer in self._consumers_with_changed_filter(command):
+            if can_upgrade or (has_older_member and consumer.backlog):
+                feature = f"changing the filter of consumer {consumer.definition.name}"
+                suffix = "" if can_upgrade else " while it has pending messages"
+                return max(needed, (FILTER_HISTORY_SINCE, feature + suffix))
+        return needed
+
+    def _consumers_with_changed_filter(self, command: Command) -> list[Consumer]:
+        """Return the existing consumers, and their replays, that `command` gives another filter."""
+        if isinstance(command, IdempotentOperatorCommand):
+            command = command.command
+        if not isinstance(command, ApplyConfig):
+            return []
+        filters = {each.name: FilterText.of(each) for each in command.consumers}
+        return [
+            consumer
+            for consumer in self._ledger.consumers.values()
+            if filters.get(consumer.replay_of or consumer.definition.name, NO_FILTER)
+            not in {NO_FILTER, FilterText.of(consumer.definition)}
+        ]
 
     def _log_format_needed_to_append(self, command: Command) -> FormatRequirement:
         """Return the oldest log format that allows `command`, and the feature that needs it.

@@ -25,17 +25,17 @@ FILTERS = (
     ),
     Mutation(
         "filter: an unreadable body is dropped", "an unreadable body becomes a dead letter",
-        SCANNER, "position\n            return False\n", "position\n            return True\n",
+        SCANNER, "_through = position\n        return None\n", "_through = position\n        return self._reader.decode(position, stored)\n",
         profile="filters", seeds=10,
     ),
     Mutation(
         "filter: an unreadable body is sent", "an unreadable body becomes a dead letter",
-        SCANNER, "            self._last_unreadable = position\n", "",
+        SCANNER, "        self._recheck_through = position\n", "",
         profile="filters", seeds=10,
     ),
     Mutation(
         "filter: dead letters bypass it", "a replayed dead letter must pass the filter",
-        SCANNER, "if is_dead_letter or position <= self._last_unreadable:", "if position <= self._last_unreadable:",
+        SCANNER, "if is_dead_letter or position <= self._recheck_through:", "if position <= self._recheck_through:",
         test=OF_FILTERS + "test_replayed_dead_letter_that_the_filter_excludes_is_kept_and_not_sent",
     ),
     Mutation(
@@ -57,7 +57,27 @@ FILTERS = (
     ),
     Mutation(
         "filter: a checkpoint forgets it", "filtered positions are part of a checkpoint",
-        "crowd/ledger/consumers.py", "            *self.filtered.snapshot_state(),\n", "",
+        "crowd/ledger/consumers.py", "optional = self.filtered.snapshot_state()", "optional = []",
         test=OF_FILTERS + "test_filtered_positions_are_limited_and_survive_a_checkpoint",
+    ),
+    Mutation(
+        "filter: a change destroys the backlog", "a message that passed its filter is never dropped",
+        SCANNER, "if self._was_excluded_at_acceptance(position, view):", "if True:",
+        profile="filters", seeds=30,
+    ),
+    Mutation(
+        "filter: a checkpoint forgets earlier ones", "earlier filters are part of a checkpoint",
+        "crowd/ledger/consumers.py", "if earlier_filters := self.filter_history.snapshot_state():",
+        "if earlier_filters := []:", profile="filters", seeds=200,
+    ),
+    Mutation(
+        "filter: a change does not raise the format", "earlier filters are replicated if possible",
+        "crowd/replica/format_version.py", "if can_upgrade or (has_older_member and", "if (has_older_member and",
+        test="tests/unit/replica/test_format_version.py::test_changed_filter_raises_the_format_if_it_can",
+    ),
+    Mutation(
+        "filter: the oldest history is dropped", "a forgotten filter counts as none",
+        "crowd/ledger/filter_history.py", "earlier[:2] = [(earlier[1][0], NO_FILTER)]", "del earlier[0]",
+        test=OF_FILTERS + "test_many_changes_of_a_filter_use_limited_state_and_drop_nothing",
     ),
 )  # fmt: skip

@@ -22,7 +22,7 @@ REPLAYS = (
     Mutation(
         "a replay keeps the old definition", "a replay follows its consumer's definition",
         "crowd/ledger/definitions.py",
-        "                    consumer.set_definition(updated)\n", "                    pass\n",
+        "                    consumer.redefine(updated, log_format)\n", "                    pass\n",
         profile="replays", seeds=200,
     ),
     Mutation(

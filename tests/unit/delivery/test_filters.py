@@ -13,6 +13,7 @@ from crowd.ledger import Ledger
 from crowd.ledger.backlog import cluster_backlog
 from crowd.ledger.consumers import FILTERED_RANGES_MAX
 from crowd.ledger.message_status import message_status_of
+from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
 from crowd.model.command import (
     ApplyConfig,
     EraseMessages,
@@ -157,7 +158,7 @@ def test_wrong_filter_is_corrected_and_the_period_replayed(text, replayed):
 
 
 @pytest.mark.parametrize("fails_over", [False, True])
-def test_changed_filter_applies_to_pending_messages_and_drops_their_retry_state(fails_over):
+def test_changed_filter_dead_letters_pending_messages_and_drops_their_retry_state(fails_over):
     stage = Stage(crm({"json:/type": "*"}))
     stage.response = DOWN
     stage.accept(CHARGE, INVOICE)
@@ -168,8 +169,90 @@ def test_changed_filter_applies_to_pending_messages_and_drops_their_retry_state(
     stage.node.attempts.clear()
     stage.node = stage.lead() if fails_over else stage.node
     stage.node.pass_s(10)
-    assert (stage.positions(), stage.outcomes()) == ([2], ["filtered", "delivered"])
+    assert (stage.positions(), stage.outcomes()) == ([2], ["dead", "delivered"])
     assert not list(stage.node.dispatcher.pipeline(1).scheduler.queue.retry_states())
+
+
+TYPO = {"json:/type": "invoices.*"}
+
+
+def unexamined_backlog(log_format, *bodies, **fields):
+    """Return a stage without a leader, whose consumer has not examined `bodies`."""
+    stage = Stage(crm(**fields))
+    stage.node.dispatcher.stop_delivering()
+    stage.cluster.append(UpgradeLogFormat(log_format))
+    stage.cluster.accept(*bodies)
+    return stage
+
+
+@SINGLE_AND_BATCH
+@pytest.mark.parametrize(("log_format", "restarts"), [(3, False), (4, False), (4, True)])
+def test_only_the_filter_in_force_at_acceptance_drops_a_message(log_format, restarts, batch):
+    stage = unexamined_backlog(log_format, INVOICE, CHARGE, batch=batch)
+    stage.cluster.define(crm(TYPO, batch=batch))
+    stage.cluster.accept(INVOICE)
+    if restarts:
+        stage.ledger.restore(stage.ledger.take_snapshot())
+    stage.node = stage.lead()
+    stage.node.pass_s(3)
+    assert (stage.positions(), stage.outcomes()) == ([], ["dead", "filtered", "filtered"])
+    assert stage.ledger.dead_letters[1].detail.endswith(
+        "the filter changed after the message was accepted, and excludes it: "
+        'it does not match `only`: "json:/type" = "invoices.*"'
+    )
+    stage.cluster.define(crm(batch=batch))
+    stage.cluster.append(ReplayDeadLetters(1, (1,)))
+    stage.node.pass_s(3)
+    assert stage.positions() == [1]
+
+
+def test_first_filter_of_a_consumer_does_not_drop_its_backlog():
+    stage = unexamined_backlog(4, CHARGE, only=None)
+    stage.cluster.define(crm())
+    stage.lead().pass_s(3)
+    assert stage.outcomes() == ["dead"]
+
+
+def test_filter_corrected_during_a_pause_leaves_the_backlog_as_it_was():
+    stage = Stage(crm(order="all"))
+    stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
+    stage.accept(INVOICE, INVOICE)
+    for definition in (crm(TYPO, order="all"), crm(order="all")):
+        stage.cluster.define(definition)
+        stage.node.pass_s(5)
+    stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
+    stage.node.pass_s(3)
+    assert (stage.positions(), stage.outcomes()) == ([1, 2], ["delivered"] * 2)
+
+
+def test_changed_filter_does_not_drop_the_backlog_of_a_replay():
+    stage = Stage(crm())
+    stage.accept(INVOICE, CHARGE)
+    stage.node.dispatcher.stop_delivering()
+    stage.cluster.define(build_replay_consumer(crm(), "crm.replay-1", (), "100/s", 1, 2))
+    stage.cluster.define(crm(TYPO))
+    stage.lead().pass_s(3)
+    assert [stage.ledger.final_outcome(2, p) for p in (1, 2)] == ["dead", "filtered"]
+
+
+def test_many_changes_of_a_filter_use_limited_state_and_drop_nothing():
+    stage = unexamined_backlog(4, INVOICE)
+    for number in range(3 * EARLIER_FILTERS_MAX):
+        stage.cluster.define(crm({"json:/key": number}))
+        stage.cluster.accept(event(b"charge", number))
+    stage.cluster.define(crm(TYPO))
+    assert len(stage.crm.filter_history.snapshot_state()) == EARLIER_FILTERS_MAX
+    stage.lead().pass_s(3)
+    assert set(stage.outcomes()) == {"dead"}
+
+
+def test_earlier_filters_are_not_part_of_the_state_in_log_format_3():
+    """Release 0.3.0 must reach the same digest, and read the checkpoint."""
+    stage = unexamined_backlog(3, INVOICE)
+    fields = len(stage.crm.snapshot_state())
+    stage.cluster.define(crm(TYPO))
+    stage.cluster.append(UpgradeLogFormat(4))
+    assert len(stage.crm.snapshot_state()) == fields
 
 
 def test_waiting_client_learns_at_the_next_commit_that_its_message_was_filtered():

@@ -9,6 +9,7 @@ from crowd.ledger import Ledger
 from crowd.model.command import (
     FORMAT,
     NO_FILE_HASH,
+    AddMember,
     ApplyConfig,
     BootstrapCluster,
     IdempotentOperatorCommand,
@@ -24,6 +25,7 @@ from crowd.model.definition import ROUTES_MAX, RouteDefinition
 from crowd.peers.wire import ForwardedProposal
 from crowd.raft.interfaces import REGULAR
 from crowd.replica.format_version import LogFormatNegotiator, required_log_format
+from tests.unit.delivery.rig import Cluster, consumer
 from tests.unit.replica.cluster import REST_API
 
 LATER = FORMAT + 1
@@ -213,3 +215,44 @@ def test_old_member_receives_no_unsupported_command_until_upgraded(cluster):
     cluster.converge(6)
     assert known(cluster, old) == [UpgradeLogFormat(2), using("keep_host")]
     assert cluster.engines[requester].formats.waiting == ""
+
+
+def filtering(pattern):
+    options = (("only", f'{{"query:type": "{pattern}"}}'),) if pattern else ()
+    return ApplyConfig("a", NO_FILE_HASH, (), (consumer("crm", options=options),))
+
+
+def with_filter(*, has_backlog, peer_format):
+    """Return the negotiator of a log in format 3 whose consumer has the filter ``old``."""
+    cluster = Cluster()
+    cluster.append(UpgradeLogFormat(3))
+    cluster.append(filtering("old"))
+    cluster.append(AddMember("b", "b:1", after=2))
+    if has_backlog:
+        cluster.accept(b"{}")
+    formats = LogFormatNegotiator("a", cluster.ledger)
+    if peer_format:
+        formats.record_peer_format("b", peer_format)
+    return formats
+
+
+@pytest.mark.parametrize("has_backlog", [False, True])
+def test_changed_filter_raises_the_format_if_it_can(has_backlog):
+    formats = with_filter(has_backlog=has_backlog, peer_format=4)
+    same, removed, changed = filtering("old"), filtering(""), filtering("new")
+    assert formats.filter_by_supported_log_format([same, removed]) == [same, removed]
+    assert formats.filter_by_supported_log_format([changed]) == [UpgradeLogFormat(4)]
+
+
+def test_filter_of_a_backlog_cannot_change_beside_an_older_member():
+    formats = with_filter(has_backlog=True, peer_format=3)
+    reason = formats.rejection_reason(filtering("new"))
+    assert "consumer crm while it has pending messages" in reason
+    assert "b runs an older version of crowd" in reason
+    assert formats.can_append(filtering("new"))  # the older member itself would wait forever
+
+
+@pytest.mark.parametrize(("has_backlog", "peer_format"), [(False, 3), (True, None)])
+def test_filter_can_change_without_a_backlog_or_during_an_outage(has_backlog, peer_format):
+    formats = with_filter(has_backlog=has_backlog, peer_format=peer_format)
+    assert formats.filter_by_supported_log_format([filtering("new")]) == [filtering("new")]

@@ -1,0 +1,88 @@
+"""History of one consumer's filters: which filter was in force when a message was accepted.
+
+A message may be dropped as filtered only if that filter excludes it, so that a later edit cannot
+destroy a backlog. For the messages that precede a consumer, its first filter counts.
+
+Changes are part of the replicated state from log format 4 on. Earlier ones are remembered only
+until the ledger is restored from a checkpoint, and never affect the replicated state.
+"""
+
+from __future__ import annotations
+
+from itertools import chain, pairwise
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from crowd.config import options
+from crowd.ledger.snapshot_header import (
+    EARLIER_FILTERS_MAX,
+    SnapshotFields,
+    require_consistent_snapshot,
+)
+from crowd.model.command import FILTER_HISTORY_SINCE
+from crowd.model.message_filter import MessageFilter, parse_filter_conditions
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.model.definition import ConsumerDefinition
+
+
+class FilterText(NamedTuple):
+    """The JSON text of the options ``only`` and ``unless``; empty if an option is not set."""
+
+    only: str = ""
+    unless: str = ""
+
+    @classmethod
+    def of(cls, definition: ConsumerDefinition) -> FilterText:
+        values = dict(definition.options)
+        return cls(values.get(options.ONLY.name, ""), values.get(options.UNLESS.name, ""))
+
+    def parse(self) -> MessageFilter:
+        """Return the filter for matching. Raises ValueError."""
+        return MessageFilter(
+            *(parse_filter_conditions(msgspec.json.decode(text)) if text else () for text in self)
+        )
+
+
+NO_FILTER: Final = FilterText()
+
+
+class FilterHistory:
+    """Replaced filters, oldest first, each with the last position accepted while it applied."""
+
+    def __init__(self) -> None:
+        self._local: list[tuple[int, FilterText]] = []  # these precede the replicated ones
+        self._replicated: list[tuple[int, FilterText]] = []
+
+    def add(self, replaced: FilterText, through: int, watermark: int, log_format: int) -> None:
+        """Record that `replaced` applied up to position `through`; forget settled filters."""
+        earlier = self._replicated if log_format >= FILTER_HISTORY_SINCE else self._local
+        if not earlier or earlier[-1][0] < through:
+            earlier.append((through, replaced))
+        earlier[:] = [each for each in earlier if each[0] > watermark]
+        if len(earlier) > EARLIER_FILTERS_MAX:
+            # Without a filter every message passed, so forgetting one never drops a message.
+            earlier[:2] = [(earlier[1][0], NO_FILTER)]
+
+    def at(self, position: int) -> FilterText | None:
+        """Return the filter under which a pending message was accepted; None for the current one."""
+        for through, replaced in chain(self._local, self._replicated):
+            if position <= through:
+                return replaced
+        return None
+
+    def snapshot_state(self) -> SnapshotFields:
+        return [[through, *replaced] for through, replaced in self._replicated]
+
+    def restore(
+        self, earlier: Sequence[tuple[int, str, str]], last_position: int, log_format: int
+    ) -> None:
+        self._replicated = [(through, FilterText(*texts)) for through, *texts in earlier]
+        require_consistent_snapshot(
+            not earlier or (log_format >= FILTER_HISTORY_SINCE and earlier[-1][0] <= last_position),
+            all(a[0] < b[0] for a, b in pairwise(earlier)),
+            part="earlier filters",
+        )

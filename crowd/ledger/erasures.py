@@ -50,8 +50,8 @@ class ErasureTask(msgspec.Struct, frozen=True):
     - ``first_index``, ``last_index``: the log entries to search.
     - ``positions``: the erased messages, whose dead letters and other copies may be in any entry.
     - ``offsets``: by log index, the zero-based offsets of the messages to erase in that entry.
-    - ``erase_all_below_index``: set if a message's entry is no longer known. All messages in the
-      entries before it are then erased.
+    - ``erase_all_below_index``: set if a message's entry is no longer known. All accepted messages
+      in the entries before it are then erased, but no other message's dead letter.
     - ``only_search_texts``: erase just the texts that finished replays searched bodies for.
     """
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Collection
 
     from crowd.model.command import AcceptMessages, CopyMessagesForCompaction, CreateDeadLetters
 
@@ -42,7 +42,7 @@ def erase_messages(batch: _Batch, offsets: Collection[int]) -> _Batch:
 
 
 def erase_payloads_in_command(
-    command: CreateDeadLetters, is_position_erased: Callable[[int], bool]
+    command: CreateDeadLetters, erased_positions: Collection[int]
 ) -> CreateDeadLetters:
     """Return `command` with the body and error text of each erased message overwritten."""
     letters = tuple(
@@ -51,7 +51,7 @@ def erase_payloads_in_command(
             detail="".join(_FILLER_BY_WIDTH[len(each.encode())] for each in letter.detail),
             message=bytes(len(letter.message)),
         )
-        if is_position_erased(letter.position)
+        if letter.position in erased_positions
         else letter
         for letter in command.letters
     )

@@ -9,6 +9,12 @@ Copies can be anywhere between the message's entry and the `EraseMessages` entry
 that entire range in chunks. The ledger itself tracks copies that arrive later. No checkpoint covers
 an erasure until its pass is complete, so a node that stops midway repeats it. A pass also erases
 the search text of every finished replay whose definition it reads.
+
+If the position index has forgotten a message's entry, the pass blanks all accepted messages that
+the index has forgotten. Those are released, so no consumer reads them there.
+
+Invariant: a dead letter's payload is blanked only if its message is erased. A dead letter outlives
+the release of its entry, and a node that applies the entry takes the payload from it.
 """
 
 from __future__ import annotations
@@ -104,10 +110,7 @@ class _LogErasurePass:
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
             value = erase_messages(value, erased | self._offsets_by_index.get(index, set()))
         elif isinstance(value, CreateDeadLetters):
-            value = erase_payloads_in_command(
-                value,
-                lambda position: index < self._erase_all_below_index or position in self._positions,
-            )
+            value = erase_payloads_in_command(value, self._positions)
         elif isinstance(value, IdempotentOperatorCommand) and isinstance(
             value.command, ApplyConfig
         ):

@@ -15,6 +15,7 @@ import msgspec
 
 from crowd.model.command import AcceptMessages, decode_logged_command, split_timestamp_and_command
 from tests.simulation import (
+    content_checks,
     delivery_checks,
     erasure_checks,
     filter_checks,
@@ -36,6 +37,7 @@ POLL_EVERY_S = 0.5
 
 CHECK_MODULES = (
     log_checks,
+    content_checks,
     delivery_checks,
     letter_checks,
     pace_checks,

@@ -125,6 +125,8 @@ class ErasedIsGone(Check):
                     continue
                 # Re-proposed and deduplicated copies are not needed, so they may be blank.
                 is_own = name not in self._copies and self.truth.positions[position][0] == index
-                if not is_tombstone(message) or is_own:
+                # So may released messages, if an erased one was among them.
+                is_needed = is_own and index > process.engine.ledger.released_index
+                if not is_tombstone(message) or is_needed:
                     what = "lacks" if is_tombstone(message) else "still has"
                     self.fail(f"{process.name} {what} message {position} in entry {index}")

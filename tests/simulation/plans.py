@@ -12,6 +12,7 @@ import random
 
 import msgspec
 
+from crowd.ledger.position_chunk import CHUNK_ROWS
 from tests.simulation.manners import MANNERLY
 
 FAULTS_S = 11.0
@@ -87,6 +88,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether clients get the API's responses, and consumers may be non-idempotent
     (`tests.simulation.front`).
     """
+    chunk_rows: int = CHUNK_ROWS
+    """Rows per chunk of the position index. Compaction forgets only complete chunks."""
 
 
 NETWORK = (
@@ -146,6 +149,11 @@ FAMILIES = {
     "erased": (
         *("messages-erase",) * 6, "consumer-poison", "consumer-failing", "consumer-add", "letters-replay", "kill",
         "power", "cut-off", "restart", "slow-disk", "replace-disk", "add-member", "bit-rot",
+    ),
+    "combined": (
+        "messages-erase", "messages-erase", "consumer-poison", "consumer-refusing", "consumer-gone",
+        "consumer-pause", "consumer-add", "letters-replay", "replace-disk", "add-member", "kill",
+        "restart", "cut-off", "bit-rot",
     ),
     "replays": (
         "consumer-poison", "consumer-failing", "consumer-gone", "consumer-pause",
@@ -218,6 +226,10 @@ PROFILES = (
     "quiet", "single", "few", "mixed", "network", "disk", "nodes", "members", "storm", "operators",
 )  # fmt: skip
 WEIGHTS = (1, 4, 5, 8, 4, 5, 6, 4, 4, 5)
+COMBINED = "combined"
+"""The profile in which erasure, dead letters, relocation, snapshots and replaced disks interact."""
+COMBINED_SHARE = 0.15
+"""Share of the ordinary seeds that run `COMBINED` instead of the profile that they drew."""
 BIASED_PROFILES = ("letters", "orders", "trials", "straggling")
 """Targeted profiles that also bias the consumers' settings."""
 TARGETED_PROFILES = (
@@ -243,6 +255,8 @@ def make_plan(seed, *, profile=None, size=None):
     """Return the plan for a seed."""
     chance = random.Random(f"{seed} plan")
     drawn = chance.choices(PROFILES, WEIGHTS)[0]
+    if random.Random(f"{seed} combined").random() < COMBINED_SHARE:
+        drawn = COMBINED
     profile = profile or drawn
     drawn_size = chance.choices((1, 3, 5), (2, 16, 3))[0]
     size = size or (4 if drawn_size == 5 and seed % 2 else drawn_size)  # cover even sizes
@@ -274,6 +288,8 @@ def make_plan(seed, *, profile=None, size=None):
         faults += [_draw(chance, "consumer-replay", names, at_s) for at_s in moments]
     if profile == "filters":
         faults += _filter_changes_during_failovers(chance, names)
+    if profile == COMBINED:
+        faults += _erasures_before_catching_up(chance, names)
     plan = Plan(
         seed=seed,
         profile=profile,
@@ -302,7 +318,31 @@ def make_plan(seed, *, profile=None, size=None):
         mixed=_mixed(seed, profile),
         **_keys(seed, profile),
     )
+    if profile == COMBINED:
+        return _with_frequent_compaction(plan, chance)
     return msgspec.structs.replace(plan, **THIN) if profile == "thin" else plan
+
+
+def _with_frequent_compaction(plan, chance):
+    """Return the plan with many dead letters, and a log that is released every few entries.
+
+    A large segment keeps released entries on disk, as in production.
+    """
+    return msgspec.structs.replace(
+        plan, checkpoint_entries=20, retention_us=0, chunk_rows=chance.choice((2, 8)),
+        segment_bytes=chance.choice((4096, 1 << 18, 1 << 18)), mannerly=1.0, bent="letters",
+    )  # fmt: skip
+
+
+def _erasures_before_catching_up(chance, names):
+    """Return early dead letters, and a late erasure after which a node needs old entries."""
+    at_s = chance.uniform(FAULTS_S / 2, FAULTS_S - 1.5)
+    erasure = msgspec.structs.replace(_draw(chance, "messages-erase", names, at_s), power=False)
+    faults = [_draw(chance, "consumer-poison", names, chance.uniform(1.0, 3.0)), erasure]
+    if len(names) > 1:
+        kind = chance.choice(("replace-disk", "add-member"))
+        faults.append(_draw(chance, kind, names, at_s + chance.uniform(0.2, 1.5)))
+    return faults
 
 
 def _added(seed, profile, names):

@@ -193,7 +193,7 @@ def main(arguments=None):
     parser.add_argument("--keep", type=_places, help="with --seed: only these faults, by index")
     parser.add_argument(
         "--profile",
-        choices=(*plans.PROFILES, *plans.TARGETED_PROFILES),
+        choices=(*plans.PROFILES, plans.COMBINED, *plans.TARGETED_PROFILES),
         help="override the seed's value",
     )
     parser.add_argument("--size", type=int, choices=range(1, 6), help="override the seed's value")

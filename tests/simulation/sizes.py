@@ -15,6 +15,7 @@ from crowd.replica import dependencies, format_version, proposer, relocation
 from crowd.storage import compaction, erasure
 from crowd.storage.dead_letters import payloads, reconcile
 from crowd.storage.journal import sectors
+from tests.simulation.plans import COMBINED
 
 EXPIRE_EVERY_S = 0.5
 ERASING_CHUNK_BYTES = 512
@@ -29,7 +30,7 @@ BATCH_MESSAGES = 12
 """Small enough that bulk requests reach the batch limit."""
 ROUTES_BEFORE = 9
 """An old node's route limit, low enough that some requests exceed it."""
-RELOCATING = 0.4
+RELOCATING, RELOCATING_IF_COMBINED = 0.4, 0.9
 """The share of runs in which the leader relocates pending messages whenever they pin the log."""
 RELOCATION_READ_BYTES = 600
 """So that a pass takes several entries, and faults interrupt it."""
@@ -73,7 +74,8 @@ def use(plan):
     reconcile.STORED_PER_STEP = ROWS_AT_ONCE
     sectors.BLOCK_BYTES = BLOCK_BYTES
     erasure.REPAIR_TIMEOUT_S, erasure.CHUNK_BYTES = 2.0, ERASING_CHUNK_BYTES
-    if random.Random(f"{plan.seed} relocation").random() < RELOCATING:
+    share = RELOCATING_IF_COMBINED if plan.profile == COMBINED else RELOCATING
+    if random.Random(f"{plan.seed} relocation").random() < share:
         relocation.GARBAGE_FACTOR, relocation.READ_BYTES_MAX = 0, RELOCATION_READ_BYTES
         dependencies.FORMAT_UPGRADE_LOG_BYTES = 1
         compaction.SIZE_FACTOR = 0  # a release past pending messages takes three checkpoints

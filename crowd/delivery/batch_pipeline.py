@@ -9,6 +9,8 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from twisted.internet.defer import fail
+
 from crowd.delivery.filter_scanner import UndeliverableByFilterError
 from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
 from crowd.delivery.pipeline import DeliveryPipeline
@@ -124,8 +126,15 @@ class BatchPipeline(DeliveryPipeline):
         size = sum(len(message.body) for message, _ in items)
         received_us = [message.received_us for message, _ in items]
         self._deps.memory.reserve(self, size)
-        deferred = sender.attempt_batch(items)
+        try:
+            deferred = sender.attempt_batch(items)
+        except Exception:  # noqa: BLE001  handled like a failed Deferred
+            deferred = fail()
         started_s = self._deps.clock.seconds()
+        # With one result for all, the batch is bisected until an unencodable message is alone.
+        deferred.addErrback(
+            lambda failure: [self._errors.failure_to_result(failure)] * len(positions)
+        )
         deferred.addCallback(
             self._on_batch_results, positions, size, started_s, received_us, awaited
         )

@@ -47,10 +47,16 @@ class InFlightMemoryBudget:
         self._used_by[consumer] = self._used_by.get(consumer, 0) + size_bytes
 
     def release(self, consumer: object, size_bytes: int) -> None:
+        if consumer not in self._used_by:
+            return  # a late result after `release_all`
         self.used_bytes -= size_bytes
-        left = self._used_by.pop(consumer, 0) - size_bytes
+        left = self._used_by.pop(consumer) - size_bytes
         if left:
             self._used_by[consumer] = left
+
+    def release_all(self, consumer: object) -> None:
+        """Release the bytes of a consumer whose attempts may never end."""
+        self.used_bytes -= self._used_by.pop(consumer, 0)
 
 
 class ReactorTimeBudget:

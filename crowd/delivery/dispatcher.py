@@ -4,12 +4,15 @@ In one *run*, every pipeline that has a new event or a due timer polls the ledge
 attempt. The rest of the time slice goes to those pipelines in order of backlog, smallest first.
 
 A run follows immediately when entries are applied. One is also scheduled when a response leaves
-work to do, and at the earliest due time of any pipeline. No timer runs while idle. While producers
-are waiting, a budget limits delivery to the time that the reactor's other work leaves.
+work to do, and at the earliest due time of any pipeline. Only the watchdog runs while idle. While
+producers are waiting, a budget limits delivery to the time that the reactor's other work leaves.
+
+Every call into a pipeline is a boundary for exceptions: see ``crowd.delivery.containment``.
 """
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -17,9 +20,17 @@ from msgspec.structs import asdict, replace
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from crowd.delivery.batch_pipeline import BatchPipeline
 from crowd.delivery.budgets import InFlightMemoryBudget, ReactorTimeBudget
+from crowd.delivery.containment import (
+    ATTEMPT_GRACE_S,
+    ATTEMPT_TIMEOUTS_MAX,
+    PROBATION_S,
+    LostAttemptError,
+    PipelineFailure,
+)
 from crowd.delivery.message_reader import LogEntryMessageCache, ParsedMessageCache
 from crowd.delivery.pipeline import DeliveryPipeline, PipelineDependencies
 from crowd.delivery.response_waiters import ClientsAwaitingDelivery
@@ -36,6 +47,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.interfaces import RaftLeaderOperations, SenderFactory
     from crowd.delivery.scheduling.retry_state import SavedSchedulerState
+    from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import ConsumerDefinition
@@ -56,6 +68,12 @@ EXPIRE_EVERY_S: Final = 60.0
 
 EXPIRE_MAX: Final = 100
 """Dead letters expired at once, which takes a millisecond. The rest follow a second later."""
+
+SUPERVISE_EVERY_S: Final = 1.0
+"""Interval for restarting failed pipelines and ending their alerts, while there are any."""
+
+WATCHDOG_EVERY_S: Final = 60.0
+"""Interval for finding lost attempts."""
 
 
 class DeliveryProgress(msgspec.Struct, frozen=True):
@@ -129,7 +147,7 @@ class Dispatcher(Service):
         """Create an idle dispatcher. `clock` is monotonic.
 
         While `has_waiting_producers()`, delivery is throttled in favour of accepting messages.
-        `on_fatal` is called at most once, with an error that stops the node. `cpu_time_s` returns
+        `on_fatal` is called at most once, if the log or the ledger is broken. `cpu_time_s` returns
         the reactor thread's CPU time; it defaults to elapsed time.
         """
         self._clock = clock
@@ -148,9 +166,13 @@ class Dispatcher(Service):
         self._deps = PipelineDependencies(
             clock, rng, ledger, leadership, entries, senders, self.awaited, self.attempts,
             self.memory, self._request_dispatch_run, self._is_dispatch_run_due,
-            self._stop_on_fatal_error, ParsedMessageCache(ledger),
+            self._on_pipeline_error, ParsedMessageCache(ledger),
         )  # fmt: skip
         self._pipelines: dict[ConsumerId, DeliveryPipeline] = {}
+        self.failures: dict[ConsumerId, PipelineFailure] = {}
+        """Consumers whose pipeline failed, until a new one works. Callers must not modify it."""
+        self._supervise_s = float("-inf")
+        self._watchdog: Timer | None = None
         self._is_leader = False
         self.since_s = 0.0
         """When this node last started delivering."""
@@ -203,8 +225,11 @@ class Dispatcher(Service):
 
     def propose_pending_progress(self) -> None:
         """Propose all delivery outcomes and retry state to Raft, before a leadership transfer."""
-        for pipeline in self._pipelines.values():
-            pipeline.propose_results_before_handover(self._clock.seconds())
+        for pipeline in self.pipelines():
+            try:
+                pipeline.propose_results_before_handover(self._clock.seconds())
+            except Exception as error:  # noqa: BLE001  only this consumer is affected
+                self._on_pipeline_error(pipeline, error)
 
     def record_reactor_time_s(self, seconds: float) -> None:
         """Count time spent on consumers' responses against delivery's share of the reactor."""
@@ -213,6 +238,15 @@ class Dispatcher(Service):
 
     # --- Lifecycle ---
 
+    def start_watchdog(self) -> None:
+        """Check for lost attempts periodically, even if no event triggers a run.
+
+        A deadline per attempt would cost a timer for every message.
+        """
+        self._watchdog = self._clock.callLater(WATCHDOG_EVERY_S, self.start_watchdog)
+        if self._is_leader:
+            self._request_dispatch_run()
+
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Stop starting attempts, wait up to `DRAIN_S` for the others, and propose outcomes.
 
@@ -220,6 +254,9 @@ class Dispatcher(Service):
         """
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         self._draining = True
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+            self._watchdog = None
         drained: Deferred[None] = Deferred()
         self._drain_in_flight(self._clock.seconds() + DRAIN_S, drained)
         return drained
@@ -237,12 +274,18 @@ class Dispatcher(Service):
 
     def _should_ack_client_early(self, consumer: ConsumerId, position: Position) -> bool:
         pipeline = self._pipelines.get(consumer)
-        return pipeline is not None and pipeline.should_ack_client_early(position)
+        if pipeline is not None:
+            try:
+                return pipeline.should_ack_client_early(position)
+            except Exception as error:  # noqa: BLE001  only this consumer is affected
+                self._on_pipeline_error(pipeline, error)
+        return consumer in self.failures
 
     def _close_pipelines(self, *, abort_in_flight: bool) -> None:
-        for pipeline in self._pipelines.values():
+        for pipeline in self.pipelines():
             pipeline.close(abort=abort_in_flight)
         self._pipelines.clear()
+        self.failures.clear()
         self._deps.entries.clear()
         self._deps.views.clear()
         self.awaited.clear()
@@ -261,18 +304,33 @@ class Dispatcher(Service):
         self.memory.consumer_count = len(self._ledger.consumers)
         for consumer, state in self._ledger.consumers.items():
             pipeline = self._pipelines.get(consumer)
-            if pipeline is None:
-                pipeline = self._start_pipeline(consumer, state.definition)
-            elif pipeline.seen_changes == state.change_count:
-                continue
-            elif pipeline.definition is not state.definition:
-                if pipeline.can_reconfigure(state.definition):
-                    pipeline.reconfigure(state.definition)
-                else:  # attempts in flight used the old order: repeated unless they succeed soon
-                    saved = pipeline.close_and_export_retry_state()
-                    pipeline = self._start_pipeline(consumer, state.definition, saved)
-            pipeline.seen_changes = state.change_count
-            pipeline.needs_poll = True
+            if pipeline is None or pipeline.seen_changes != state.change_count:
+                try:
+                    self._sync_pipeline(state, pipeline)
+                except Exception as error:  # noqa: BLE001  only this consumer is affected
+                    self._fail_consumer(consumer, error)
+                if self._failed:
+                    return
+
+    def _sync_pipeline(self, state: Consumer, pipeline: DeliveryPipeline | None) -> None:
+        consumer = state.id
+        if pipeline is None:
+            failure, now_s = self.failures.get(consumer), self._clock.seconds()
+            if failure is not None and now_s < failure.restart_s(state):
+                # Outcomes that the failed pipeline had proposed may still be committed.
+                self.awaited.notify_waiters_of_committed(consumer, self._ledger, now_s)
+                return
+            pipeline = self._start_pipeline(consumer, state.definition)
+        elif pipeline.definition is not state.definition:
+            if pipeline.can_reconfigure(state.definition):
+                pipeline.reconfigure(state.definition)
+            else:  # attempts in flight used the old order: repeated unless they succeed soon
+                saved = pipeline.close_and_export_retry_state()
+                if consumer not in self._pipelines:  # a result handler failed meanwhile
+                    return
+                pipeline = self._start_pipeline(consumer, state.definition, saved)
+        pipeline.seen_changes = state.change_count
+        pipeline.needs_poll = True
 
     def _start_pipeline(
         self,
@@ -283,6 +341,64 @@ class Dispatcher(Service):
         pipeline_type = DeliveryPipeline if definition.batch is None else BatchPipeline
         self._pipelines[consumer] = pipeline_type(consumer, definition, self._deps, saved)
         return self._pipelines[consumer]
+
+    # --- Failures ---
+
+    def _on_pipeline_error(self, pipeline: DeliveryPipeline, error: BaseException) -> None:
+        if self._pipelines.get(pipeline.consumer) is pipeline or isinstance(error, FatalError):
+            self._fail_consumer(pipeline.consumer, error)
+        else:  # a late result, which its successor does not depend on
+            self._log_error("a closed delivery pipeline failed", pipeline.definition.name, error)
+
+    def _fail_consumer(self, consumer: ConsumerId, error: BaseException) -> None:
+        """Discard a consumer's pipeline until its restart, or stop the node for a FatalError."""
+        if isinstance(error, FatalError):
+            self._stop_on_fatal_error(error)
+            return
+        pipeline, state = self._pipelines.pop(consumer, None), self._ledger.consumers.get(consumer)
+        if pipeline is not None:
+            pipeline.close(abort=True)
+            self.memory.release_all(pipeline)
+        if state is None or not self._is_leader:
+            return
+        now_s, has_sent = self._clock.seconds(), bool(pipeline and pipeline.stats.counts.attempts)
+        earlier = self.failures.get(consumer)
+        failure = PipelineFailure.after(earlier, error, state, now_s, has_sent=has_sent)
+        self.failures[consumer] = failure
+        self._log_error(f"delivery has stopped. {failure.advice}", state.definition.name, error)
+        self._supervise_s = min(self._supervise_s, now_s + SUPERVISE_EVERY_S)
+        self._request_dispatch_run(SUPERVISE_EVERY_S)
+
+    def _log_error(self, text: str, consumer_name: str, error: BaseException) -> None:
+        failure = Failure(error)  # type: ignore[no-untyped-call]  # Twisted's
+        self._log.failure(
+            "consumer {consumer}: {words}", failure, consumer=consumer_name, words=text
+        )
+
+    def _supervise_pipelines(self, now_s: float) -> None:
+        """Fail the pipelines that lost an attempt, restart failed ones, and end their alerts."""
+        for pipeline in self.pipelines():
+            limit_s = ATTEMPT_TIMEOUTS_MAX * pipeline.longest_timeout_s + ATTEMPT_GRACE_S
+            if now_s > pipeline.scheduler.oldest_attempt_started_s + limit_s:
+                self._fail_consumer(pipeline.consumer, LostAttemptError())
+        if self.failures and not self._draining:
+            self._sync_pipelines_with_consumers()
+        for consumer, failure in list(self.failures.items()):
+            if consumer not in self._ledger.consumers:
+                del self.failures[consumer]
+                self.awaited.remove_consumer(consumer)
+            elif self._has_recovered(consumer, now_s):
+                del self.failures[consumer]
+                name = failure.definition.name
+                self._log.info("consumer {consumer}: delivery has restarted", consumer=name)
+        self._supervise_s = now_s + (SUPERVISE_EVERY_S if self.failures else WATCHDOG_EVERY_S)
+
+    def _has_recovered(self, consumer: ConsumerId, now_s: float) -> bool:
+        """Return whether a restarted pipeline has run for a while, and has got a result if it can."""
+        pipeline, state = self._pipelines.get(consumer), self._ledger.consumers[consumer]
+        if pipeline is None or now_s < pipeline.stats.activity.since_s + PROBATION_S:
+            return False
+        return bool(pipeline.stats.activity.attempts) or state.paused or not state.backlog
 
     # --- Runs ---
 
@@ -329,18 +445,17 @@ class Dispatcher(Service):
         self._is_running = True
         try:
             delay_s = self._run_due_pipelines(started_s, slice_s)
-        except FatalError as error:
-            self._stop_on_fatal_error(error)
-            return
-        except Exception as error:  # noqa: BLE001  the state may be inconsistent after any error
-            self._log.failure("delivery failed")
-            self._stop_on_fatal_error(FatalError(f"delivery failed: {error!r}"))
-            return
+        except Exception as error:  # noqa: BLE001  not from a pipeline, so any may be affected
+            for consumer in list(self._pipelines):
+                self._fail_consumer(consumer, error)
+            if isinstance(error, FatalError):
+                self._stop_on_fatal_error(error)
+            delay_s = SUPERVISE_EVERY_S
         finally:
             self._is_running = False
             self.budget.deduct_delivery_time_s(self._clock.seconds() - started_s)
             self._reset_cpu_time_accounting()
-        if delay_s is not None:
+        if delay_s is not None and self._is_leader:
             self._schedule_run(delay_s)
 
     def _non_delivery_cpu_time_s(self) -> float:
@@ -361,6 +476,8 @@ class Dispatcher(Service):
 
     def _run_due_pipelines(self, started_s: float, slice_s: float) -> float | None:
         """Run the pipelines that have work; return the seconds to the next run; None if idle."""
+        if started_s >= self._supervise_s:
+            self._supervise_pipelines(started_s)
         consumers = self._ledger.consumers
         existing = [
             pipeline for consumer, pipeline in self._pipelines.items() if consumer in consumers
@@ -374,7 +491,10 @@ class Dispatcher(Service):
         if self._draining:
             return None
         for pipeline in pipelines:
-            pipeline.due_s = pipeline.next_run_s()
+            try:
+                pipeline.due_s = pipeline.next_run_s()
+            except Exception as error:  # noqa: BLE001  only this consumer is affected
+                self._on_pipeline_error(pipeline, error)
         if not may_start:
             return LEASE_POLL_S
         if any(pipeline.needs_poll for pipeline in pipelines):
@@ -382,6 +502,8 @@ class Dispatcher(Service):
         dues = [pipeline.due_s for pipeline in existing if pipeline.due_s is not None]
         if self._ledger.dead_letters:
             dues.append(self._expire_s)
+        if self.failures:
+            dues.append(self._supervise_s)
         return max(0.0, min(dues) - self._clock.seconds()) if dues else None
 
     def _sort_pipelines_for_scheduling(
@@ -410,14 +532,19 @@ class Dispatcher(Service):
         self._ran_out_of_time = False
         for pipeline in pipelines:
             pipeline.needs_poll = False
-            pipeline.load_changes_from_ledger(now_s)
-            pipeline.report_progress(now_s)
-            if may_start and now_s >= slice_ends_s:
-                self._ran_out_of_time = True
-                continue
-            may_start = may_start and self._leadership.lease.is_valid()
-            if may_start and (pipeline.is_replay or pipeline.try_start_next_attempt(now_s)):
-                active.append(pipeline)
+            try:
+                pipeline.load_changes_from_ledger(now_s)
+                pipeline.report_progress(now_s)
+                if may_start and now_s >= slice_ends_s:
+                    self._ran_out_of_time = True
+                    continue
+                may_start = may_start and self._leadership.lease.is_valid()
+                if may_start and (pipeline.is_replay or pipeline.try_start_next_attempt(now_s)):
+                    active.append(pipeline)
+            except Exception as error:  # noqa: BLE001  only this consumer is affected
+                self._on_pipeline_error(pipeline, error)
+            if self._failed:
+                return False
             now_s = self._clock.seconds()
         consumers = self._ledger.consumers
         for pipeline in sorted(
@@ -426,12 +553,17 @@ class Dispatcher(Service):
             while now_s < slice_ends_s:
                 if not self._leadership.lease.is_valid():
                     return False
-                if not pipeline.try_start_next_attempt(now_s):
+                try:
+                    if not pipeline.try_start_next_attempt(now_s):
+                        break
+                except Exception as error:  # noqa: BLE001  only this consumer is affected
+                    self._on_pipeline_error(pipeline, error)
                     break
                 now_s = self._clock.seconds()
         return may_start
 
     def _expire_dead_letters(self, now_s: float) -> None:
+        self._expire_s = now_s + EXPIRE_EVERY_S  # first, so that an error does not end every run
         numbers = self._ledger.expired_dead_letters(
             self._leadership.current_log_timestamp_us(), EXPIRE_MAX
         )
@@ -442,7 +574,8 @@ class Dispatcher(Service):
                 last=numbers[-1],
                 count=len(numbers),
             )
-        self._expire_s = now_s + (1.0 if len(numbers) == EXPIRE_MAX else EXPIRE_EVERY_S)
+        if len(numbers) == EXPIRE_MAX:
+            self._expire_s = now_s + 1.0
 
     # --- Queries ---
 
@@ -479,11 +612,23 @@ class Dispatcher(Service):
             troubles={},
             **asdict(DeliveryCounters()),
         )
-        pipeline = self._pipelines.get(consumer)
-        return (
-            idle
-            if pipeline is None
-            else _add_pipeline_stats_to_progress(idle, pipeline, self._clock.seconds())
+        pipeline, now_s = self._pipelines.get(consumer), self._clock.seconds()
+        progress = (
+            idle if pipeline is None else _add_pipeline_stats_to_progress(idle, pipeline, now_s)
+        )
+        if (failure := self.failures.get(consumer)) is None:
+            return progress
+        wait_s = max(0.0, failure.restart_s(state) - now_s)
+        return replace(
+            progress,
+            breaker="open" if pipeline is None else "probing",
+            held=failure.reason,
+            held_for_s=None if wait_s == math.inf else wait_s,
+            last_problem=failure.reason,
+            troubles={**progress.troubles, "held": failure.describe(now_s)},
+            since_s=now_s - failure.since_s,
+            cause="internal",
+            do=failure.advice,
         )
 
     def pipeline(self, consumer: ConsumerId) -> DeliveryPipeline | None:

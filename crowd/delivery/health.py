@@ -42,7 +42,9 @@ _REJECTED: Final = (
     "Check the response from {name}. A message that it keeps rejecting becomes a dead letter, which you can replay",
 )
 FAILING: Final = "fails", "Check the logs of {name} for that time" + _AUTO_RETRY
+REPORT_BUG: Final = "This is a bug in crowd: report it with the traceback in the leader's log"
 _FAILURE_CAUSES: Final = {
+    FailureKind.INTERNAL: ("internal", REPORT_BUG + _AUTO_RETRY),
     FailureKind.CONNECT: (
         "unreachable",
         "Check that {name} is running and its `url` is correct" + _AUTO_RETRY,

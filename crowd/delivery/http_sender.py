@@ -44,7 +44,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool
 from crowd.http.client.request import parse_destination
 from crowd.model.definition import url_origin
-from crowd.model.errors import AttemptFailedError, SecretUnreadableError
+from crowd.model.errors import AttemptFailedError, MessageProcessingError, SecretUnreadableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -112,7 +112,10 @@ class HTTPSender:
 
         def encode_and_send(auth_headers: Fields) -> Deferred[Any]:
             keys, now_s = self._keyring.get_or_reload_keys(), int(self._wall_s())
-            request = self._encoder.encode_message(message, metadata, keys, now_s, auth_headers)
+            try:
+                request = self._encoder.encode_message(message, metadata, keys, now_s, auth_headers)
+            except Exception as error:
+                raise MessageProcessingError("encode", error) from error
             return send(request, metadata)
 
         to_result = self._result_with_full_response if is_relayed else self._result_from_response
@@ -125,7 +128,10 @@ class HTTPSender:
     ) -> Deferred[list[AttemptResult]]:
         def encode_and_send(auth_headers: Fields) -> Deferred[Any]:
             keys, now_s = self._keyring.get_or_reload_keys(), int(self._wall_s())
-            request = self._encoder.encode_batch(items, keys, now_s, auth_headers)
+            try:
+                request = self._encoder.encode_batch(items, keys, now_s, auth_headers)
+            except Exception as error:
+                raise MessageProcessingError("encode", error) from error
             return self._send(request, items[0][1])
 
         def on_response(response: Any) -> list[AttemptResult]:
@@ -270,13 +276,14 @@ class HTTPSender:
         return result
 
     def _result_from_failure(self, failure: Failure) -> AttemptResult:
+        """Return the result for an expected error, and raise any other again."""
         error = failure.value
         if isinstance(error, AttemptFailedError):
             return AttemptFailure(FailureKind(error.kind), error.detail)
         if isinstance(error, SecretUnreadableError):
             return AttemptFailure(FailureKind.UNSIGNED, str(error))
-        self._log.failure("unexpected error in a delivery attempt", failure)
-        return AttemptFailure(FailureKind.BROKEN, failure.getErrorMessage())
+        assert error is not None
+        raise error
 
 
 def _redact_token(body: bytes, token: AccessToken) -> bytes:

@@ -58,16 +58,23 @@ class RaftLeaderOperations(Protocol):
 
 
 class MessageSender(Protocol):
+    """A client for one destination.
+
+    Every expected failure is an `AttemptResult`. If a message cannot be encoded, an attempt raises
+    MessageProcessingError or its Deferred fails with it. ``crowd.delivery.containment`` handles
+    that and any other exception.
+    """
+
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
-        """Try once to deliver a message. The Deferred fires in bounded time, and never fails."""
+        """Try once to deliver a message. The Deferred fires in bounded time."""
 
     def attempt_batch(
         self, items: Sequence[tuple[Message, DeliveryMetadata]]
     ) -> Deferred[list[AttemptResult]]:
         """Make one attempt with a non-empty batch.
 
-        The Deferred fires once, in bounded time, with one result per message in order, and never
-        fails. If one response applies to the whole batch, all results are the same object.
+        The Deferred fires once, in bounded time, with one result per message in order. If one
+        response applies to the whole batch, all results are the same object.
         """
 
     def close(self) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.options import BODY_CONVERSION
 from crowd.delivery.scheduling.retry_state import dead_letter_number
-from crowd.model.errors import CorruptEntryError, MalformedMessageError
+from crowd.model.errors import CorruptEntryError, MalformedMessageError, MessageProcessingError
 from crowd.model.message import decode_message, producer_name
 from crowd.model.selector import MessageView, MessageWithParseCache, route_regex
 
@@ -172,14 +172,27 @@ class MessageReader:
         self._cache = cache
         self._order = order
         self._run: MessageSpanInLogEntry | None = None  # log location of the last message read
+        self._last_key_error = 0  # the highest position whose ordering key raised an exception
         self.views: ParsedMessageCache | None = None
         """The shared cache of parsed bodies, if the consumer `inspects_message_content`."""
 
     def decode(self, position: Position, encoded: bytes) -> Message:
-        """Decode the message or dead letter from `position`. Raises MalformedMessageError."""
-        return (
-            decode_message(encoded) if self.views is None else self.views.decode(position, encoded)
-        )
+        """Decode the message or dead letter from `position`. Raises MalformedMessageError.
+
+        A message whose ordering key raised an exception is malformed too: it was queued without a
+        key, so sending it could break the order.
+        """
+        views, step = self.views, "decode"
+        try:
+            message = decode_message(encoded) if views is None else views.decode(position, encoded)
+            if position <= self._last_key_error:
+                step = "read the ordering key of"
+                self._order.ordering_key_of(message)
+        except MalformedMessageError:
+            raise
+        except Exception as error:
+            raise MessageProcessingError(step, error) from error
+        return message
 
     def bytes_processed_to_decode(self, position: Position, encoded: bytes) -> int:
         """Estimate the work spent on decoding a message, from its stored and decoded sizes.
@@ -220,6 +233,9 @@ class MessageReader:
             return self._order.ordering_key_of(self.decode(position, encoded))
         except MalformedMessageError:
             return None  # its attempt will fail as undeliverable
+        except Exception:  # noqa: BLE001  likewise, because `decode` raises it again
+            self._last_key_error = max(self._last_key_error, position)
+            return None
 
     def read_ordering_keys(self, positions: Iterable[Position]) -> OrderingKeys:
         """Read the messages' ordering keys, stopping at `READ_BYTES_MAX` or a corrupt entry."""

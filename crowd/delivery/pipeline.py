@@ -13,12 +13,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
+from twisted.internet.defer import fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from crowd.config.options import BODY_CONVERSION, REPLAY_TEXT, message_filter_of
 from crowd.config.replays import is_replay
 from crowd.delivery.client_response import consumer_gets_unmodified_request, has_response_for_client
+from crowd.delivery.containment import AttemptErrorTranslator
 from crowd.delivery.dead_letter_loader import DeadLetterLoader
 from crowd.delivery.filter_scanner import ConsumerFilterApplier, UndeliverableByFilterError
 from crowd.delivery.formats.conversion import convert_body
@@ -30,7 +32,6 @@ from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, Replay
 from crowd.delivery.response_passthrough import GATE_POLL_S, ResponseRelay
 from crowd.delivery.scheduling.order import OrderingKeyExtractor
 from crowd.delivery.scheduling.outcome import (
-    AttemptFailure,
     Outcome,
     is_write_rejected_by_consumer,
     outcome_of,
@@ -41,10 +42,9 @@ from crowd.delivery.scheduling.scheduler import DeliveryScheduler
 from crowd.delivery.scheduling.settings import SchedulerSettings
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.delivery.stats import DeliveryStats
-from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.command import MarkMessagesDelivered, RemoveDeliveredDeadLetters
-from crowd.model.errors import FatalError, MalformedMessageError
+from crowd.model.errors import MalformedMessageError, MessageProcessingError
 from crowd.model.message import make_waiting_client_header
 
 if TYPE_CHECKING:
@@ -92,7 +92,8 @@ class PipelineDependencies(NamedTuple):
     """Schedules the dispatcher's next run, optionally within a number of seconds."""
     is_run_due: Callable[[float], bool]
     """Whether a run is already scheduled for the given time or earlier."""
-    on_fatal: Callable[[FatalError], None]
+    on_error: Callable[[DeliveryPipeline, BaseException], None]
+    """Receives an exception after which the pipeline's state may be inconsistent."""
     views: ParsedMessageCache
 
 
@@ -114,6 +115,8 @@ class DeliveryPipeline:
 
     _scheduler_type = DeliveryScheduler
     _log = Logger()
+    longest_timeout_s = 0.0
+    """The largest `timeout` so far. Attempts in flight keep theirs when it is lowered."""
 
     def __init__(
         self,
@@ -132,6 +135,7 @@ class DeliveryPipeline:
         self.due_s: float | None = None
         """The result of `next_due_s` after the last poll."""
         self._deps = deps
+        self._errors = AttemptErrorTranslator(definition.name)
         self._sender: MessageSender | None = None
         self._recent_senders: list[MessageSender] = []  # the previous and the current one
         self._closed = self._is_replaced = False
@@ -216,6 +220,7 @@ class DeliveryPipeline:
 
     def _apply_consumer_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition
+        self.longest_timeout_s = max(self.longest_timeout_s, definition.timeout_us / 1e6)
         self._conversion = BODY_CONVERSION.value_or_default(definition)
         self._reader.views = self._deps.views if inspects_message_content(definition) else None
         self._reporter.dead_bytes_max = definition.dead.bytes_max
@@ -360,6 +365,8 @@ class DeliveryPipeline:
 
     def report_progress(self, now_s: float, *, force: bool = False) -> None:
         """Propose delivery outcomes and retry state to Raft if due, or if `force`."""
+        if self._closed:
+            return  # it may have failed, and then its outcomes cannot be trusted
         self._reporter.propose_delivery_results_if_due(now_s, force=force)
         self.stats.burst.reset_if_window_has_passed(now_s)
         self.stats.activity.sample_throughput(now_s, self.stats.counts.delivered)
@@ -451,17 +458,25 @@ class DeliveryPipeline:
         Raises MalformedMessageError or UndeliverableByFilterError.
         """
         message = self._reader.decode(position, stored)
-        if self._filter is not None:
-            self._filter.raise_if_filter_blocks_delivery(
-                position, message, is_dead_letter=is_dead_letter
-            )
-        if self._conversion == "original":
-            return message
-        return convert_body(message, self._conversion)
+        step = "filter"
+        try:
+            if self._filter is not None:
+                self._filter.raise_if_filter_blocks_delivery(
+                    position, message, is_dead_letter=is_dead_letter
+                )
+            if self._replay_filter is not None and not is_dead_letter:
+                self._replay_filter.raise_if_unsearchable(position, stored)
+            if self._conversion == "original":
+                return message
+            step = "convert"
+            return convert_body(message, self._conversion)
+        except (MalformedMessageError, UndeliverableByFilterError):
+            raise
+        except Exception as error:
+            raise MessageProcessingError(step, error) from error
 
     def _fail_as_undeliverable(self, position: Position, error: Exception) -> None:
-        failure = AttemptFailure(FailureKind.UNDELIVERABLE, str(error))
-        self._on_attempt_result(failure, _InFlightMessage(position))
+        self._on_attempt_result(self._errors.to_failure(error), _InFlightMessage(position))
 
     def _send_attempt(
         self, attempt: ScheduledAttempt, sender: MessageSender, encoded: bytes, position: Position,
@@ -502,9 +517,18 @@ class DeliveryPipeline:
             sent.asks_to_wait, sent.safe_to_resend, on_slow_body,
         )  # fmt: skip
         deps.memory.reserve(self, size)
-        deferred = self._send_message(sender, message, metadata)
+        try:
+            deferred = self._send_message(sender, message, metadata)
+        except Exception:  # noqa: BLE001  handled like a failed Deferred
+            deferred = fail()
         sent.started_s = deps.clock.seconds()
-        deferred.addCallbacks(self._on_sender_result, self._on_handler_error, (sent,))
+        deferred.addCallbacks(
+            self._on_sender_result, self._on_sender_error, (sent,), errbackArgs=(sent,)
+        )
+
+    def _on_sender_error(self, failure: Failure, sent: _InFlightMessage) -> None:
+        failed = fail(failure).addErrback(self._errors.failure_to_result)
+        failed.addCallbacks(self._on_sender_result, self._on_handler_error, (sent,))
 
     def _on_sender_result(self, result: AttemptResult, sent: _InFlightMessage) -> None:
         """Release an attempt's memory and handle its result; cheaper than a chain of callbacks."""
@@ -518,7 +542,7 @@ class DeliveryPipeline:
             else:
                 delayed.addCallback(self._on_attempt_result, sent)
                 delayed.addErrback(self._on_handler_error)
-        except Exception:  # noqa: BLE001  fatal
+        except Exception:  # noqa: BLE001  the pipeline is discarded
             self._on_handler_error(Failure())  # type: ignore[no-untyped-call]  # Twisted's
 
     def _send_message(
@@ -598,9 +622,9 @@ class DeliveryPipeline:
         self._deps.request_run(0.0 if due_s is None else max(0.0, due_s - now_s))
 
     def _on_handler_error(self, failure: Failure) -> None:
-        """Stop the node: an error in a result handler leaves the scheduler inconsistent."""
-        self._log.failure("failed to process the result of a delivery attempt", failure)
-        self._deps.on_fatal(FatalError(f"delivery failed: {failure.getErrorMessage()}"))
+        """Discard the pipeline: an error in a result handler leaves the scheduler inconsistent."""
+        assert failure.value is not None
+        self._deps.on_error(self, failure.value)
 
     # --- Waiting clients ---
 
@@ -681,13 +705,20 @@ class DeliveryPipeline:
             deps.leadership.try_propose(RemoveDeliveredDeadLetters(self.consumer, tuple(numbers)))
 
     def close(self, *, abort: bool = False) -> None:
-        """Close the pipeline. Attempts in flight are aborted, or finish without being reported."""
-        self._closed = True
+        """Close the pipeline. Attempts in flight are aborted, or finish without being reported.
+
+        Never raises, so that one sender cannot keep others open after a loss of leadership.
+        """
+        self._closed, self._sender = True, None
         for sender in self._recent_senders:
-            if abort:
-                sender.abort()
-            else:
-                sender.close()
+            try:
+                if abort:
+                    sender.abort()
+                else:
+                    sender.close()
+            except Exception:  # noqa: BLE001  the sender is not used again
+                name = self.definition.name
+                self._log.failure("consumer {consumer}: failed to close its sender", consumer=name)
 
 
 def _scheduler_settings(definition: ConsumerDefinition) -> SchedulerSettings:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.body_search import BodySearch
+from crowd.model.errors import MessageProcessingError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
@@ -41,7 +42,17 @@ class ReplayTextFilter:
         self._read_message = read_message
         self._position = 0
         self._search: Generator[int, None, bool] | None = None
+        self._last_error = 0  # the highest position whose search raised an exception
         self.hit_corrupt_entry = False
+
+    def raise_if_unsearchable(self, position: Position, stored: bytes) -> None:
+        """Raise MessageProcessingError if a message passed only because its search raised."""
+        if position <= self._last_error:
+            try:
+                for _ in self._text.search(stored):
+                    pass
+            except Exception as error:
+                raise MessageProcessingError("search", error) from error
 
     def search_bodies(self, positions: Sequence[Position]) -> SearchedMessages:
         """Search the first messages' bodies for the filter's text, up to `SCAN_BYTES_MAX`."""
@@ -61,6 +72,9 @@ class ReplayTextFilter:
                     self._search = None
                     if not end.value:
                         unmatched.append(position)
+                    break
+                except Exception:  # noqa: BLE001  `raise_if_unsearchable` makes it a dead letter
+                    self._search, self._last_error = None, position
                     break
             else:
                 return SearchedMessages(positions[:count], unmatched)

@@ -23,6 +23,17 @@ class MalformedMessageError(MalformedError):
     """A stored message cannot be decoded."""
 
 
+class MessageProcessingError(MalformedMessageError):
+    """A step such as "encode" raised an unexpected exception for one message, and would again.
+
+    The text may quote the message.
+    """
+
+    def __init__(self, step: str, cause: Exception) -> None:
+        super().__init__(f"cannot {step} the message: {type(cause).__name__}: {cause}")
+        self.cause = cause
+
+
 class MalformedCommandError(MalformedError):
     """A command is not valid CBOR or does not match its schema."""
 

@@ -199,6 +199,7 @@ _BREAKER_TITLES: Final = {
     "misplaced": "{} does not serve the configured URL",
     "asked_to_wait": "{} is asking crowd to back off",
     "refused": "{} is rejecting every message",
+    "internal": "Delivery to {} has stopped because of an internal error",
 }
 
 
@@ -210,13 +211,15 @@ def consumer_alerts(
     show, dead_list = f"crowd consumer show {name}", f"crowd dead list --consumer {name}"
     if "held" in report.troubles and not report.paused:
         title = _BREAKER_TITLES.get(report.cause, "Deliveries to {} are failing").format(name)
-        if report.last_answer.startswith("answered "):
+        if report.last_answer.startswith("answered ") and report.cause != "internal":
             title += f": it {report.last_answer}"
         elif report.last_answer.startswith("token: "):
             title = f"crowd cannot get an access token for {name}"
         elif report.cause == "misplaced":
             title = f"The destination of {name} does not exist or is not writable"
         why = _describe_open_breaker(report)
+        if report.cause == "internal":
+            why = f"Circuit breaker open ({report.held}). Nothing has been lost"
         found.append(Alert("CrowdConsumerHeld", name, title, why, report.do, show))
     for kind in ("no_room", "stuck"):
         if kind in report.troubles:

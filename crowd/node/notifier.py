@@ -17,9 +17,11 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
+from twisted.internet.defer import maybeDeferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
+from crowd.delivery.containment import AttemptErrorTranslator
 from crowd.delivery.scheduling.outcome import Outcome, describe_result, outcome_of
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.backoff import exponential_delay_s
@@ -126,6 +128,7 @@ class WebhookNotifier:
     _sender: MessageSender
 
     def __post_init__(self) -> None:
+        self._errors = AttemptErrorTranslator("notify.url")
         self._poll_loop = LoopingCall(self._poll_alert_conditions)
         self._poll_loop.clock = self._clock
         self._cluster_conditions = AlertConditionDebouncer()
@@ -187,6 +190,9 @@ class WebhookNotifier:
             ): pipeline.health.describe_health_problem("held", now_s)
             for pipeline in self._dispatcher.pipelines()
             if pipeline.scheduler.breaker.is_open and not pipeline.is_replay
+        } | {
+            AlertCondition(BREAKER_OPEN, failure.definition.name): failure.describe(now_s)
+            for failure in self._dispatcher.failures.values()
         }
 
     def _previous_leader_breaker_alerts(self) -> set[AlertCondition]:
@@ -245,7 +251,8 @@ class WebhookNotifier:
         headers = ((b"Content-Type", b"application/json"),)
         message = Message(b"POST", b"/", headers, notification.body, self._wall_us(), b"", b"http")
         metadata = DeliveryMetadata(notification.id, Position(0), self._attempts)
-        sent = self._sender.attempt(message, metadata)
+        sent = maybeDeferred(self._sender.attempt, message, metadata)
+        sent.addErrback(self._errors.failure_to_result)
         sent.addCallback(self._on_webhook_response, notification).addErrback(self._log_failure)
 
     def _on_webhook_response(self, response: AttemptResult, notification: _Notification) -> None:

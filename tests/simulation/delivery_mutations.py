@@ -48,7 +48,7 @@ DELIVERY = (
     Mutation(
         "no round-robin", "each consumer gets one attempt before any gets two",
         "crowd/delivery/dispatcher.py",
-        "            if may_start and (pipeline.is_replay or pipeline.try_start_next_attempt(now_s)):\n                active.append(pipeline)\n",
+        "            if may_start and (pipeline.is_replay or pipeline.try_start_next_attempt(now_s)):\n                    active.append(pipeline)\n",
         "            active.append(pipeline)\n",
         test=OF_DISPATCHER + "test_every_consumer_gets_a_turn_then_smallest_backlog_has_priority",
     ),
@@ -73,7 +73,7 @@ DELIVERY = (
     Mutation(
         "no poll after a ledger change", "accepted messages are attempted",
         "crowd/delivery/dispatcher.py",
-        "change_count\n            pipeline.needs_poll = True\n", "change_count\n",
+        "change_count\n        pipeline.needs_poll = True\n", "change_count\n",
     ),
     Mutation(
         "new messages are not a change", "a new message wakes its consumer's pipeline",

@@ -93,6 +93,35 @@ _QUEUE_FULL: Final = AttemptFailure(
 )
 
 
+_PROPERTIES_BYTES_MAX: Final = 131_072 - 20
+"""Properties must fit in one frame, of RabbitMQ's default `frame_max`, with the frame's own fields.
+The broker would otherwise close the connection, and fail the other messages in flight.
+"""
+
+
+class _EncodedProperties(BasicProperties):
+    """Properties that are encoded in advance, so that publishing cannot fail halfway."""
+
+    def __init__(self, *args: Any, **fields: Any) -> None:
+        super().__init__(*args, **fields)
+        self._encoded = b"".join(super().encode())
+        if (size_bytes := len(self._encoded)) > _PROPERTIES_BYTES_MAX:
+            raise ValueError(f"its headers take {size_bytes:,} bytes, more than one AMQP frame")
+
+    def encode(self) -> list[bytes]:
+        return [self._encoded]
+
+
+class AMQPMessage(NamedTuple):
+    id: str
+    body: bytes
+    properties: BasicProperties
+
+
+def to_amqp_message(record: QueueRecord) -> AMQPMessage:
+    return AMQPMessage(record.id, record.body, build_amqp_properties(record))
+
+
 def build_amqp_properties(record: QueueRecord) -> BasicProperties:
     content_type, others = None, []
     for header, value in record.headers:
@@ -113,7 +142,9 @@ def build_amqp_properties(record: QueueRecord) -> BasicProperties:
         )
     encoding = headers.get("content-encoding", "")
     encoding = encoding if 0 < len(encoding.encode()) <= _SHORT_STRING_MAX else None
-    return BasicProperties(content_type, encoding, headers, delivery_mode=2, message_id=record.id)
+    return _EncodedProperties(
+        content_type, encoding, headers, delivery_mode=2, message_id=record.id
+    )
 
 
 def _decode_utf8_lossy(octets: bytes) -> str:
@@ -146,8 +177,8 @@ class _BrokerChannel:
     def __init__(self, sender: AMQPSender, login: tuple[str, str]) -> None:
         self._sender = sender
         self._channel: Any = None
-        self._waiting: list[InFlightRecords[QueueRecord]] = []
-        self._unconfirmed: dict[int, tuple[InFlightRecords[QueueRecord], int]] = {}
+        self._waiting: list[InFlightRecords[AMQPMessage]] = []
+        self._unconfirmed: dict[int, tuple[InFlightRecords[AMQPMessage], int]] = {}
         self._last_tag = 0
         self._returned: set[str] = set()  # ids of unroutable messages
         self._blocked_reason = ""  # the broker's reason while it blocks the connection
@@ -215,7 +246,7 @@ class _BrokerChannel:
         is_old = self._created_s <= self._sender.reactor.seconds() - self._age_max_s
         return is_old and not self._blocked_reason
 
-    def send(self, batch: InFlightRecords[QueueRecord]) -> None:
+    def send(self, batch: InFlightRecords[AMQPMessage]) -> None:
         """Publish a batch now, or when the channel opens."""
         if self._close_failure is not None:  # the egress filter can fail the connection immediately
             batch.set_all_results(self._close_failure)
@@ -250,7 +281,7 @@ class _BrokerChannel:
         for batch, index in unconfirmed.values():
             batch.set_result(index, result)
 
-    def _publish(self, batch: InFlightRecords[QueueRecord]) -> None:
+    def _publish(self, batch: InFlightRecords[AMQPMessage]) -> None:
         sender = self._sender
         if not sender.holds_leader_lease():  # it may expire during a connect or a process pause
             batch.set_all_results(FENCED)
@@ -265,9 +296,8 @@ class _BrokerChannel:
             if failure := sender.failure_if_oversized(len(record.body)):
                 batch.set_result(index, failure)
                 continue
-            properties = build_amqp_properties(record)
             self._channel.basic_publish(
-                sender.exchange, sender.routing_key, record.body, properties, mandatory=True
+                sender.exchange, sender.routing_key, record.body, record.properties, mandatory=True
             )
             self._last_tag += 1
             self._unconfirmed[self._last_tag] = batch, index
@@ -426,6 +456,7 @@ class AMQPSender(QueueOrTableSender):
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
             return succeed([STOPPED] * len(items))
+        batch = InFlightRecords(self._encode_batch(items, to_amqp_message))
         if not self._channels or self._channels[-1].is_closed or self._channels[-1].exceeds_max_age:
             try:
                 login = self._login.user_and_password() or _DEFAULT_LOGIN
@@ -433,7 +464,6 @@ class AMQPSender(QueueOrTableSender):
                 return succeed([error_to_failure(error)] * len(items))
             self._close_channels_when_idle()
             self._channels.append(_BrokerChannel(self, login))
-        batch = InFlightRecords([self._encoder.encode(*item) for item in items])
         self._channels[-1].send(batch)
         return batch.completed
 

@@ -142,7 +142,7 @@ class KafkaSender(QueueOrTableSender):
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
             return succeed([STOPPED] * len(items))
-        records = [to_kafka_record(self._encoder.encode(*item)) for item in items]
+        records = self._encode_batch(items, to_kafka_record)
         sent = self._send(records, one_record_per_batch=False)
         return sent.addCallback(self._resend_rejected_records_one_by_one, records)
 

@@ -22,11 +22,13 @@ from crowd.delivery.destinations.sender import (
 )
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
+from crowd.model.errors import MessageProcessingError
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.destinations.postgresql_insert import PostgreSQLSession
+    from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.definition import ConsumerDefinition
@@ -60,14 +62,15 @@ class PostgreSQLSender(QueueOrTableSender):
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
             return succeed([STOPPED] * len(items))
-        attempt = run_as_deferred(self._loop, self._insert_batch(items))
+        records = self._encode_batch(items, lambda record: record)
+        attempt = run_as_deferred(self._loop, self._insert_batch(records))
         self._in_flight.add(attempt)
 
-        def on_result(result: AttemptFailure | list[AttemptResult]) -> list[AttemptResult]:
+        def on_result(result: Any) -> Any:
             self._in_flight.remove(attempt)
-            return result if isinstance(result, list) else [result] * len(items)
+            return [result] * len(items) if isinstance(result, AttemptFailure) else result
 
-        return attempt.addCallback(on_result)
+        return attempt.addBoth(on_result)
 
     def close(self) -> None:
         self._is_closed = True
@@ -78,7 +81,9 @@ class PostgreSQLSender(QueueOrTableSender):
         for attempt in [*self._in_flight]:
             attempt.cancel()
 
-    async def _insert_batch(self, items: BatchItems) -> AttemptFailure | list[AttemptResult]:
+    async def _insert_batch(
+        self, records: list[QueueRecord]
+    ) -> AttemptFailure | list[AttemptResult]:
         """Insert a batch; return a result per message, or one failure that no message caused."""
         session: PostgreSQLSession | None = None
         result: AttemptFailure | list[AttemptResult]
@@ -89,9 +94,13 @@ class PostgreSQLSender(QueueOrTableSender):
                 session = await self._acquire_session()
                 if_timed_out = FailureKind.TIMEOUT, "timed out waiting for the INSERT"
                 if self.holds_leader_lease():  # it may expire during a connect or a process pause
-                    result = await session.insert([self._encoder.encode(*item) for item in items])
+                    result = await session.insert(records)
                 else:
                     result = FENCED
+        except MessageProcessingError:  # raised between statements, so the session is intact
+            assert session is not None
+            self._return_to_pool(session)
+            raise
         except asyncio.CancelledError:
             result = STOPPED
         except TimeoutError:

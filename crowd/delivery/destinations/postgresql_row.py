@@ -16,7 +16,7 @@ from crowd.delivery.destinations.record import combine_repeated_headers, header_
 from crowd.delivery.formats.conversion import form_body_to_json
 from crowd.delivery.formats.json_body import compact_json
 from crowd.http.client.failure import FailureKind
-from crowd.model.errors import AttemptFailedError
+from crowd.model.errors import AttemptFailedError, MessageProcessingError
 from crowd.model.selector import MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
@@ -79,10 +79,18 @@ expand to gigabytes in memory.
 def to_transactions(
     records: Sequence[QueueRecord], column_types: Mapping[str, str]
 ) -> Iterator[list[list[Any]]]:
-    """Convert records to rows, and group them into transactions, usually one."""
+    """Convert records to rows, and group them into transactions, usually one.
+
+    Raises AttemptFailedError like `to_table_row`, and MessageProcessingError for any other error.
+    """
     rows, size_bytes = [], 0
     for record in records:
-        rows.append(to_table_row(record, column_types))
+        try:
+            rows.append(to_table_row(record, column_types))
+        except AttemptFailedError:
+            raise
+        except Exception as error:
+            raise MessageProcessingError("encode", error) from error
         size_bytes += len(rows[-1][len(REQUIRED_COLUMNS) - 1])
         if size_bytes >= TRANSACTION_BYTES:
             yield rows

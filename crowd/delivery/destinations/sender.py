@@ -14,11 +14,12 @@ from crowd.delivery.destinations.record import QueueRecordEncoder
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.failure import FailureKind
-from crowd.model.errors import AttemptFailedError, SecretUnreadableError
+from crowd.model.errors import AttemptFailedError, MessageProcessingError, SecretUnreadableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
     from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
@@ -72,6 +73,13 @@ class QueueOrTableSender(ABC):
 
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
         return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
+
+    def _encode_batch(self, items: BatchItems, convert: Callable[[QueueRecord], T]) -> list[T]:
+        """Encode messages as records, and `convert` those. Raises MessageProcessingError."""
+        try:
+            return [convert(self._encoder.encode(*item)) for item in items]
+        except Exception as error:
+            raise MessageProcessingError("encode", error) from error
 
 
 class DestinationCredentials:

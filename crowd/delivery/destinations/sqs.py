@@ -11,6 +11,7 @@ import re
 import time
 from base64 import b64encode
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from html import unescape
 from itertools import chain
@@ -208,15 +209,16 @@ class SQSSender(QueueOrTableSender):
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         """Send a batch in as many requests as the SQS limits require."""
         is_fifo, name = self._queue.is_fifo, self.definition.name
-        entries = [
-            to_sqs_batch_entry(self._encoder.encode(*item), is_fifo=is_fifo, consumer_name=name)
-            for item in items
-        ]
+        to_entry = partial(to_sqs_batch_entry, is_fifo=is_fifo, consumer_name=name)
+        entries = self._encode_batch(items, to_entry)
         requests = [
             Deferred.fromCoroutine(self._send(each))
             for each in split_entries_into_requests(entries)
         ]
-        return gatherResults(requests).addCallback(lambda results: list(chain(*results)))
+        gathered = gatherResults(requests, consumeErrors=True)
+        return gathered.addCallbacks(
+            lambda results: list(chain(*results)), lambda first: first.value.subFailure
+        )
 
     async def _send(self, entries: list[BatchEntry]) -> list[AttemptResult]:
         """Send one request and return the result of each entry."""

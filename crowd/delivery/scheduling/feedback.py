@@ -97,6 +97,9 @@ class BreakerAndLimiterUpdater:
             )
             queue.probe_failed_through = max(queue.probe_failed_through, position)
         elif position > 0:
+            is_poison = all(message.own_failures for message in flight.all_messages)
+            # If only one message triggers the bug, its retries must not keep stopping the others.
+            is_bug = isinstance(result, AttemptFailure) and result.kind is FailureKind.INTERNAL
             has_opened = breaker.record_failure(
                 position,
                 now_s,
@@ -104,8 +107,8 @@ class BreakerAndLimiterUpdater:
                 wait_s,
                 count_repeat_failure=is_consumer_wide_failure(result)
                 or queue.is_head_of_line_blocked,
-                opens_at_once=outcome is Outcome.HOLD,
-                is_poison_message=all(message.own_failures for message in flight.all_messages),
+                opens_at_once=outcome is Outcome.HOLD or (is_bug and not is_poison),
+                is_poison_message=is_poison,
                 is_application_error=is_response_from_consumer_itself(result),
             )
             if has_opened:

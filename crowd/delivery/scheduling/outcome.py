@@ -80,8 +80,9 @@ CONFIRMED: Final = ConsumerResponse(200)
 """The response that stands for an acknowledgement by a queue or a database table."""
 
 _MAY_HAVE_ARRIVED: Final = frozenset(
-    {FailureKind.TIMEOUT, FailureKind.BROKEN, FailureKind.MALFORMED, FailureKind.STOPPED}
-)
+    {FailureKind.TIMEOUT, FailureKind.BROKEN, FailureKind.MALFORMED, FailureKind.STOPPED,
+     FailureKind.INTERNAL}
+)  # fmt: skip
 _LOCAL_FAILURES: Final = frozenset(
     {FailureKind.FENCED, FailureKind.STOPPED, FailureKind.UNDELIVERABLE}
 )

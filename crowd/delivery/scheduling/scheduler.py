@@ -131,6 +131,11 @@ class DeliveryScheduler:
         return len(self._in_flight)
 
     @property
+    def oldest_attempt_started_s(self) -> float:
+        """When the oldest attempt in flight started; infinity if there is none."""
+        return min((flight.started_s for flight in self._in_flight.values()), default=math.inf)
+
+    @property
     def can_accept_more_work(self) -> bool:
         return len(self._in_flight) < self.limiter.limit or bool(self.bypass_queue)
 

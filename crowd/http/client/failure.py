@@ -36,6 +36,8 @@ class FailureKind(StrEnum):
     """Not sent: the OAuth 2.0 token endpoint did not issue an access token."""
     UNDELIVERABLE = "undeliverable"
     """The stored message cannot be turned into a request."""
+    INTERNAL = "internal"
+    """crowd's sender raised an unexpected exception, possibly after the request was sent."""
     REFUSED = "refused"
     """A queue or table rejected the message's size or content, like HTTP 422."""
     DENIED = "denied"

@@ -63,7 +63,7 @@ class Node:
             backpressure=SimpleNamespace(is_disk_full=False),
             proposer=SimpleNamespace(refusal=None, refusals={}),
         )  # fmt: skip
-        dispatcher = SimpleNamespace(pipelines=lambda: (self.pipeline,))
+        dispatcher = SimpleNamespace(pipelines=lambda: (self.pipeline,), failures={})
         self.notifier = WebhookNotifier(self.clock, self.wall_us, self.engine, dispatcher, self)
         self.notifier.start()
         self.leads(True)

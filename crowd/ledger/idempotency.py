@@ -181,6 +181,11 @@ class IdempotencyTable:
         for partition in self._partitions.values():
             partition.delete_idempotency_key_of(position)
 
+    def key_id_of(self, position: int) -> bytes | None:
+        """Return the id of the key of the message at `position`; None if it has none any more."""
+        found = (partition.key_id_of(position) for partition in self._partitions.values())
+        return next(filter(None, found), None)
+
     def find_duplicates(
         self, idempotency_keys: PackedIdempotencyKeys, log_time_us: int
     ) -> PackedDuplicateRanges:

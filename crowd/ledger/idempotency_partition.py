@@ -126,11 +126,7 @@ class IdempotencyKeyPartition:
         if (slot := _find_key_record_by_position(self._open, position)) is not None:
             self._replace_key_with_placeholder(self._open, self._number, slot, position)
             return
-        number = bisect_left(
-            self.closed_blocks,
-            position,
-            key=lambda each: message_position_of_key_record(each.section[-RECORD_BYTES:]),
-        )
+        number = self._count_closed_blocks_before(position)
         if number == len(self.closed_blocks):
             return
         block = self.closed_blocks[number]
@@ -140,6 +136,22 @@ class IdempotencyKeyPartition:
             self.closed_blocks[number] = self._build_closed_key_block(
                 block.number, block.last_us, bytes(records)
             )
+
+    def key_id_of(self, position: int) -> bytes | None:
+        """Return the id of the key of the message at `position`, if it is stored here."""
+        number = self._count_closed_blocks_before(position)
+        is_closed = number < len(self.closed_blocks)
+        records = self.closed_blocks[number].section if is_closed else self._open
+        if (slot := _find_key_record_by_position(records, position)) is None:
+            return None
+        return bytes(records[slot * RECORD_BYTES : slot * RECORD_BYTES + KEY_ID_BYTES])
+
+    def _count_closed_blocks_before(self, position: int) -> int:
+        return bisect_left(
+            self.closed_blocks,
+            position,
+            key=lambda each: message_position_of_key_record(each.section[-RECORD_BYTES:]),
+        )
 
     def _replace_key_with_placeholder(
         self, key_records: bytearray, block_number: int, slot: int, position: int

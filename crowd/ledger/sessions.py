@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 NONCES_MAX: Final = 8
 """Nonces kept per node, so that a delayed duplicate of an old `OpenProposalSession` is ignored. A
-duplicate outlives its proposer by seconds, and a node does not restart eight times that fast.
+duplicate outlives its proposer by seconds, and a node rarely opens eight sessions that fast. If it
+does, the duplicate closes its session, and it opens another.
 """
 
 
@@ -139,6 +140,10 @@ class ProposalSessionTable:
         """
         sessions = self._by_node.get(node)
         return sessions[-1].id if sessions and sessions[-1].nonce == nonce else None
+
+    def was_nonce_used(self, node: str, nonce: bytes) -> bool:
+        """Return whether `node` recently opened a session with `nonce`, even if it is now closed."""
+        return nonce in self._nonces.get(node, ())
 
     def is_session_open(self, session: SessionId) -> bool:
         known = self._by_id.get(session)

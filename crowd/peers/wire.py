@@ -35,6 +35,9 @@ PROTOCOL_VERSION: Final = 1
 MAGIC: Final = "crowd-peer"
 """First field of the handshake message, so that dialing the wrong port gives a clear error."""
 
+KEYED_PROPOSALS_SINCE: Final = 4
+"""Peers that support this log format understand `ForwardedKeyedProposal`."""
+
 HELLO_MEMBERS_MAX: Final = 32
 """Maximum members in a handshake. Clusters have 3 to 7; 32 leaves room for learners."""
 
@@ -149,6 +152,16 @@ class ForwardedProposal(CborStruct, frozen=True, tag=8):
     """A log command that a follower asks the leader to append. The leader does not respond."""
 
     command: bytes
+
+
+class ForwardedKeyedProposal(ForwardedProposal, frozen=True, tag=10):
+    """A forwarded batch of messages with idempotency keys, and the sender's applied index.
+
+    The leader drops it if a later entry frees one of its keys (`crowd.replica.recent_rejections`).
+    Sent only to peers that support log format `KEYED_PROPOSALS_SINCE`, whatever the log's format.
+    """
+
+    applied_index: Amount
 
 
 class WallClockReading(CborStruct, frozen=True, tag=9):
@@ -285,6 +298,7 @@ PeerMessage = (
     | PreVote
     | PreVoteResponse
     | ForwardedProposal
+    | ForwardedKeyedProposal
     | WallClockReading
     | SnapshotChunk
     | SnapshotAck

@@ -143,9 +143,12 @@ class MessageLog(Protocol):
         """Return the id of the route at `path`; None until the cluster has committed that route."""
 
     def accept(
-        self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes
+        self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes, received_s: float
     ) -> Deferred[Position | DuplicateOfStoredMessage]:
         """Submit an encoded message, with the digests of its idempotency key or `NO_KEY`.
+
+        `received_s` is the monotonic time at which the request arrived; 0 means now. A request is
+        refused if a write with its key was rejected since then.
 
         The Deferred fires with the message's position once it is durable on a quorum (I1), or
         with `DuplicateOfStoredMessage` if the key is already known. It fails with:
@@ -156,8 +159,9 @@ class MessageLog(Protocol):
         """
 
     def accept_bulk_request(
-        self, route: RouteId, encoded_messages: Sequence[bytes], idempotency_keys: bytes
-    ) -> Deferred[BulkRequestResult]:
+        self, route: RouteId, encoded_messages: Sequence[bytes], idempotency_keys: bytes,
+        received_s: float,
+    ) -> Deferred[BulkRequestResult]:  # fmt: skip
         """Atomically store the messages of one bulk request, other than duplicates.
 
         `idempotency_keys` joins the results of `pack_idempotency_key`. The Deferred fires
@@ -324,11 +328,15 @@ class _IngestRequestHandler:
         self.store_request(request)
 
     def store_request(
-        self, request: Request, finished_checks: AdmissionResult | None = None
+        self,
+        request: Request,
+        finished_checks: AdmissionResult | None = None,
+        received_s: float = 0.0,
     ) -> None:
         """Check a request, submit it to the replicated log, and respond once it is durable.
 
-        `finished_checks` is set when the request resumes after a helper process validated its body.
+        `finished_checks` and `received_s` are set when the request resumes after a helper process
+        validated its body.
         """
         route = self.message_log.route_id(self.path)
         if route is None:
@@ -347,13 +355,13 @@ class _IngestRequestHandler:
                 scheme = proxies.client_scheme(connection.client, fields.forwarded, scheme)
         verdict = finished_checks or self._run_admission_checks(request, body, client, scheme)
         if isinstance(verdict, AdmittedRequest):
-            self._store_admitted_request(route, request, body, client, scheme, verdict)
+            self._store_admitted_request(route, request, body, client, scheme, verdict, received_s)
         else:
             self._reject_or_resume_when_validated(request, body, verdict)
 
     def _store_admitted_request(
         self, route: RouteId, request: Request, body: bytes, client_ip: bytes, scheme: bytes,
-        verdict: AdmittedRequest,
+        verdict: AdmittedRequest, received_s: float,
     ) -> None:  # fmt: skip
         fields, admission, headers = request.fields, self.admission, verdict.headers
         if fields.has_proxy_only or request.is_http_10:
@@ -375,7 +383,7 @@ class _IngestRequestHandler:
             message = Message(
                 method, target, tuple(headers), body, self.wall_us(), client_ip, scheme
             )
-            self._store_bulk_request(route, message, verdict, key, responder)
+            self._store_bulk_request(route, message, verdict, key, responder, received_s)
             return
         relay, wait = self.response_relay, None
         if relay is not None and (
@@ -391,7 +399,7 @@ class _IngestRequestHandler:
         encoded = encode_message_fields(
             method, target, headers, body, self.wall_us(), client_ip, scheme
         )
-        stored = self.message_log.accept(route, encoded, digests)
+        stored = self.message_log.accept(route, encoded, digests, received_s)
         if wait is None:
             stored.addCallbacks(responder.acknowledge_message, responder.send_error)
         else:
@@ -432,16 +440,18 @@ class _IngestRequestHandler:
             request.reply(replies.failure_redirect or rejection, cors_headers)
             return
 
+        received_s = self.admissions.monotonic_s()
+
         def resume(checked: AdmissionResult) -> None:
             request.body = body
-            self.store_request(request, checked)
+            self.store_request(request, checked, received_s)
 
         responder = _ProducerReplySender(request, cors_headers, replies, self.message_log)
         verdict.addCallback(resume).addErrback(responder.send_error)
 
     def _store_bulk_request(
         self, route: RouteId, unsplit_message: Message, admitted: AdmittedRequest,
-        idempotency_key: bytes, responder: _ProducerReplySender,
+        idempotency_key: bytes, responder: _ProducerReplySender, received_s: float,
     ) -> None:  # fmt: skip
         assert admitted.elements is not None
         try:
@@ -463,7 +473,7 @@ class _IngestRequestHandler:
             keys = pack_idempotency_key(0, digests, len(messages))
         # A bulk request is never redirected.
         responder.replies = responder.replies._replace(success_redirect=None, failure_redirect=None)
-        stored = self.message_log.accept_bulk_request(route, messages, keys)
+        stored = self.message_log.accept_bulk_request(route, messages, keys, received_s)
         stored.addCallbacks(responder.acknowledge_bulk_request, responder.send_error)
 
     def _pack_idempotency_digests(

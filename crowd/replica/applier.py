@@ -18,6 +18,7 @@ from crowd.model.command import (
     IdempotentOperatorCommand,
     Index,
     PromoteLearner,
+    RecordConsumerRejections,
     RemoveMember,
     Term,
     UpgradeLogFormat,
@@ -83,6 +84,8 @@ class EntryApplier:
             log_time_us, body = split_timestamp_and_command(entry, len(REGULAR))
             command = self._decode_command(body)
             before_bootstrap = ledger.tag is None
+            if type(command) is RecordConsumerRejections:
+                replica.rejections.before_apply(command, index, term)
             ledger.apply(Index(index), Term(term), log_time_us, command)
         except UnsupportedFormatError as error:
             detail = f"entry {index} requires a newer version of crowd: {error}"

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from crowd.replica.format_version import LogFormatNegotiator
     from crowd.replica.log_clock import EntryTimestampClock
     from crowd.replica.proposer import Proposer
+    from crowd.replica.recent_rejections import RecentRejections
     from crowd.replica.reconfiguration import MembershipManager
     from crowd.replica.scheduler import TickScheduler
     from crowd.storage.checkpoints import CheckpointStore
@@ -44,6 +45,7 @@ class RaftEngineInterface(Protocol):
     formats: LogFormatNegotiator
     log_clock: EntryTimestampClock
     proposer: Proposer
+    rejections: RecentRejections
     is_leading: bool
     is_transferring: bool
 
@@ -70,5 +72,5 @@ class RaftEngineInterface(Protocol):
     def try_append_or_forward(self, command: Command, encoded_command: bytes) -> bool: ...
 
     def append_forwarded_command(
-        self, peer: str, command: Command, encoded_command: bytes
+        self, peer: str, command: Command, encoded_command: bytes, sender_index: int
     ) -> None: ...

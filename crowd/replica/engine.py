@@ -19,6 +19,7 @@ from crowd.model.command import (
     AcceptMessages,
     DemoteVoter,
     Index,
+    RecordConsumerRejections,
     RemoveMember,
     Term,
     decode_command,
@@ -27,7 +28,7 @@ from crowd.model.command import (
 )
 from crowd.model.disclosure import describe_exception
 from crowd.model.errors import FatalError
-from crowd.peers.wire import ForwardedProposal
+from crowd.peers.wire import KEYED_PROPOSALS_SINCE, ForwardedKeyedProposal, ForwardedProposal
 from crowd.raft.consensus import RaftConsensus
 from crowd.raft.membership import Membership, MembershipState
 from crowd.replica.applier import EntryApplier, MembershipChange
@@ -39,6 +40,7 @@ from crowd.replica.log_clock import EntryTimestampClock
 from crowd.replica.message_reader import LogMessageReader
 from crowd.replica.peer_dispatcher import PeerDispatcher
 from crowd.replica.proposer import Proposer
+from crowd.replica.recent_rejections import RecentRejections
 from crowd.replica.reconfiguration import MembershipManager
 from crowd.replica.relocation import CompactionCopier
 from crowd.replica.scheduler import TICK_S, TickScheduler
@@ -95,7 +97,7 @@ class RaftEngine(Service):
         self.limits = limits
         self._dependencies = dependencies
         self._synced_term: int | None = None  # last term in which this node synchronized log time
-        self._notified_index = 0
+        self._notified_index = self._notified_term = 0
         self._membership_state = MembershipState.UNINITIALIZED
         self._last_forwarded: dict[str, int] = {}  # index of each peer's last forwarded proposal
         self._producer_seen_s = self._leader_seen_s = float("-inf")
@@ -117,6 +119,7 @@ class RaftEngine(Service):
         self.ledger = Ledger()
         self.log_clock = EntryTimestampClock()
         self.formats = LogFormatNegotiator(member.node, self.ledger)
+        self.rejections = RecentRejections(self.ledger, clock)
         self.lease = DeliveryLease(self)
         self.reader = LogMessageReader(self)
         self.installer = SnapshotInstaller(self)
@@ -133,6 +136,7 @@ class RaftEngine(Service):
             self.scheduler,
             self.try_append_or_forward,
             lambda: rng.randbytes(16),
+            self.rejections,
             acknowledge_within_s=limits.acknowledge_within_s,
         )
 
@@ -335,6 +339,9 @@ class RaftEngine(Service):
             if self.backpressure.is_any_backlog_full and not self.proposer.retry_after_s:
                 self.housekeeper.update_backpressure_rejections()  # without waiting for the next poll
             self.proposer.on_entries_applied()
+            if self.ledger.applied_term != self._notified_term:
+                self._notified_term = self.ledger.applied_term
+                self.proposer.on_leader_caught_up()
             for applied_hook in self.applied_hooks:
                 applied_hook()
             if self.installer.in_progress is None:
@@ -388,17 +395,38 @@ class RaftEngine(Service):
         if self.raft.is_leader:
             if not self.backpressure.can_append_as_leader:
                 return False
+            if self._may_hold_stale_attempt(command, self.ledger.applied_index):
+                return False
             self._append_command(command, encoded_command)
             return True
         leader, network = self.raft.leader, self.peers.network
         if leader is None or network is None:
             return False
-        return network.send(leader, ForwardedProposal(command=encoded_command))
+        proposal = ForwardedProposal(encoded_command)
+        has_keys = type(command) is AcceptMessages and command.keys
+        if has_keys and self.formats.peer_supports_format(leader, KEYED_PROPOSALS_SINCE):
+            proposal = ForwardedKeyedProposal(encoded_command, self.ledger.applied_index)
+        return network.send(leader, proposal)
 
-    def append_forwarded_command(self, peer: str, command: Command, encoded_command: bytes) -> None:
-        """Append a validated command that a follower forwarded. Leader only."""
-        self._append_command(command, encoded_command)
+    def append_forwarded_command(
+        self, peer: str, command: Command, encoded_command: bytes, sender_index: int
+    ) -> None:
+        """Append a validated command that a follower forwarded. Leader only.
+
+        `sender_index` is the last log entry that the follower knew when it sent the command.
+        """
+        if not self._may_hold_stale_attempt(command, sender_index):
+            self._append_command(command, encoded_command)
+        # Also if it was dropped: the follower resends it once it has applied the log up to here.
         self._last_forwarded[peer] = self.journal.last_index + self.raft.buffered_proposal_count
+
+    def _may_hold_stale_attempt(self, command: Command, sender_index: int) -> bool:
+        """Return whether a proposal's sender may have missed a rejection of one of its keys."""
+        if type(command) is not AcceptMessages or not command.keys:
+            return False
+        if not self.raft.is_caught_up_leader:
+            return True  # an unapplied entry of an earlier term may be such a rejection
+        return not self.rejections.may_append(command.keys, sender_index)
 
     def try_propose(self, command: Command) -> bool:
         """Start replicating a command, which may not commit. Return False unless this is the leader.
@@ -439,6 +467,8 @@ class RaftEngine(Service):
         log_time_us = self.log_clock.next_timestamp_us(self.wall_us(), now_s)
         self.raft.propose(encode_entry_timestamp(log_time_us), encoded_command)
         self.applier.unapplied_commands.append((encoded_command, command, now_s))
+        if type(command) is RecordConsumerRejections:
+            self.rejections.on_proposed(command, self.last_proposed_log_index(), self.raft.term)
         self.scheduler.schedule_tick()
 
     def _sync_log_clock(self) -> None:
@@ -530,6 +560,7 @@ class RaftEngine(Service):
         """Reset per-term state after a change of term, role or leader; proposals may have been lost."""
         self.lease.invalidate()
         self.applier.forget_unapplied_proposals()
+        self.rejections.on_role_changed()
         self._last_forwarded.clear()
         self.housekeeper.relocator.forget_in_flight_copy_command()
         self.snapshots.cancel_all()

@@ -186,6 +186,8 @@ class PeerDispatcher:
         self._replica.scheduler.call_or_stop_node(self._dispatch_and_flush_log, peer, message)
 
     def _dispatch_and_flush_log(self, peer: str, message: wire.PeerMessage) -> None:
+        if type(message) is wire.AppendEntries:
+            self._replica.rejections.on_entries_received(message.entries)
         try:
             needs_tick = self._dispatch_message(peer, message)
         except PeerRejectedError as error:
@@ -200,7 +202,7 @@ class PeerDispatcher:
         replica, raft = self._replica, self._replica.raft
         match message:
             case wire.ForwardedProposal():
-                self._on_forwarded_proposal(peer, message.command)
+                self._on_forwarded_proposal(peer, message)
             case wire.WallClockReading():
                 replica.log_clock.record_peer_clock(peer, message.wall_us, replica.clock.seconds())
             case wire.SnapshotChunk():
@@ -234,7 +236,7 @@ class PeerDispatcher:
         if is_needed and peer == raft.leader and chunk.term == raft.term:
             self._replica.snapshots.on_chunk(peer, chunk)
 
-    def _on_forwarded_proposal(self, peer: str, encoded: bytes) -> None:
+    def _on_forwarded_proposal(self, peer: str, proposal: wire.ForwardedProposal) -> None:
         """Validate a command that a follower forwarded, and append it to the log.
 
         An invalid entry would stop every node that applies it (pysyncobj defect D13).
@@ -244,7 +246,7 @@ class PeerDispatcher:
         if not is_leader or not replica.backpressure.can_append_as_leader:
             return  # the follower will resend it to the leader
         try:
-            command = decode_command(encoded)
+            command = decode_command(proposal.command)
         except CrowdError as error:
             self._disconnect(peer, f"the peer forwarded an invalid command: {error}")
             return
@@ -252,7 +254,13 @@ class PeerDispatcher:
             kind = type(command).__name__
             self._disconnect(peer, f"the peer forwarded {kind}, which only the leader may propose")
             return
-        replica.append_forwarded_command(peer, command, encoded)
+        if isinstance(proposal, wire.ForwardedKeyedProposal):
+            sender_index = proposal.applied_index
+        else:
+            # An older version reports no index. A connection keeps its order, so the peer made the
+            # proposal before it acknowledged any entry after this one.
+            sender_index = replica.raft.match_index(peer)
+        replica.append_forwarded_command(peer, command, proposal.command, sender_index)
 
 
 def _pass_message_to_handlers(

@@ -18,6 +18,7 @@ from crowd.model.idempotency import (
     BulkRequestResult,
     DuplicateOfStoredMessage,
     drop_keys_of_first_messages,
+    pack_idempotency_key,
     unpack_duplicate_message_ranges,
 )
 from crowd.model.message import Position
@@ -53,18 +54,33 @@ class AcceptResultReceiver(Protocol):
 DuplicateMessageRange = tuple[int, int, int]
 """Consecutive duplicates in a batch: (offset in the batch, count, first original's position)."""
 
-PendingWaiter = tuple[AcceptResultReceiver, float, int]
-"""A pending result: (waiter, deadline in seconds, bulk size or 0 for a single message)."""
-
 ProducerRequest = tuple["RouteId", "bytes | Sequence[bytes]", bytes, AcceptResultReceiver]
 """A request to store: (route, encoded message or messages, digests or key records, waiter)."""
 
-QueuedMessage = tuple[
-    "RouteId", "bytes | Sequence[bytes]", AcceptResultReceiver, float, bytes, int, int
-]
-"""A queued request that is not yet in a proposal: (route, stored message or messages,
-waiter, deadline in seconds, digests or key records, size in an entry, bulk size or 0).
-"""
+
+class PendingRequest(msgspec.Struct):
+    """A producer's request in the proposer's queue or in a proposal.
+
+    For a single message, `bulk_count` is 0 and `keys` holds its digests. For a bulk request, `keys`
+    holds packed records. `size_bytes` is the request's size in an entry.
+    """
+
+    route: RouteId
+    stored: bytes | Sequence[bytes]
+    waiter: AcceptResultReceiver
+    received_s: float
+    deadline_s: float
+    keys: bytes
+    size_bytes: int
+    bulk_count: int
+
+    @property
+    def key_records(self) -> bytes:
+        """The request's keys as packed records, with offsets relative to the request."""
+        return (
+            pack_idempotency_key(0, self.keys) if self.keys and not self.bulk_count else self.keys
+        )
+
 
 MESSAGE_OVERHEAD_BYTES: Final = 16
 """Maximum overhead of a message in an entry: its route id and two lengths."""
@@ -79,12 +95,12 @@ def max_encoded_size_of_messages(messages: Sequence[bytes], idempotency_keys: by
 class ProposedMessageBatch:
     """A batch of messages proposed to Raft, and the producers waiting for it to commit.
 
-    `waiters` are in message order. The first `notified` of them have a result.
+    `requests` are in message order. The first `notified` of them have a result.
     """
 
     command: AcceptMessages
     encoded: bytes
-    waiters: list[PendingWaiter]
+    requests: list[PendingRequest]
     notified: int = 0
     was_sent: bool = False
     sent_s: float = float("-inf")
@@ -95,7 +111,7 @@ class ProposedMessageBatch:
         The batch must never have been sent to a leader, which could still commit the sent copy.
         """
         assert not self.was_sent
-        dropped = sum([count or 1 for _, _, count in self.waiters[: self.notified]])
+        dropped = sum([each.bulk_count or 1 for each in self.requests[: self.notified]])
         command = self.command
         self.command = msgspec.structs.replace(
             command,
@@ -104,7 +120,7 @@ class ProposedMessageBatch:
             keys=drop_keys_of_first_messages(command.keys, dropped),
         )
         self.encoded = encode_command(self.command)
-        self.waiters = self.waiters[self.notified :]
+        self.requests = self.requests[self.notified :]
         self.notified = 0
 
     def notify_committed(self, first_position: int, duplicate_spans: bytes) -> None:
@@ -116,23 +132,25 @@ class ProposedMessageBatch:
             duplicates = list(unpack_duplicate_message_ranges(duplicate_spans))
             self._notify_committed_with_duplicates(first_position, duplicates)
             return
-        for number, (waiter, _, count) in enumerate(self.waiters):
+        for number, request in enumerate(self.requests):
+            count = request.bulk_count
             if number >= self.notified:
                 position = Position(first_position)
-                waiter.callback(BulkRequestResult(position, count) if count else position)
+                request.waiter.callback(BulkRequestResult(position, count) if count else position)
             first_position += count or 1
 
     def _notify_committed_with_duplicates(
         self, first_position: int, duplicates: Sequence[DuplicateMessageRange]
     ) -> None:
         offset = at = 0
-        for number, (waiter, _, count) in enumerate(self.waiters):
+        for number, request in enumerate(self.requests):
+            count = request.bulk_count
             begin, end = at, offset + (count or 1)
             while at < len(duplicates) and duplicates[at][0] < end:
                 at += 1
             own = duplicates[begin:at]
             if number >= self.notified:
-                send_accept_result(waiter, first_position, offset, count, own)
+                send_accept_result(request.waiter, first_position, offset, count, own)
             first_position += end - offset - sum([size for _, size, _ in own])
             offset = end
 

@@ -14,12 +14,18 @@ While new messages are being rejected, a duplicate whose key is in the local led
 acknowledged, because the original is committed. A key that is unknown locally is rejected, since
 another node's proposal with it may be in flight.
 
+A request that was received before a rejection of its key is stale, and is never sent once this node
+has applied the rejection (`crowd.replica.recent_rejections`). If it is already in a proposal, the
+proposer replaces its session. The ledger then shows for good which proposals were accepted, and the
+other requests of the remaining ones are proposed again.
+
 Reactor thread only. `accept_message` is on the hot path and allocates only one Deferred and one
-tuple. `accept_requests` takes a worker's batch and avoids the Deferred.
+struct. `accept_requests` takes a worker's batch and avoids the Deferred.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
@@ -43,6 +49,7 @@ from crowd.model.idempotency import (
 )
 from crowd.replica.proposal import (
     MESSAGE_OVERHEAD_BYTES,
+    PendingRequest,
     ProposedMessageBatch,
     max_encoded_size_of_messages,
     send_accept_result,
@@ -53,16 +60,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from crowd.ledger import Ledger
+    from crowd.ledger.sessions import ProposalSessionTable
     from crowd.model.clock import Clock, Timer
     from crowd.model.command import Command, SessionId
     from crowd.model.idempotency import BulkRequestResult, DuplicateOfStoredMessage
     from crowd.model.message import Position, RouteId
-    from crowd.replica.proposal import (
-        AcceptResultReceiver,
-        PendingWaiter,
-        ProducerRequest,
-        QueuedMessage,
-    )
+    from crowd.replica.proposal import AcceptResultReceiver, ProducerRequest
+    from crowd.replica.recent_rejections import RecentRejections
 
 IN_FLIGHT_MAX: Final = 4
 """Maximum proposals in flight. Above 1, so that an occasional producer need not wait for others."""
@@ -75,6 +79,10 @@ QUEUED_BULK_BYTES_MAX: Final = 64 << 20
 they exceed the request body, and the limit on bodies is not sufficient.
 """
 QUEUE_FULL_DETAIL: Final = "too many messages are queued for replication"
+STALE_DETAIL: Final = (
+    "another attempt with this idempotency key may have been rejected since this one arrived; "
+    "the message was not stored"
+)
 BATCH_DELAY_S: Final = 0.001
 """Maximum time a message waits for others to share its entry (see `Proposer._schedule_flush`)."""
 WAVE_MIN: Final = 8
@@ -111,6 +119,7 @@ class Proposer:
         clock: Clock,
         send: Callable[[Command, bytes], bool],
         nonce: Callable[[], bytes],
+        rejections: RecentRejections,
         *,
         acknowledge_within_s: float,
     ) -> None:
@@ -118,13 +127,18 @@ class Proposer:
         self._clock = clock
         self._send = send
         self._new_nonce = nonce
+        self._rejections = rejections
+        self._checked_index = (
+            0  # the proposals in flight were checked against rejections up to here
+        )
         self._within_s = acknowledge_within_s
         self._ledger: Ledger | None = None
         self._nonce = b""
         self._session: SessionId | None = None
+        self._replaced_session: SessionId | None = None  # set until its successor is open
         self._number = 0
         self._last_batch_size = 0
-        self._queue: deque[QueuedMessage] = deque()
+        self._queue: deque[PendingRequest] = deque()
         self._queued_bulk_bytes = 0
         self._in_flight: dict[int, ProposedMessageBatch] = {}
         self._flush_timer: Timer | None = None
@@ -147,7 +161,7 @@ class Proposer:
 
     @property
     def waiting_producer_count(self) -> int:
-        in_flight = sum(len(each.waiters) - each.notified for each in self._in_flight.values())
+        in_flight = sum(len(each.requests) - each.notified for each in self._in_flight.values())
         return len(self._queue) + in_flight
 
     @property
@@ -160,7 +174,7 @@ class Proposer:
     @property
     def has_open_session(self) -> bool:
         """Whether this node's proposer session, which deduplicates its proposals, is open."""
-        return self._session is not None
+        return self._session is not None or self._replaced_session is not None
 
     def open_session(self, ledger: Ledger) -> None:
         """Register this process in the log, so that its resent proposals can be deduplicated.
@@ -172,13 +186,15 @@ class Proposer:
         self._check_timeouts()
 
     def accept_message(
-        self, route: RouteId, message: bytes, idempotency_digests: bytes = NO_KEY
-    ) -> Deferred[Position | DuplicateOfStoredMessage]:
+        self, route: RouteId, message: bytes, idempotency_digests: bytes = NO_KEY,
+        received_s: float = 0.0,
+    ) -> Deferred[Position | DuplicateOfStoredMessage]:  # fmt: skip
         """Submit an encoded message; fire with its position once it is committed (invariant I1).
 
         `idempotency_digests` are the hashes of the key and of the request, if there is a key. If
         the key is already known, the Deferred fires with `DuplicateOfStoredMessage` or fails with
-        KeyReusedError; this is immediate while new messages are being rejected.
+        KeyReusedError; this is immediate while new messages are being rejected. `received_s` is
+        when the request arrived, on this machine's monotonic clock; 0 means now.
 
         It fails with RefusedError if the message is definitely not stored, and with
         OutcomeUnknownError if it may be. It always completes within `acknowledge_within_s`.
@@ -188,15 +204,20 @@ class Proposer:
             refusal = self.refusal or self.refusals[route]
             self._reject_unless_duplicate(waiter, refusal, idempotency_digests, 0)
             return waiter
-        deadline_s = self._clock.seconds() + self._within_s
+        now_s = self._clock.seconds()
         size = len(message) + len(idempotency_digests) + MESSAGE_OVERHEAD_BYTES
-        self._queue.append((route, message, waiter, deadline_s, idempotency_digests, size, 0))
+        request = PendingRequest(
+            route, message, waiter, received_s or now_s, now_s + self._within_s,
+            idempotency_digests, size, 0,
+        )  # fmt: skip
+        self._queue.append(request)
         self._schedule_proposal_and_timeout()
         return waiter
 
     def accept_bulk_request(
-        self, route: RouteId, messages: Sequence[bytes], idempotency_keys: bytes = NO_KEY
-    ) -> Deferred[BulkRequestResult]:
+        self, route: RouteId, messages: Sequence[bytes], idempotency_keys: bytes = NO_KEY,
+        received_s: float = 0.0,
+    ) -> Deferred[BulkRequestResult]:  # fmt: skip
         """Submit the encoded messages of one bulk request, to be stored atomically in one entry.
 
         `idempotency_keys` are records packed by `crowd.model.idempotency`, with offsets relative to
@@ -208,21 +229,23 @@ class Proposer:
         RefusedError if the queue would exceed `QUEUED_BULK_BYTES_MAX`.
         """
         waiter: Deferred[Any] = Deferred()
-        self.accept_requests([(route, messages, idempotency_keys, waiter)])
+        self.accept_requests([(route, messages, idempotency_keys, waiter)], 0.0, received_s)
         return waiter
 
     def accept_requests(
-        self, requests: Iterable[ProducerRequest], already_waited_s: float = 0.0
-    ) -> None:
+        self, requests: Iterable[ProducerRequest], already_waited_s: float = 0.0,
+        received_s: float = 0.0,
+    ) -> None:  # fmt: skip
         """Submit several requests for storage in the log; each has its own result callback.
 
         They are handled as by `accept_message` and `accept_bulk_request`. `already_waited_s` is
         deducted from their timeout. Deadlines in the queue never decrease, so theirs may be
         extended to that of the preceding message.
         """
-        deadline_s = self._clock.seconds() + self._within_s - already_waited_s
+        now_s = self._clock.seconds()
+        received_s, deadline_s = received_s or now_s, now_s + self._within_s - already_waited_s
         if self._queue:
-            deadline_s = max(deadline_s, self._queue[-1][3])
+            deadline_s = max(deadline_s, self._queue[-1].deadline_s)
         refusals, before = self.refusals, len(self._queue)
         for route, stored, keys, waiter in requests:
             refusal = self.refusal
@@ -239,7 +262,9 @@ class Proposer:
                 continue
             if count:
                 self._queued_bulk_bytes += size
-            self._queue.append((route, stored, waiter, deadline_s, keys, size, count))
+            self._queue.append(
+                PendingRequest(route, stored, waiter, received_s, deadline_s, keys, size, count)
+            )
         if len(self._queue) > before:
             self._schedule_proposal_and_timeout()
 
@@ -288,32 +313,39 @@ class Proposer:
         """Acknowledge the proposals that the ledger has accepted, and propose queued messages."""
         if self._ledger is None:
             return
-        if self._session is None:
-            self._session = self._ledger.sessions.find_open_session(self._node, self._nonce)
-            if self._session is None:
-                return
-        elif not self._ledger.sessions.is_session_open(self._session):
-            self._reopen_session()
-            return
         sessions = self._ledger.sessions
-        for number in list(self._in_flight):
-            position = sessions.first_position_of_proposal(self._session, number)
-            if position is not None:
-                batch = self._in_flight.pop(number)
-                self._last_batch_size = len(batch.waiters)
-                self._record_ack_latencies(batch)
-                duplicates = sessions.duplicate_messages_of_proposal(self._session, number)
-                batch.notify_committed(position, duplicates)
+        if self._session is None:
+            self._adopt_new_session(sessions)
+        elif sessions.is_session_open(self._session):
+            self._acknowledge_accepted_proposals(sessions, self._session)
+        else:
+            self._reopen_session()
+        if self._session is None:
+            return
+        if self._checked_index != self._rejections.last_index:
+            self._send_due_proposals()
         if self._queue and len(self._in_flight) < IN_FLIGHT_MAX:
             self._schedule_flush()
         elif self._drained is not None:
             self._propose_queued_messages()
 
+    def _acknowledge_accepted_proposals(
+        self, sessions: ProposalSessionTable, session: SessionId
+    ) -> None:
+        for number in list(self._in_flight):
+            position = sessions.first_position_of_proposal(session, number)
+            if position is not None:
+                batch = self._in_flight.pop(number)
+                self._last_batch_size = len(batch.requests)
+                self._record_ack_latencies(batch)
+                duplicates = sessions.duplicate_messages_of_proposal(session, number)
+                batch.notify_committed(position, duplicates)
+
     def _record_ack_latencies(self, batch: ProposedMessageBatch) -> None:
         """Record how long each producer in a committed batch waited for its acknowledgement."""
         until_s = self._clock.seconds() + self._within_s
         self.acknowledged.observe_sorted_descending(
-            [until_s - deadline_s for _, deadline_s, _ in batch.waiters[batch.notified :]]
+            [until_s - each.deadline_s for each in batch.requests[batch.notified :]]
         )
 
     def on_leader_changed(self) -> None:
@@ -321,6 +353,13 @@ class Proposer:
         self._session_sent_s = float("-inf")
         for batch in self._in_flight.values():
             batch.sent_s = float("-inf")
+        self._send_due_proposals()
+
+    def on_leader_caught_up(self) -> None:
+        """Resend the keyed proposals, which a leader drops until it has applied earlier terms."""
+        for batch in self._in_flight.values():
+            if batch.command.keys:
+                batch.sent_s = -math.inf
         self._send_due_proposals()
 
     def drain(self) -> Deferred[None]:
@@ -389,21 +428,31 @@ class Proposer:
             drained.callback(None)
 
     def _move_queued_messages_into_proposal(self, session: SessionId) -> None:
-        """Make the oldest queued messages that fit in one log entry a proposal, ready to send."""
+        """Make the oldest queued messages that fit in one log entry a proposal, ready to send.
+
+        Stale requests among them are refused instead.
+        """
         routes: list[RouteId] = []
         messages: list[bytes] = []
-        waiters: list[PendingWaiter] = []
+        requests: list[PendingRequest] = []
+        stale: list[PendingRequest] = []
         keys: list[bytes] = []
         size = 0
         queue = self._queue
         while queue:
-            route, stored, waiter, deadline_s, key, item_size, count = queue[0]
-            size += item_size
+            request = queue[0]
+            stored, key, count = request.stored, request.keys, request.bulk_count
+            size += request.size_bytes
             is_full = size > BATCH_BYTES_MAX or len(messages) + (count or 1) > BATCH_MESSAGES_MAX
             if is_full and messages:
                 break
             queue.popleft()
+            if count:
+                self._queued_bulk_bytes -= request.size_bytes
             if key:
+                if self._rejections.last_index and self._is_stale(request):
+                    stale.append(request)
+                    continue
                 offset = len(messages)
                 keys.append(
                     shift_keys_within_batch(key, offset)
@@ -411,34 +460,39 @@ class Proposer:
                     else pack_idempotency_key(offset, key)
                 )
             if isinstance(stored, bytes):
-                routes.append(route)
+                routes.append(request.route)
                 messages.append(stored)
             else:
-                self._queued_bulk_bytes -= item_size
-                routes += [route] * count
+                routes += [request.route] * count
                 messages += stored
-            waiters.append((waiter, deadline_s, count))
-        self._number += 1
-        accept = AcceptMessages(
-            session=session,
-            number=self._number,
-            low=min(self._in_flight, default=self._number),
-            routes=tuple(routes),
-            messages=tuple(messages),
-            keys=b"".join(keys),
-        )
-        self._in_flight[self._number] = ProposedMessageBatch(
-            accept, encode_command(accept), waiters
-        )
+            requests.append(request)
+        if requests:
+            self._number += 1
+            accept = AcceptMessages(
+                session=session,
+                number=self._number,
+                low=min(self._in_flight, default=self._number),
+                routes=tuple(routes),
+                messages=tuple(messages),
+                keys=b"".join(keys),
+            )
+            self._in_flight[self._number] = ProposedMessageBatch(
+                accept, encode_command(accept), requests
+            )
+        for request in stale:  # last, because a producer that gets a response may post again
+            self.refused += 1
+            request.waiter.errback(RefusedError(STALE_DETAIL, retry_after_s=1))
 
     def _fail_oldest_queued(self, error: RefusedError) -> None:
-        _, _, waiter, _, _, size_bytes, bulk_message_count = self._queue.popleft()
-        if bulk_message_count:
-            self._queued_bulk_bytes -= size_bytes
-        waiter.errback(error)
+        request = self._queue.popleft()
+        if request.bulk_count:
+            self._queued_bulk_bytes -= request.size_bytes
+        request.waiter.errback(error)
 
     def _send_due_proposals(self) -> None:
         now = self._clock.seconds()
+        if self._checked_index != self._rejections.last_index:
+            self._check_proposals_against_rejections()
         if self._session is None:
             if self._nonce and now - self._session_sent_s >= RESEND_S:
                 opening = OpenProposalSession(node=self._node, nonce=self._nonce)
@@ -455,7 +509,7 @@ class Proposer:
         """Fail the requests whose deadline has passed, and resend timed-out proposals."""
         self._deadline_timer = None
         now = self._clock.seconds()
-        while self._queue and self._queue[0][3] <= now:
+        while self._queue and self._queue[0].deadline_s <= now:
             detail = f"no quorum within {self._within_s:g} s; the message was not stored"
             self._fail_oldest_queued(NoQuorumError(detail, retry_after_s=TIMEOUT_RETRY_AFTER_S))
         for number in list(self._in_flight):
@@ -473,8 +527,9 @@ class Proposer:
         A proposal with no request left is dropped, and its number is never reused.
         """
         batch = self._in_flight[proposal_number]
-        while batch.notified < len(batch.waiters) and batch.waiters[batch.notified][1] <= now_s:
-            waiter = batch.waiters[batch.notified][0]
+        requests = batch.requests
+        while batch.notified < len(requests) and requests[batch.notified].deadline_s <= now_s:
+            waiter = requests[batch.notified].waiter
             batch.notified += 1
             if batch.was_sent:
                 reason = f"{detail}; the message may have been stored"
@@ -482,10 +537,65 @@ class Proposer:
             else:
                 reason = f"{detail}; the message was not stored"
                 waiter.errback(NoQuorumError(reason, retry_after_s=retry_after_s))
-        if batch.notified == len(batch.waiters):
+        if batch.notified == len(requests):
             del self._in_flight[proposal_number]
         elif batch.notified and not batch.was_sent:
             batch.drop_timed_out_messages()
+
+    # --- Stale requests and sessions ---
+
+    def _is_stale(self, request: PendingRequest) -> bool:
+        return self._rejections.is_stale(request.key_records, request.received_s)
+
+    def _check_proposals_against_rejections(self) -> None:
+        """Stop or resend the proposals with a key that was freed since the last check.
+
+        This must precede every send, because the leader takes this node's applied index as proof
+        that the proposal has no stale request.
+        """
+        checked_index, self._checked_index = self._checked_index, self._rejections.last_index
+        if self._session is None or self._ledger is None:
+            return  # their requests are checked when they are proposed again
+        sessions = self._ledger.sessions
+        for number, batch in self._in_flight.items():
+            is_accepted = sessions.first_position_of_proposal(self._session, number) is not None
+            if is_accepted or not self._rejections.was_rejected_after(
+                batch.command.keys, checked_index
+            ):
+                continue
+            if any(map(self._is_stale, batch.requests)):
+                # Copies that were already sent cannot be recalled, but closing the session voids them.
+                self._replaced_session = self._session
+                self._request_new_session()
+                return
+            batch.sent_s = -math.inf  # the leader has dropped the earlier copies
+
+    def _adopt_new_session(self, sessions: ProposalSessionTable) -> None:
+        """Start using the requested session, if the ledger has opened it."""
+        opened = sessions.find_open_session(self._node, self._nonce)
+        if opened is None:
+            if sessions.was_nonce_used(self._node, self._nonce):  # and it is already closed
+                self._request_new_session()
+            return
+        if self._replaced_session is not None:
+            self._requeue_unaccepted_requests(sessions, self._replaced_session)
+        self._session, self._replaced_session, self._number = opened, None, 0
+
+    def _requeue_unaccepted_requests(
+        self, sessions: ProposalSessionTable, closed: SessionId
+    ) -> None:
+        """Acknowledge a closed session's accepted proposals, and queue the others' requests again."""
+        if sessions.node_name(closed) is None:  # the ledger has dropped the session's results
+            self._abandon_proposals()
+        self._acknowledge_accepted_proposals(sessions, closed)
+        requests = [
+            request
+            for batch in self._in_flight.values()
+            for request in batch.requests[batch.notified :]
+        ]
+        self._in_flight.clear()
+        self._queue.extendleft(reversed(requests))
+        self._queued_bulk_bytes += sum(each.size_bytes for each in requests if each.bulk_count)
 
     def _reopen_session(self) -> None:
         """Open a new session after another process with this node's name closed the current one."""
@@ -494,13 +604,18 @@ class Proposer:
             "one. After a restart, this is usually the node's previous process",
             session=self._session,
         )
+        self._request_new_session()
+        self._abandon_proposals()
+
+    def _abandon_proposals(self) -> None:
         for number in list(self._in_flight):
             self._time_out_requests_in_proposal(
                 number, float("inf"), "this node's session was closed"
             )
+
+    def _request_new_session(self) -> None:
         self._session = None
         self._nonce = self._new_nonce()
-        self._number = 0
         self._session_sent_s = float("-inf")
         if self._deadline_timer is None:
             self._deadline_timer = self._clock.callLater(DEADLINE_CHECK_S, self._check_timeouts)

@@ -37,6 +37,7 @@ class SnapshotInstaller:
             raise CorruptDataError(detail, place=location)
         replica.log_clock.advance_to(ledger.log_time_us, replica.clock.seconds())
         replica.compaction.on_ledger_restored()
+        replica.rejections.on_ledger_restored()
         replica.letters.start_payload_consistency_check()
 
     def install(self, checkpoint: Checkpoint) -> None:

@@ -95,6 +95,7 @@ class _QueuedProducerRequest(msgspec.Struct):
     encoded: bytes | Sequence[bytes]
     idempotency_keys: bytes
     waiter: _ResultDeferred
+    received_s: float
     deadline_s: float
     size_bytes: int
     bulk_message_count: int
@@ -152,8 +153,9 @@ class ProposalClient:
         return self._routes.get(path)
 
     def accept(
-        self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes = NO_KEY
-    ) -> Deferred[Position | DuplicateOfStoredMessage]:
+        self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes = NO_KEY,
+        received_s: float = 0.0,
+    ) -> Deferred[Position | DuplicateOfStoredMessage]:  # fmt: skip
         """Store a message; fire with its sequence number once it is durable on a quorum.
 
         The results and errors are those of `MessageLog.accept`. The Deferred completes within
@@ -163,11 +165,12 @@ class ProposalClient:
         if refusal is not None:
             return fail(refusal)
         size_bytes = len(encoded_message) + len(idempotency_digests) + MESSAGE_OVERHEAD_BYTES
-        return self._enqueue(route, encoded_message, idempotency_digests, size_bytes, 0)
+        return self._enqueue(route, encoded_message, idempotency_digests, size_bytes, 0, received_s)
 
     def accept_bulk_request(
-        self, route: RouteId, encoded_messages: Sequence[bytes], idempotency_keys: bytes = NO_KEY
-    ) -> Deferred[BulkRequestResult]:
+        self, route: RouteId, encoded_messages: Sequence[bytes], idempotency_keys: bytes = NO_KEY,
+        received_s: float = 0.0,
+    ) -> Deferred[BulkRequestResult]:  # fmt: skip
         """Store all messages of one bulk request atomically; fire once they are durable."""
         refusal = self._local_rejection_error(route, idempotency_keys)
         size_bytes = max_encoded_size_of_messages(encoded_messages, idempotency_keys)
@@ -178,7 +181,7 @@ class ProposalClient:
             return fail(refusal)
         self._bulk_bytes += size_bytes
         return self._enqueue(
-            route, encoded_messages, idempotency_keys, size_bytes, len(encoded_messages)
+            route, encoded_messages, idempotency_keys, size_bytes, len(encoded_messages), received_s
         )
 
     def _local_rejection_error(self, route: RouteId, idempotency_keys: bytes) -> Exception | None:
@@ -200,17 +203,18 @@ class ProposalClient:
 
     def _enqueue(
         self, route: RouteId, encoded: bytes | Sequence[bytes], idempotency_keys: bytes,
-        size_bytes: int, bulk_message_count: int,
+        size_bytes: int, bulk_message_count: int, received_s: float,
     ) -> _ResultDeferred:  # fmt: skip
         accepted: _ResultDeferred = Deferred()
-        deadline_s = self._clock.seconds() + self._timeout_s
+        now_s = self._clock.seconds()
         self._queue.append(
             _QueuedProducerRequest(
                 route,
                 encoded,
                 idempotency_keys,
                 accepted,
-                deadline_s,
+                received_s or now_s,
+                now_s + self._timeout_s,
                 size_bytes,
                 bulk_message_count,
             )
@@ -301,6 +305,7 @@ class ProposalClient:
         messages: list[bytes] = []
         counts: list[int] = []
         keys: list[bytes] = []
+        keyed_received_s: list[float] = []
         waiters: list[_ResultDeferred | None] = []
         size_bytes = 0
         while self._queue and len(messages) < PROPOSAL_MESSAGES_MAX:
@@ -316,6 +321,8 @@ class ProposalClient:
             routes.append(request.route)
             counts.append(request.bulk_message_count)
             keys.append(request.idempotency_keys)
+            if request.idempotency_keys:
+                keyed_received_s.append(request.received_s)
             waiters.append(request.waiter)
             if isinstance(request.encoded, bytes):
                 messages.append(request.encoded)
@@ -330,6 +337,7 @@ class ProposalClient:
         return ProposeMessages(
             self._last_batch_id, max(0, int(waited_s * 1e6)), tuple(routes), tuple(messages),
             tuple(counts) if any(counts) else (), tuple(keys) if any(keys) else (),
+            int(min(keyed_received_s, default=0.0) * 1e6),
         )  # fmt: skip
 
     def _pop_request_deferreds(

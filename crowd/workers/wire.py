@@ -77,6 +77,9 @@ class ProposeMessages(CborStruct, frozen=True, tag=1):
     worker. ``routes``, ``counts`` and ``keys`` have one item per request. ``counts`` has the number
     of messages of a bulk request, otherwise 0, and is empty if there is no bulk request. ``keys``
     has the idempotency keys as packed by `crowd.model.idempotency`, and is empty if there are none.
+
+    ``keyed_received_us`` is when the first request with a key arrived, on the monotonic clock that
+    a machine's processes share. It is absolute because the frame can wait long in the socket.
     """
 
     batch_id: Counted
@@ -85,6 +88,7 @@ class ProposeMessages(CborStruct, frozen=True, tag=1):
     messages: Annotated[tuple[bytes, ...], Meta(min_length=1, max_length=PROPOSAL_MESSAGES_MAX)]
     counts: tuple[Annotated[int, Meta(ge=0, le=PROPOSAL_MESSAGES_MAX)], ...] = ()
     keys: tuple[bytes, ...] = ()
+    keyed_received_us: Amount = 0
 
 
 class MessageStatusQuery(CborStruct, frozen=True, tag=3):

@@ -61,10 +61,11 @@ class MainProcessServices(NamedTuple):
     """The functions of the main process that serve a worker's requests.
 
     They store a batch of producers' requests (``accept_requests``, which also gets the seconds that
-    the batch has waited), look up message status, and wait for consumers' responses.
+    the batch has waited and when its first keyed request arrived), look up message status, and wait
+    for consumers' responses.
     """
 
-    accept_requests: Callable[[Iterable[ProducerRequest], float], None]
+    accept_requests: Callable[[Iterable[ProducerRequest], float, float], None]
     statuses: MessageStatusSource
     waits: DeliveryResultSource
 
@@ -209,7 +210,8 @@ class WorkerHandle:
         self.in_flight_bytes += size_bytes
         if self.in_flight_bytes > IN_FLIGHT_BYTES_MAX and self.link is not None:
             self.link.set_reading(False)
-        self._services.accept_requests(submissions, proposal.waited_us / 1e6)
+        waited_s, received_s = proposal.waited_us / 1e6, proposal.keyed_received_us / 1e6
+        self._services.accept_requests(submissions, waited_s, received_s)
 
     def queue_result_for_worker(
         self, batch: _PendingWorkerBatch, request_index: int, result: AcceptResult | Exception

@@ -58,7 +58,7 @@ class QuickMessageLog:
         del path
         return RouteId(1)
 
-    def accept(self, route, stored, digests):
+    def accept(self, route, stored, digests, received_s):
         del route, stored, digests
         accepted = Deferred()
         if not self._waiting:

@@ -339,7 +339,7 @@ KEYED = (
     Mutation(
         "drop part of a bulk request", "a timed-out bulk request is removed with all its messages",
         PROPOSAL,
-        "dropped = sum([count or 1 for _, _, count in self.waiters[: self.notified]])",
+        "dropped = sum([each.bulk_count or 1 for each in self.requests[: self.notified]])",
         "dropped = self.notified",
         profile="keys",
     ),

@@ -26,7 +26,7 @@ from crowd.model.command import (
     split_timestamp_and_command,
 )
 from crowd.model.errors import ChangeRefusedError, UnsupportedFormatError
-from crowd.peers.wire import WallClockReading
+from crowd.peers.wire import KEYED_PROPOSALS_SINCE, ForwardedKeyedProposal, WallClockReading
 from crowd.replica.format_version import required_log_format
 from tests.simulation.plans import FAULTS_S
 from tests.simulation.sizes import ROUTES_BEFORE
@@ -104,6 +104,11 @@ class Versions:
             engine.peers._on_forwarded_proposal,
         )
         take_message = engine.peers._dispatch_message
+        supports = engine.formats.peer_supports_format
+        # An old process forwards keyed proposals without its applied index.
+        engine.formats.peer_supports_format = lambda peer, version: (
+            version < KEYED_PROPOSALS_SINCE and supports(peer, version)
+        )
 
         def old_apply(index, term, command):
             if command[:1] == b"\x00":
@@ -121,20 +126,20 @@ class Versions:
             restore(checkpoint, loaded)
             self._expect_known(engine.ledger.format)
 
-        def old_on_offer(name, encoded):
+        def old_on_offer(name, proposal):
             if (
-                required_log_format(decode_command(encoded))[0] > BOOTSTRAP_FORMAT
+                required_log_format(decode_command(proposal.command))[0] > BOOTSTRAP_FORMAT
                 and not self.is_raised
             ):
                 self._cluster.world.fail(
                     "OldOnesAreSpared", f"{name} forwards a new-format command to {process.name}"
                 )
-            on_offer(name, encoded)
+            on_offer(name, proposal)
 
         def old_take_message(name, message):
-            if type(message) is WallClockReading:
+            if type(message) in {WallClockReading, ForwardedKeyedProposal}:
                 self._cluster.world.fail(
-                    "OldOnesAreSpared", f"{name} sends WallClock to {process.name}"
+                    "OldOnesAreSpared", f"{name} sends {type(message).__name__} to {process.name}"
                 )
             return take_message(name, message)
 

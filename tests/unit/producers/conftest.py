@@ -64,6 +64,7 @@ class FakeMessageLog:
         self.offered: list[tuple[RouteId, bytes, Deferred[Position]]] = []
         self.digests: list[bytes] = []
         self.keys: list[bytes] = []
+        self.received_s: list[float] = []
         self.groups: list[list[Message]] = []
         self._answers: list[Deferred[BulkRequestResult]] = []
         self.answered = 0
@@ -71,17 +72,21 @@ class FakeMessageLog:
     def route_id(self, path: str) -> RouteId | None:
         return self.routes.get(path)
 
-    def accept(self, route: RouteId, stored: bytes, digests: bytes) -> Deferred[Position]:
+    def accept(
+        self, route: RouteId, stored: bytes, digests: bytes, received_s: float
+    ) -> Deferred[Position]:
         accepted: Deferred[Position] = Deferred()
         self.digests.append(digests)
+        self.received_s.append(received_s)
         self.offered.append((route, stored, accepted))
         return accepted
 
     def accept_bulk_request(
-        self, _: RouteId, stored: Sequence[bytes], keys: bytes
+        self, _: RouteId, stored: Sequence[bytes], keys: bytes, received_s: float
     ) -> Deferred[BulkRequestResult]:  # fmt: skip
         accepted: Deferred[BulkRequestResult] = Deferred()
         self.keys.append(keys)
+        self.received_s.append(received_s)
         self.groups.append([decode_message(one) for one in stored])
         self._answers.append(accepted)
         return accepted

@@ -251,6 +251,18 @@ class Later:
         return self.asked[-1][0]
 
 
+def test_request_keeps_its_arrival_time_while_its_body_is_validated(make_server, post):
+    server = make_server(policies=(AdmissionPolicy("/leads", content=JSON),))
+    server.admissions.validation_queue = later = Later()
+    server.clock.advance(1)
+    received_s = server.admissions.monotonic_s()
+    server.connect().send(post(b"/leads", b"[%s]" % b",".join([b"1"] * SMALL_BYTES)))
+    server.clock.advance(2)
+    ((done, check, request, _),) = later.asked
+    done.callback(check.validate(request))
+    assert server.message_log.received_s == [received_s] != [server.admissions.monotonic_s()]
+
+
 def test_request_resumes_after_body_is_validated(make_server, post):
     """Other requests are served meanwhile, and the body is stored unchanged."""
     server = make_server(policies=(AdmissionPolicy("/leads", content=JSON),))

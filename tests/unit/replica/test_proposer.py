@@ -30,6 +30,7 @@ from crowd.replica.proposer import (
     RESEND_S,
     Proposer,
 )
+from crowd.replica.recent_rejections import RecentRejections
 
 
 class FakeLedger:
@@ -42,6 +43,9 @@ class FakeLedger:
 
     def find_open_session(self, node, nonce):
         return self.nonces.get((node, nonce))
+
+    def was_nonce_used(self, node, nonce):
+        return (node, nonce) in self.nonces
 
     def is_session_open(self, session):
         return session in self.open
@@ -90,7 +94,10 @@ class Node:
     def __init__(self, *, session=True):
         self.clock, self.ledger, self.offered, self.reachable = Clock(), FakeLedger(), [], True
         self.drawn = 0
-        self.proposer = Proposer("a", self.clock, self.offer, self.nonce, acknowledge_within_s=5.0)
+        rejections = RecentRejections(self.ledger, self.clock)
+        self.proposer = Proposer(
+            "a", self.clock, self.offer, self.nonce, rejections, acknowledge_within_s=5.0
+        )
         self.proposer.open_session(self.ledger)
         if session:
             self.pump()
@@ -496,7 +503,7 @@ def test_i2_blocked_route_replays_already_stored_message():
 
 
 def test_keyed_message_is_rejected_before_ledger_is_available():
-    proposer = Proposer("a", Clock(), None, None, acknowledge_within_s=5.0)
+    proposer = Proposer("a", Clock(), None, None, None, acknowledge_within_s=5.0)
     proposer.refusal = DrainingError("stopping")
     outcomes = []
     proposer.accept_message(1, b"x", b"k" * 32).addErrback(

@@ -118,8 +118,10 @@ class Proposer:
 
     def __init__(self):
         self.proposals, self.waited_s, self.refusal, self.position = [], [], None, 0
+        self.received_s = None
 
-    def accept_requests(self, submissions, waited_s=0.0):
+    def accept_requests(self, submissions, waited_s=0.0, received_s=0.0):
+        self.received_s = received_s
         for route, stored, keys, waiter in submissions:
             if self.refusal is not None:
                 waiter.errback(self.refusal)

@@ -300,6 +300,15 @@ def test_known_key_returns_original_position(worker):
     assert not worker.message_log.has_pending_requests
 
 
+def test_batch_reports_when_its_first_keyed_request_arrived(worker):
+    worker.clock.advance(10)
+    worker.message_log.accept(1, b"no key", b"", 2.0)
+    worker.message_log.accept(1, b"new", b"k" * 32)
+    worker.message_log.accept(1, b"validated slowly", b"l" * 32, 4.0)
+    worker.run_iteration()
+    assert [each.keyed_received_us for each in worker.link.proposals] == [4_000_000]
+
+
 def test_group_occupies_one_slot_and_has_one_result(worker):
     keys = pack_idempotency_key(0, b"k" * 32, 2)
     results = [worker.post(b"a"), worker.post_group(b"b", b"c", keys=keys), worker.post(b"d")]

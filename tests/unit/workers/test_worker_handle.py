@@ -84,6 +84,12 @@ def harness():
     return Harness()
 
 
+def test_keyed_request_keeps_its_arrival_time_while_the_main_process_is_paused(harness):
+    harness.clock.advance(60)
+    harness.send(ProposeMessages(1, 0, (1,), (b"x",), (), (b"k" * 32,), 2_000_000))
+    assert harness.proposer.received_s == 2.0
+
+
 def test_batch_is_passed_to_proposer_unchanged(harness):
     """The stored bytes are not decoded; these are not even valid messages."""
     harness.send(ProposeMessages(1, 250_000, (3, 4), (b"\xff", b"")))

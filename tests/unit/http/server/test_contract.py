@@ -61,7 +61,9 @@ class ContractMessageLog:
     def route_id(self, path: str) -> RouteId | None:
         return None if path == "/new" else RouteId(1)
 
-    def accept(self, _: RouteId, stored: bytes, digests: bytes) -> defer.Deferred[Position]:
+    def accept(
+        self, _: RouteId, stored: bytes, digests: bytes, received_s: float
+    ) -> defer.Deferred[Position]:
         self.stored.append(stored)
         self.digests.append(digests)
         accepted: defer.Deferred[Position] = defer.Deferred()
@@ -79,7 +81,7 @@ class ContractMessageLog:
         return accepted
 
     def accept_bulk_request(
-        self, _: RouteId, stored: Sequence[bytes], keys: bytes
+        self, _: RouteId, stored: Sequence[bytes], keys: bytes, received_s: float
     ) -> defer.Deferred[BulkRequestResult]:
         self.stored.extend(stored)
         self.digests.append(keys)

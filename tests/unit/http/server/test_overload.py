@@ -40,7 +40,7 @@ class SlowMessageLog:
     def route_id(self, _: str) -> RouteId:
         return RouteId(1)
 
-    def accept(self, _: RouteId, __: bytes, ___: bytes) -> defer.Deferred[Position]:
+    def accept(self, _: RouteId, __: bytes, *___: object) -> defer.Deferred[Position]:
         self.stored += 1
         accepted: defer.Deferred[Position] = defer.Deferred()
         reactor.callLater(self._wait_s, accepted.callback, Position(self.stored))

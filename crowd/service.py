@@ -44,6 +44,7 @@ from crowd.model.errors import (
     SecretUnreadableError,
 )
 from crowd.node import gc_tuning, reactor_patch
+from crowd.node.config_record import ConfigRecord
 from crowd.node.config_sync import ConfigFileProposer, describe_overridden_consumers
 from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.history import ThroughputHistory
@@ -218,7 +219,12 @@ class Node(Service):
         self._filesystem = DiskFileSystem()
         self.engine = self._make_engine()
         self.dispatcher = self._make_dispatcher()
-        self._config = ConfigFileProposer(reactor, self.engine, self.dispatcher, configuration)
+        self._record = ConfigRecord(
+            self._filesystem, self._background, configuration.node.directory
+        )
+        self._config = ConfigFileProposer(
+            reactor, self.engine, self.dispatcher, configuration, self._record
+        )
         self._waits = WaitingClientRegistry(reactor, self.engine, self.dispatcher.awaited)
         self._admin_port: Any = None
         self._notifier = self._make_notifier()
@@ -253,6 +259,7 @@ class Node(Service):
         for text in (node.admin, *(parse_listener(text).endpoint for text in node.http)):
             remove_stale_socket(text)
         self.dispatcher.startService()  # type: ignore[no-untyped-call]  # Twisted's
+        self._config.start()
         self._config.watch_for_orphaned_consumers()
         self._start_admin(token)
         self.ingress.listening.addErrback(self._on_listen_failed, ", ".join(node.http))
@@ -288,6 +295,7 @@ class Node(Service):
             self._exit_on_fatal_error(error)
         if self._admin_port is not None:
             await self._admin_port.stopListening()
+        self._record.close()
         for thread in (self._writer, self._background, self._letters):
             thread.close()
         if self._pid_file is not None:

@@ -1,24 +1,34 @@
-"""Keeps the replicated routes and consumers in sync with this node's configuration file.
+"""Proposes the edits of this node's configuration file, as `crowd.node.config_edits` selects them.
 
 Also reports drift between the nodes' files, and between a file and the cluster's definitions.
 """
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from crowd.config.options import KEY_FORMAT
+from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS, KEY_FORMAT
 from crowd.ledger.route_warnings import ConfigWarning, abbreviate_names, config_warnings
-from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
+from crowd.node.config_edits import (
+    build_command,
+    consumers_in_force,
+    digest_tables,
+    edited_tables,
+    reconstruct_baseline,
+)
 from crowd.node.consumer_warnings import ConsumerWarningTracker
+from crowd.node.definition_diff import changed_options
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from crowd.config.loader import Configuration
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.ledger import Ledger
     from crowd.model.clock import Clock
+    from crowd.model.command import ApplyConfig
+    from crowd.node.config_record import ConfigRecord
     from crowd.replica.engine import RaftEngine
 
 CONFIG_SYNC_TIMEOUT_S: Final = 2.0
@@ -31,22 +41,40 @@ _RELOAD_FAILED: Final = (
 
 
 class ConfigFileProposer:
-    """Proposes the routes and consumers in this node's file until they are in the Raft log.
+    """Proposes the edits of this node's file until the file's hash is in the Raft log.
 
     A leader starts delivery only after that.
     """
 
     def __init__(
-        self, clock: Clock, engine: RaftEngine, dispatcher: Dispatcher, configuration: Configuration
+        self,
+        clock: Clock,
+        engine: RaftEngine,
+        dispatcher: Dispatcher,
+        configuration: Configuration,
+        record: ConfigRecord,
     ) -> None:
         self.configuration = configuration
         self._clock = clock
         self._engine = engine
         self._dispatcher = dispatcher
+        self._record = record
         self._is_leader = False
+        self._startup_hash = self._last_applied_hash = configuration.file_hash
+        self._may_be_upgrade = False  # the data directory had a log, but no record
+
+    def start(self) -> None:
+        """Record the file, and start to propose it. Call right after the engine has started."""
+        engine, record = self._engine, self._record
+        record.load()
+        if record.files:
+            self._last_applied_hash = record.files[-1].file_hash
+        else:
+            self._may_be_upgrade = engine.journal.last_index > 1
+        record.on_saved = self._propose_edits
+        record.add_newest(digest_tables(self.configuration))
         engine.applied_hooks.append(self._on_entries_applied)
         engine.leading_hooks.append(self._on_leadership_changed)
-        self._propose_routes_and_consumers()
 
     def watch_for_orphaned_consumers(self) -> None:
         """Start tracking which consumers a configuration file has defined.
@@ -65,24 +93,26 @@ class ConfigFileProposer:
         """
         if configuration.file_hash == self.configuration.file_hash:
             return
-        if reason := self._engine.formats.rejection_reason(_to_log_command(configuration)):
+        if reason := self._engine.formats.rejection_reason(self._build_command(configuration)):
             raise ConfigurationError((reason,))
 
     def replace_configuration(self, configuration: Configuration) -> None:
         self.configuration = configuration
-        self._propose_routes_and_consumers()
+        self._record.add_newest(digest_tables(configuration))
+        self._propose_edits()
 
     def route_paths_in_file(self) -> list[str]:
         """Return the paths of the routes in this node's configuration file."""
         return [route.path for route in self.configuration.routes]
 
     def warnings(self) -> list[ConfigWarning]:
-        """Return warnings about routes without consumers, and leftover or duplicate consumers."""
+        """Return warnings about routes without consumers, leftover consumers and overridden tables."""
         own, ledger = self.configuration, self._engine.ledger
         if not _is_configuration_committed(own, ledger):
             return []
         about_consumers = self._consumer_warnings.current_warnings(own)
-        return [*config_warnings(ledger, own.routes), *about_consumers]
+        overridden = overridden_table_warnings(own, ledger)
+        return [*config_warnings(ledger, own.routes), *about_consumers, *overridden]
 
     def warnings_including_config_drift(self) -> list[ConfigWarning]:
         """Return route and consumer warnings, and first one if the nodes' configurations differ."""
@@ -93,12 +123,54 @@ class ConfigFileProposer:
         detail = describe_config_drift(self.configuration, self._engine.ledger)
         return f"WARNING: {_RELOAD_FAILED}; {detail}" if has_failed_reload else detail
 
-    def _propose_routes_and_consumers(self) -> None:
-        own = self.configuration
+    @property
+    def _is_caught_up(self) -> bool:
+        """Whether the ledger has every entry that was committed before this process started.
+
+        That holds once it has applied this process's session, which also shows membership.
+        """
+        return self._engine.proposer.has_open_session
+
+    def _should_propose(self, ledger: Ledger) -> bool:
+        is_ready = self._is_caught_up and not self._record.is_saving
+        return is_ready and not _is_configuration_committed(self.configuration, ledger)
+
+    def _propose_edits(self) -> None:
+        if not self._should_propose(self._engine.ledger):
+            return
+        if self._may_be_upgrade:
+            self._may_be_upgrade = False
+            self._record_file_of_older_release()
         self._engine.housekeeper.propose_until(
             "configuration",
-            partial(_is_configuration_committed, own),
-            lambda: _to_log_command(own),
+            lambda ledger: not self._should_propose(ledger),
+            lambda: self._build_command(self.configuration),
+        )
+
+    def _record_file_of_older_release(self) -> None:
+        own, ledger = self.configuration, self._engine.ledger
+        applied_hash = ledger.config_hash_by_node.get(own.node.name)
+        if applied_hash in {None, own.legacy_file_hash} or self._record.has_file(applied_hash):
+            return  # restored from a backup, or there was no edit during the upgrade
+        if (baseline := reconstruct_baseline(own, ledger)) is not None:
+            self._record.add_oldest(baseline)
+
+    def _build_command(self, configuration: Configuration) -> ApplyConfig:
+        """Return the command for the tables that were edited since the file was last applied."""
+        ledger = self._engine.ledger
+        applied_hash = ledger.config_hash_by_node.get(configuration.node.name)
+        has_baseline = self._record.has_file(applied_hash)
+        if applied_hash is None:
+            # The ledger forgets the hash in a recovery, and when the member is removed.
+            since_hash = self._last_applied_hash
+        elif has_baseline:
+            since_hash = applied_hash
+        else:
+            # An older release or another disk applied a later file than any in the record.
+            since_hash = self._startup_hash
+        versions = *self._record.files_since(since_hash), digest_tables(configuration)
+        return build_command(
+            configuration, ledger, edited_tables(versions), has_baseline=has_baseline
         )
 
     def _on_entries_applied(self) -> None:
@@ -110,9 +182,11 @@ class ConfigFileProposer:
         """
         own = self.configuration
         if self._engine.ledger.config_hash_by_node.get(own.node.name) == own.file_hash:
+            if self._last_applied_hash != own.file_hash and self._is_caught_up:
+                self._last_applied_hash = own.file_hash
             self._start_delivery_if_leader()
         else:
-            self._propose_routes_and_consumers()
+            self._propose_edits()
 
     def _on_leadership_changed(self, is_leader: bool) -> None:  # noqa: FBT001  the engine's hook
         """Stop delivery on losing leadership; on gaining it, start once the configuration is applied.
@@ -135,11 +209,6 @@ class ConfigFileProposer:
 
 def _is_configuration_committed(local_config: Configuration, ledger: Ledger) -> bool:
     return ledger.config_hash_by_node.get(local_config.node.name) == local_config.file_hash
-
-
-def _to_log_command(config: Configuration) -> ApplyConfig:
-    name, file_hash = config.node.name, config.file_hash
-    return ApplyConfig(name, file_hash, config.routes, config.consumers, config.idempotency)
 
 
 def describe_config_drift(local_config: Configuration, ledger: Ledger) -> str:
@@ -184,20 +253,45 @@ def config_mismatch_warnings(local_config: Configuration, ledger: Ledger) -> lis
 
 
 def describe_overridden_consumers(local_config: Configuration, ledger: Ledger) -> str:
-    """Describe this node's consumers that were changed or removed since its file was applied.
-
-    An operator or another node's file made the change. Reloading an unchanged file does not undo
-    it. Returns "" if there are none.
-    """
+    """Describe the tables of this node's applied file that are not in force; "" if there are none."""
     if not _is_configuration_committed(local_config, ledger):
         return ""
-    replicated = {
-        consumer.definition.name: consumer.definition for consumer in ledger.consumers.values()
-    }
-    names = [each.name for each in local_config.consumers if replicated.get(each.name) != each]
-    if not names:
-        return ""
-    return (
-        f"the cluster's definition of {abbreviate_names(names)} was changed or removed after this file was applied; "
-        "to restore it, run `crowd consumer apply` with this file"
-    )
+    return "; ".join(each.one_line_text for each in overridden_table_warnings(local_config, ledger))
+
+
+def overridden_table_warnings(
+    local_config: Configuration, ledger: Ledger
+) -> Iterator[ConfigWarning]:
+    """Warn of the tables in this node's applied file that differ from the cluster's definitions.
+
+    The warnings name options but not values, because they are shown without the admin token. Routes
+    are never overridden: each node serves them as its own file defines them.
+    """
+    file, in_force = f"node {local_config.node.name}'s file", consumers_in_force(ledger)
+    differing = [each for each in local_config.consumers if in_force.get(each.name, each) != each]
+    if differing:
+        first = differing[0]
+        changes = changed_options(CONSUMER, first, in_force[first.name])
+        names = [f"{first.name} ({', '.join(each.name for each in changes)})"]
+        names += [each.name for each in differing[1:]]
+        yield ConfigWarning(
+            "A consumer differs from its table in the configuration file",
+            f"the cluster's definition of {abbreviate_names(names)} is in force and differs from {file}",
+            f"to keep it, edit the table to match `crowd consumer show {first.name}`; "
+            "to use the table instead, run `crowd consumer apply` with it",
+        )
+    if removed := [each.name for each in local_config.consumers if each.name not in in_force]:
+        yield ConfigWarning(
+            "A removed consumer is still in the configuration file",
+            f"{file} still defines {abbreviate_names(removed)}, which an operator removed",
+            "delete the table, or recreate the consumer with `crowd consumer apply`",
+        )
+    limits = ledger.idempotency.limits
+    if changes := changed_options(IDEMPOTENCY_LIMITS, local_config.idempotency, limits):
+        values = " and ".join(f"limits.{each.name} = {each.new}" for each in changes)
+        yield ConfigWarning(
+            "The idempotency limits differ from the configuration file",
+            f"the cluster uses {values}, unlike {file}",
+            "to keep that, copy it to the file and reload; to use the file's limits instead, "
+            "copy it and reload, then undo that edit and reload again",
+        )

@@ -147,7 +147,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
         )
     body = {"backlog": "drop"} if drop else None
     _change_consumer_and_wait(endpoints, poller, name, "remove", body)
-    hint = "also delete it from the configuration files, or the next change to them recreates it"
+    hint = "also delete it from the configuration files, or the next edit of its table recreates it"
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
     return 0
 

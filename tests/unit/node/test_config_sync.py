@@ -2,18 +2,9 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
-import pytest
-
 from crowd.config.loader import from_text
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, RemoveConsumer, UpgradeLogFormat
-from crowd.model.errors import ConfigurationError
-from crowd.node.config_sync import (
-    ConfigFileProposer,
-    describe_config_drift,
-    describe_overridden_consumers,
-)
+from crowd.node.config_sync import describe_config_drift, describe_overridden_consumers
 from tests.unit.ledger.history import History
 
 FILE = """
@@ -60,7 +51,7 @@ def test_consumer_changed_or_removed_by_an_operator_is_reported():
     history.apply(
         ApplyConfig("a", NO_FILE_HASH, (), from_text(FILE + "concurrency = 1", "f").consumers)
     )
-    assert "but the cluster's definition of api was changed or removed" in describe_config_drift(
+    assert "but the cluster's definition of api (concurrency) is in force" in describe_config_drift(
         own, history.ledger
     )
     history.apply(ApplyConfig("a", NO_FILE_HASH, (), own.consumers))
@@ -91,17 +82,3 @@ def test_new_default_key_format_is_not_drift_during_an_upgrade():
     assert "groups of nodes: a / b, c." in describe_config_drift(changed, history.ledger)
     history.apply(UpgradeLogFormat(3))
     assert "groups of nodes: a / b, c." in describe_config_drift(upgraded, history.ledger)
-
-
-def test_unchanged_file_can_be_reloaded_while_it_waits_for_a_log_format():
-    """A reload is how a route's rotated secrets take effect."""
-    engine = SimpleNamespace(
-        applied_hooks=[],
-        leading_hooks=[],
-        housekeeper=SimpleNamespace(propose_until=lambda *_: None),
-        formats=SimpleNamespace(rejection_reason=lambda _: "c runs an older version"),
-    )
-    sync = ConfigFileProposer(None, engine, None, from_text(FILE, "f"))
-    sync.require_log_format_supports_config(from_text(FILE, "f"))
-    with pytest.raises(ConfigurationError, match="older version"):
-        sync.require_log_format_supports_config(from_text(FILE + "concurrency = 1", "f"))

@@ -1,0 +1,149 @@
+"""Selection of the tables that a node proposes from its configuration file.
+
+Invariant: a file changes a definition that the cluster has, or had, only if its table was edited.
+`ApplyConfig` leaves the consumers and limits that it omits unchanged, so this needs no log format.
+
+    1. The file has the consumer `crm` with the filter `invoice.*`.
+    2. `crowd consumer apply` widens the filter. The file's table is now outdated.
+    3. A route is edited. The node proposes that route and omits `crm`, whose filter stays wide.
+    4. The table of `crm` is edited. The node proposes the whole table, with the file's filter.
+
+An edit is a difference from the *baseline*, the file that the ledger last applied for this node
+(`crowd.node.config_record`). A node on a new disk has no baseline. It cannot distinguish an edited
+table from an outdated one, so it proposes only what the cluster never had.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from itertools import chain, combinations, islice
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from crowd.config.key_format import with_legacy_key_quoting
+from crowd.config.loader import _hash_definitions
+from crowd.model.command import ApplyConfig
+from crowd.node.config_record import FileDigests
+from crowd.replica.format_version import required_log_format
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.model.definition import ConsumerDefinition, RouteDefinition
+
+_LIMITS: Final = "limits"
+
+_HASHED_TABLES_MAX: Final = 2_048
+"""Maximum tables that `reconstruct_baseline` hashes in all, because it blocks the reactor."""
+
+
+def digest_tables(config: Configuration) -> FileDigests:
+    """Digest the parsed tables, so that comments, layout and spelling do not count as edits."""
+    tables = {
+        **{f"route {each.path}": each for each in config.routes},
+        **{f"consumer {each.name}": each for each in config.consumers},
+        _LIMITS: config.idempotency,
+    }
+    digests = {
+        label: hashlib.blake2b(msgspec.msgpack.encode(table), digest_size=12).digest()
+        for label, table in tables.items()
+    }
+    return FileDigests(config.file_hash, digests)
+
+
+def edited_tables(versions: Sequence[FileDigests]) -> set[str]:
+    """Return the labels of the last version's tables that differ in any earlier version.
+
+    Comparing with the first version is not enough: an edit that is undone at once may still be
+    committed, and the last version must then overwrite it.
+    """
+    *earlier, last = versions
+    return {
+        label
+        for label, digest in last.tables.items()
+        if any(each.tables.get(label) != digest for each in earlier)
+    }
+
+
+def consumers_in_force(ledger: Ledger) -> dict[str, ConsumerDefinition]:
+    return {each.definition.name: each.definition for each in ledger.non_replay_consumers()}
+
+
+def build_command(
+    config: Configuration, ledger: Ledger, edited: Container[str], *, has_baseline: bool
+) -> ApplyConfig:
+    """Return the command that applies the `edited` tables of `config`, and the new ones.
+
+    With a baseline, new tables are among the edited ones. Without, they are those that the ledger
+    does not know, so it must have caught up with the cluster.
+    """
+    node, in_force = config.node.name, consumers_in_force(ledger)
+    known = in_force.keys() | {each.name for each in ledger.removed_consumers.values()}
+    is_upgrade_from_0_2 = ledger.config_hash_by_node.get(node) == config.legacy_file_hash
+
+    def is_proposed(consumer: ConsumerDefinition) -> bool:
+        if f"consumer {consumer.name}" in edited:
+            return True
+        legacy = with_legacy_key_quoting(consumer)
+        if is_upgrade_from_0_2 and consumer != legacy == in_force.get(consumer.name):
+            return True  # the same table has a new meaning: see `crowd.config.key_format`
+        return not has_baseline and consumer.name not in known
+
+    routes = tuple(
+        each if f"route {each.path}" in edited else _unedited_route(config, each, ledger)
+        for each in config.routes
+    )
+    # A cluster without routes has no keys, and has only the default limits if it is new.
+    sets_limits = _LIMITS in edited or not (has_baseline or ledger.routes)
+    consumers = tuple(filter(is_proposed, config.consumers))
+    limits = config.idempotency if sets_limits else None
+    return ApplyConfig(node, config.file_hash, routes, consumers, limits)
+
+
+def _unedited_route(
+    config: Configuration, route: RouteDefinition, ledger: Ledger
+) -> RouteDefinition:
+    """Return the definition with which to name a route without changing it.
+
+    It cannot be omitted, because the ledger may remove a route that no file names. A node serves
+    the route as its own file defines it, so the log must still get the format that this needs.
+    """
+    replicated = ledger.routes.get(route.path)
+    if replicated is None or replicated.definition == route:
+        return route
+    alone = ApplyConfig(config.node.name, config.file_hash, (route,), ())
+    return route if required_log_format(alone)[0] > ledger.format else replicated.definition
+
+
+def reconstruct_baseline(config: Configuration, ledger: Ledger) -> FileDigests | None:
+    """Return the file that an older release applied for this node without recording it, or None.
+
+    Each table that differs from the ledger's was either edited during the upgrade, or overridden
+    before it. Undoing exactly the edits gives the hash that the ledger has for this node, so a
+    result is certain. There is none if the edit deleted a table, or changed one that the ledger
+    lacks (an admission policy) or that was also overridden.
+    """
+    applied_hash, in_force = (
+        ledger.config_hash_by_node[config.node.name],
+        consumers_in_force(ledger),
+    )
+    routes = tuple(
+        ledger.routes[each.path].definition for each in config.routes if each.path in ledger.routes
+    )
+    differing = [each.name for each in config.consumers if in_force.get(each.name) != each]
+    guesses = chain.from_iterable(
+        combinations(differing, count) for count in range(len(differing), -1, -1)
+    )
+    table_count = 1 + len(config.routes) + len(config.pass_through) + len(config.consumers)
+    for edited in islice(guesses, max(1, _HASHED_TABLES_MAX // table_count)):
+        before = (in_force.get(each.name) if each.name in edited else each for each in config.consumers)  # fmt: skip
+        guess = msgspec.structs.replace(
+            config, routes=routes, consumers=tuple(filter(None, before)),
+            idempotency=ledger.idempotency.limits, file_hash=applied_hash,
+        )  # fmt: skip
+        if _hash_definitions(guess, guess.consumers) == applied_hash:
+            return digest_tables(guess)
+    return None

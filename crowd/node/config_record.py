@@ -1,0 +1,138 @@
+"""Durable record of the configuration files that this node has loaded: ``config-record.json``.
+
+The ledger has the hash of the last file that it applied for each node. The record maps that hash to
+a digest of each table, which shows which tables of a later file were edited. A file is recorded
+before it is proposed, like a write-ahead log, so a crash at any point leaves the two consistent.
+
+The record is local, holds no configuration values, and may be lost: `crowd.node.config_edits` then
+keeps the cluster's definitions. Releases before 0.4.0 ignore it.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.logger import Logger
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from crowd.storage.journal.interfaces import FileSystem, IoExecutor
+
+FILE_NAME: Final = "config-record.json"
+
+FILES_MAX: Final = 8
+"""Maximum files in the record. It needs the applied one, and those that are loaded until the next
+is applied, which is more than one only while the node has no quorum.
+"""
+
+
+class FileDigests(msgspec.Struct, frozen=True):
+    """One version of a configuration file: its hash, and the digest of each table by its label."""
+
+    file_hash: bytes
+    tables: dict[str, bytes]
+
+
+class _Contents(msgspec.Struct, frozen=True):
+    files: tuple[FileDigests, ...] = ()
+    logged_index: int = 0
+
+
+class ConfigRecord:
+    """The record in one data directory. Reading blocks; writes run in `executor`, one at a time."""
+
+    _log = Logger()
+
+    def __init__(self, filesystem: FileSystem, executor: IoExecutor, directory: str) -> None:
+        self._filesystem, self._executor, self._directory = filesystem, executor, directory
+        self._path = f"{directory}/{FILE_NAME}"
+        self._contents = self._submitted = _Contents()
+        self._is_closed = False
+        self.is_saving = False
+        self.on_saved: Callable[[], None] = lambda: None
+        """Called when `is_saving` becomes false, also after a failed write."""
+
+    def load(self) -> None:
+        """Read the record. A missing or unreadable one counts as empty."""
+        try:
+            with closing(self._filesystem.open(self._path)) as file:
+                self._contents = msgspec.json.decode(file.read(file.size(), 0), type=_Contents)
+        except FileNotFoundError:
+            pass
+        except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+            self._log_file_error("read", error)
+        self._submitted = self._contents
+
+    def close(self) -> None:
+        """Submit the last write. Call before the executor is closed."""
+        self._submit_if_changed()
+        self._is_closed = True
+
+    @property
+    def files(self) -> tuple[FileDigests, ...]:
+        """The recent versions of the file, in the order in which each was last loaded."""
+        return self._contents.files
+
+    @property
+    def logged_index(self) -> int:
+        """Index of the last log entry whose changes `crowd.node.definition_log` has logged."""
+        return self._contents.logged_index
+
+    def has_file(self, file_hash: bytes | None) -> bool:
+        return any(each.file_hash == file_hash for each in self.files)
+
+    def files_since(self, file_hash: bytes) -> tuple[FileDigests, ...]:
+        """Return the file with this hash and all later ones; all files if it has been dropped."""
+        hashes = [each.file_hash for each in self.files]
+        return self.files[hashes.index(file_hash) :] if file_hash in hashes else self.files
+
+    def add_newest(self, file: FileDigests) -> None:
+        self._set_files([*(each for each in self.files if each.file_hash != file.file_hash), file])
+
+    def add_oldest(self, file: FileDigests) -> None:
+        self._set_files([file, *self.files])
+
+    def set_logged_index(self, index: int) -> None:
+        self._save(msgspec.structs.replace(self._contents, logged_index=index))
+
+    def _set_files(self, files: Iterable[FileDigests]) -> None:
+        self._save(msgspec.structs.replace(self._contents, files=tuple(files)[-FILES_MAX:]))
+
+    def _save(self, contents: _Contents) -> None:
+        self._contents = contents
+        if not self.is_saving:
+            self._submit_if_changed()
+
+    def _submit_if_changed(self) -> None:
+        if self._contents != self._submitted and not self._is_closed:
+            self._submitted, self.is_saving = self._contents, True
+            self._executor.submit(partial(self._write, self._contents), self._on_written)
+
+    def _write(self, contents: _Contents) -> None:
+        temporary = f"{self._path}.new"
+        with closing(self._filesystem.open(temporary, create=True)) as file:
+            file.write(msgspec.json.encode(contents), 0)
+            # Sync before the rename, so that a crash leaves either the old or the new record.
+            file.sync()
+        self._filesystem.rename(temporary, self._path)
+        # Make the name durable before the configuration is proposed.
+        self._filesystem.sync_directory(self._directory)
+
+    def _on_written(self, error: BaseException | None) -> None:
+        if error is not None:
+            self._log_file_error("write", error)
+        self.is_saving = False
+        self._submit_if_changed()
+        if not (self.is_saving or self._is_closed):
+            self.on_saved()
+
+    def _log_file_error(self, verb: str, error: BaseException) -> None:
+        self._log.warn(
+            "cannot {verb} {path}, so an edit made while this node is stopped may be reported "
+            "instead of applied: {error}",
+            verb=verb, path=self._path, error=str(error),
+        )  # fmt: skip

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -37,6 +37,7 @@ _CROWD_ATTRIBUTES: Final = ("crowdposition", "crowdmethod", "crowdacceptedat", "
 _REQUIRED: Final = ("id", "source", "type")
 _DATA: Final = ("datacontenttype", "data", "data_base64")
 _PRINTABLE_TYPE: Final = re.compile(r"[\x21-\x7e](?:[\x20-\x7e]*[\x21-\x7e])?\Z")
+_INTEGER_OR_BOOLEAN: Final = re.compile(rb"-?[0-9]+|true|false")
 _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -77,11 +78,10 @@ class EventData(NamedTuple):
 
 def extract_event_data(event_json: dict[str, msgspec.Raw]) -> EventData:
     """Return the payload of a structured-mode CloudEvent, from ``data`` or ``data_base64``."""
-    declared = _decode_json_or_none(event_json.get("datacontenttype"))
-    is_valid = isinstance(declared, str) and _PRINTABLE_TYPE.match(declared)
-    content_type = declared if is_valid else None
-    encoded, data = _decode_json_or_none(event_json.get("data_base64")), event_json.get("data")
-    if isinstance(encoded, str):
+    declared = _json_string_or_none(event_json.get("datacontenttype"))
+    content_type = declared if declared is not None and _PRINTABLE_TYPE.match(declared) else None
+    encoded, data = _json_string_or_none(event_json.get("data_base64")), event_json.get("data")
+    if encoded is not None:
         try:
             return EventData(content_type, b64decode(encoded, validate=True))
         except ValueError:
@@ -90,8 +90,8 @@ def extract_event_data(event_json: dict[str, msgspec.Raw]) -> EventData:
         return EventData(content_type, b"")
     if content_type is None:  # defaults to JSON (JSON format, 3.1)
         return EventData("application/json", bytes(data))
-    text = None if is_json_type(content_type.encode("ascii")) else _decode_json_or_none(data)
-    return EventData(content_type, text.encode("utf-8") if isinstance(text, str) else bytes(data))
+    text = None if is_json_type(content_type.encode("ascii")) else _json_string_or_none(data)
+    return EventData(content_type, bytes(data) if text is None else text.encode("utf-8"))
 
 
 def _parse_structured(message: Message) -> PostedEvent | None:
@@ -100,14 +100,16 @@ def _parse_structured(message: Message) -> PostedEvent | None:
         if encoding != b"identity":
             body = decompress(body, encoding, DECODED_BYTES_MAX)
         members = _decode_members(compact_json(body) or b"")
-    except (KeyError, TooLargeError, ValueError):  # msgspec's errors are ValueErrors
+    except (KeyError, RecursionError, TooLargeError, ValueError):  # msgspec raises ValueErrors
         return None
     attributes = {}
     for name, raw in members.items():
-        value = None if name in _DATA else _decode_json_or_none(raw)
-        if isinstance(value, str) or (isinstance(value, int) and name not in _REQUIRED):
-            # Use the JSON text, so that a boolean (an int in Python) becomes `true`.
-            attributes[name] = value if isinstance(value, str) else bytes(raw).decode("ascii")
+        if name in _DATA:
+            continue
+        if (text := _json_string_or_none(raw)) is not None:
+            attributes[name] = text
+        elif name not in _REQUIRED and _INTEGER_OR_BOOLEAN.fullmatch(raw):
+            attributes[name] = bytes(raw).decode("ascii")
     return _cloudevent_if_attributes_valid(
         attributes, {n: raw for n, raw in members.items() if n.lower() not in _CROWD_ATTRIBUTES}
     )
@@ -131,5 +133,8 @@ def _decode_attribute(value: bytes) -> str:
         return value.decode("latin-1")
 
 
-def _decode_json_or_none(raw: msgspec.Raw | None) -> Any:
-    return None if raw is None else msgspec.json.decode(raw)
+def _json_string_or_none(raw: msgspec.Raw | None) -> str | None:
+    """Decode a JSON string. Other values are never decoded: Python cannot represent 1e999."""
+    if raw is None or memoryview(raw)[0] != ord('"'):
+        return None
+    return msgspec.json.decode(raw, type=str)

@@ -95,7 +95,7 @@ def test_a_paused_consumer_gets_nothing_until_it_is_resumed(node, capsys):
 
 
 def test_url_changed_during_downtime_sends_nothing_to_old_url(node):
-    """The log still has the old URL when the node becomes leader, as it does after a restore."""
+    """The log still has the old URL when the node becomes leader."""
     sink = node.children[0]
     sink.terminate()
     sink.wait(60)

@@ -259,6 +259,7 @@ class Node(Service):
         for text in (node.admin, *(parse_listener(text).endpoint for text in node.http)):
             remove_stale_socket(text)
         self.dispatcher.startService()  # type: ignore[no-untyped-call]  # Twisted's
+        self.dispatcher.start_watchdog()
         self._config.start()
         self._config.watch_for_orphaned_consumers()
         self._start_admin(token)

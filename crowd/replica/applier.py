@@ -28,6 +28,7 @@ from crowd.model.command import (
 from crowd.model.errors import CorruptDataError, MalformedError, UnsupportedFormatError
 from crowd.model.histogram import LatencyHistogram
 from crowd.raft.interfaces import REGULAR
+from crowd.replica.hooks import call_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -121,8 +122,7 @@ class EntryApplier:
         reconfiguration = self._replica.reconfiguration
         unwrapped = command.command if isinstance(command, IdempotentOperatorCommand) else command
         if isinstance(unwrapped, ApplyConfig):
-            for hook in self.define_hooks:
-                hook(unwrapped)
+            call_hooks(self.define_hooks, unwrapped)
         elif isinstance(command, BootstrapFromExistingLog):
             reconfiguration.update_raft_config_from_ledger()
             self._peers.reconnect_all()  # nodes of the old cluster are rejected when they reconnect

@@ -35,6 +35,7 @@ from crowd.replica.applier import EntryApplier, MembershipChange
 from crowd.replica.backpressure import Backpressure
 from crowd.replica.delivery_lease import DeliveryLease
 from crowd.replica.format_version import LogFormatNegotiator
+from crowd.replica.hooks import call_hooks
 from crowd.replica.housekeeping import PeriodicMaintenance
 from crowd.replica.log_clock import EntryTimestampClock
 from crowd.replica.message_reader import LogMessageReader
@@ -256,8 +257,7 @@ class RaftEngine(Service):
     async def _transfer_leadership(self) -> bool:
         """Stop proposing and ask an up-to-date follower to lead. Return whether one was asked."""
         if self.raft.is_leader:
-            for hook in self.leaving_hooks:
-                hook()
+            call_hooks(self.leaving_hooks)
         self.is_transferring = True
         deadline_s = self.clock.seconds() + TRANSFER_TIMEOUT_S
         requested = False
@@ -327,8 +327,7 @@ class RaftEngine(Service):
         is_leading = self.raft.is_caught_up_leader and not self.is_transferring
         if is_leading != self.is_leading:
             self.is_leading = is_leading
-            for leading_hook in self.leading_hooks:
-                leading_hook(is_leading)
+            call_hooks(self.leading_hooks, is_leading)
         if self.housekeeper.is_due:
             self.housekeeper.is_due = False
             self.housekeeper.run_all_tasks()
@@ -342,8 +341,7 @@ class RaftEngine(Service):
             if self.ledger.applied_term != self._notified_term:
                 self._notified_term = self.ledger.applied_term
                 self.proposer.on_leader_caught_up()
-            for applied_hook in self.applied_hooks:
-                applied_hook()
+            call_hooks(self.applied_hooks)
             if self.installer.in_progress is None:
                 self.compaction.checkpoint_if_due()
 
@@ -355,8 +353,7 @@ class RaftEngine(Service):
 
     def _on_dead_letter_io_done(self) -> None:
         self.store.finalize_checkpoint_if_log_synced()
-        for hook in self.letter_hooks:
-            hook()
+        call_hooks(self.letter_hooks)
         self.scheduler.schedule_tick()  # applying may have been paused
 
     def _on_entry_repaired(self, index: int) -> None:
@@ -438,7 +435,8 @@ class RaftEngine(Service):
             return False
         encoded_command = encode_command(command)
         decode_command(encoded_command)
-        self._append_command(command, encoded_command)
+        # The caller may contain exceptions, but one from here on concerns the log.
+        self.scheduler.call_or_stop_node(self._append_command, command, encoded_command)
         return True
 
     def last_proposed_log_index(self) -> Index:
@@ -564,8 +562,7 @@ class RaftEngine(Service):
         self._last_forwarded.clear()
         self.housekeeper.relocator.forget_in_flight_copy_command()
         self.snapshots.cancel_all()
-        for hook in self.leader_hooks:
-            hook()
+        call_hooks(self.leader_hooks)
         self._log.info(
             "{role} in term {term}, " + ("leader {leader}" if self.raft.leader else "no leader"),
             role=self.raft.role.name.lower(),

@@ -21,9 +21,10 @@ from crowd.model.command import (
 )
 from crowd.model.errors import CrowdError, MalformedError, PeerRejectedError
 from crowd.peers import wire
+from crowd.replica.hooks import call_hooks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from crowd.peers.transport import PeerTransport
     from crowd.raft.consensus import MustScheduleTick
@@ -223,9 +224,9 @@ class PeerDispatcher:
                 | wire.DeliveryResultNotice()
                 | wire.ResponseBodyChunkAck()
             ):
-                _pass_message_to_handlers(self.await_hooks, peer, message)
+                call_hooks(self.await_hooks, peer, message)
             case wire.AdminStatusQuery() | wire.AdminStatusReply():
-                _pass_message_to_handlers(self.status_hooks, peer, message)
+                call_hooks(self.status_hooks, peer, message)
             case _:
                 return raft.receive_message(peer, message)
         return False
@@ -261,10 +262,3 @@ class PeerDispatcher:
             # proposal before it acknowledged any entry after this one.
             sender_index = replica.raft.match_index(peer)
         replica.append_forwarded_command(peer, command, proposal.command, sender_index)
-
-
-def _pass_message_to_handlers(
-    hooks: Iterable[Callable[..., None]], peer: str, message: wire.PeerMessage
-) -> None:
-    for hook in hooks:
-        hook(peer, message)

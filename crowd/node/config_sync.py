@@ -19,6 +19,7 @@ from crowd.node.config_edits import (
 )
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.definition_diff import changed_options
+from crowd.node.definition_log import DefinitionChangeLogger
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -73,6 +74,10 @@ class ConfigFileProposer:
             self._may_be_upgrade = engine.journal.last_index > 1
         record.on_saved = self._propose_edits
         record.add_newest(digest_tables(self.configuration))
+        changes = DefinitionChangeLogger(engine.ledger, record, engine.journal.last_index)
+        engine.applier.define_hooks.append(changes.on_command_applied)
+        engine.applier.remove_hooks.append(changes.on_command_applied)
+        engine.installer.installed_hooks.append(changes.on_snapshot_installed)
         engine.applied_hooks.append(self._on_entries_applied)
         engine.leading_hooks.append(self._on_leadership_changed)
 

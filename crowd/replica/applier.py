@@ -19,6 +19,7 @@ from crowd.model.command import (
     Index,
     PromoteLearner,
     RecordConsumerRejections,
+    RemoveConsumer,
     RemoveMember,
     Term,
     UpgradeLogFormat,
@@ -60,6 +61,8 @@ class EntryApplier:
         """Time from appending to applying, for the entries that this node appended as leader."""
         self.define_hooks: list[Callable[[ApplyConfig], None]] = []
         """Called with each `ApplyConfig`, from a file or an operator, right after it is applied."""
+        self.remove_hooks: list[Callable[[RemoveConsumer], None]] = []
+        """Likewise, called with each `RemoveConsumer`."""
 
     def forget_unapplied_proposals(self) -> None:
         """Forget this node's appended entries: after a change of leader they may never commit."""
@@ -123,6 +126,8 @@ class EntryApplier:
         unwrapped = command.command if isinstance(command, IdempotentOperatorCommand) else command
         if isinstance(unwrapped, ApplyConfig):
             call_hooks(self.define_hooks, unwrapped)
+        elif isinstance(unwrapped, RemoveConsumer):
+            call_hooks(self.remove_hooks, unwrapped)
         elif isinstance(command, BootstrapFromExistingLog):
             reconfiguration.update_raft_config_from_ledger()
             self._peers.reconnect_all()  # nodes of the old cluster are rejected when they reconnect

@@ -10,8 +10,11 @@ from typing import TYPE_CHECKING
 from twisted.logger import Logger
 
 from crowd.model.errors import CorruptDataError, MalformedError
+from crowd.replica.hooks import call_hooks
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.replica.components import RaftEngineInterface
     from crowd.storage.checkpoints import Checkpoint, CheckpointContents
 
@@ -23,6 +26,8 @@ class SnapshotInstaller:
         self._replica = replica
         self.in_progress: Checkpoint | None = None
         """The snapshot that is restored, but whose log entry is not yet known to be durable."""
+        self.installed_hooks: list[Callable[[], None]] = []
+        """Called when the leader's snapshot has replaced the ledger's state."""
 
     def restore_checkpoint(self, checkpoint: Checkpoint, contents: CheckpointContents) -> None:
         """Replace the ledger's state. Raises CorruptDataError if the checkpoint is invalid."""
@@ -50,6 +55,7 @@ class SnapshotInstaller:
         self.restore_checkpoint(checkpoint, contents)
         replica.eraser.drop_pending_erasures()
         self._log.info("installed the leader's snapshot at index {index}", index=checkpoint.index)
+        call_hooks(self.installed_hooks)
         self.in_progress = checkpoint
         replica.raft.install_snapshot(contents.entry)
         replica.reconfiguration.update_raft_config_from_ledger()

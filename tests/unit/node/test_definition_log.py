@@ -1,0 +1,112 @@
+"""The log names each change of a definition once, with its source and its old and new values."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from twisted.logger import capturedLogs, formatEvent
+
+from crowd.config import options
+from crowd.config.replays import build_replay_consumer
+from crowd.model.command import NO_FILE_HASH, ApplyConfig
+from crowd.node.definition_diff import changed_options
+from tests.unit.node.configured_cluster import ConfiguredCluster, file, parse
+from tests.unit.replica.cluster import BRISK
+
+WHEN = re.compile(r" \(entry \d+, 20\d\d-\d\d-\d\dT\d\d:\d\d:\d\dZ\)")
+
+
+def logged(action):
+    """Return the changes that are logged during `action`, without their index and time."""
+    with capturedLogs() as events:
+        action()
+    return [WHEN.sub("", formatEvent(each), 1) for each in events if "change" in each]
+
+
+def test_each_change_is_logged_with_its_source():
+    cluster = ConfiguredCluster(1)
+    assert logged(lambda: cluster.start().sync()) == [
+        "routes added by the configuration file of node a: /leads",
+        'consumer crm added by the configuration file of node a: url "http://crm"',
+        'consumer audit added by the configuration file of node a: url "http://audit"',
+        "limits changed by the configuration file of node a: idempotency_keys from 500000 to 1000",
+    ]
+    assert logged(lambda: cluster.apply(file(crm=9))) == [
+        "consumer crm changed by an operator's command on node a: concurrency from 1 to 9"
+    ]
+    assert logged(lambda: cluster.reload("a", file(method="PUT")).sync()) == [
+        'route /leads changed by the configuration file of node a: methods from ["POST"] to ["PUT"]'
+    ]
+    assert logged(lambda: cluster.remove("crm")) == [
+        'consumer crm removed by an operator\'s command: url "http://crm"'
+    ]
+
+
+def test_restart_logs_only_the_changes_that_the_node_missed():
+    cluster = ConfiguredCluster().start().sync().apply(file(crm=9))
+    name = cluster.followers[0]
+    cluster.crash(name)
+    cluster.apply(file(crm=8))
+    (line,) = logged(lambda: cluster.start(name).sync())
+    assert line.endswith("concurrency from 9 to 8")
+
+
+def test_changes_in_a_snapshot_are_not_attributed_to_the_next_command():
+    cluster = ConfiguredCluster(pace=BRISK)
+    cluster.files = dict.fromkeys(cluster.names, file(audit=None))
+    name = cluster.start().sync().followers[0]
+    cluster.crash(name)
+    cluster.apply(file(crm=9, audit=None)).compact()
+    assert logged(lambda: cluster.start(name).sync()) == [
+        "consumer crm changed by earlier entries that this node received as a snapshot: concurrency from 1 to 9"
+    ]
+
+
+def test_replay_is_not_logged():
+    cluster = ConfiguredCluster(1).start().sync()
+    replay = build_replay_consumer(parse(file()).consumers[0], "r", (), "1/s", 1, 1, "ana@example")
+    cluster.engines["a"].housekeeper.propose_until(
+        "replay",
+        lambda ledger: bool(ledger.removed_consumers),
+        lambda: ApplyConfig("a", NO_FILE_HASH, (), (replay,)),
+    )
+    assert logged(lambda: cluster.run_until(lambda: cluster.ledger.removed_consumers)) == []
+
+
+def describe(old, new):
+    head = '[[consumer]]\nname = "c"\n'
+    texts = (head + ("" if text.startswith("url") else 'url = "https://c"\n') + text for text in (old, new))  # fmt: skip
+    before, after = (parse(text).consumers[0] for text in texts)
+    return "; ".join(map(str, changed_options(options.CONSUMER, before, after)))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("", 'timeout = "120 s"', 'timeout from "15 s" to "2 min"'),
+        ("", 'dead.bytes = "1536 MiB"', 'dead.bytes from "1 GiB" to "1536 MiB"'),
+        ("", 'retry.schedule = ["1 s", "1 h"]', 'retry.schedule from [] to ["1 s", "1 h"]'),
+        ('only = { "json:/type" = ["a.*"] }', "", 'only from { "json:/type" = ["a.*"] } to (not set)'),
+        ('url = "http://a/secret"', 'url = "void:"', 'url from "http://a/…" to "void:"'),
+        ('url = "http://a/secret"', 'url = "http://a/secret2"', "url in a part that may be secret"),
+        ("", 'path = "/hook?token=secret&next=http://b"', 'path from (not set) to "…"'),
+        ('auth.bearer = "env:A"', 'auth.bearer = "file:/b"', 'auth.bearer from "env:A" to "file:/b"'),
+    ],
+)  # fmt: skip
+def test_values_are_shown_as_in_the_file(old, new, expected):
+    assert describe(old, new) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'auth = { user = "hunter2", password = "env:P" }',
+        'auth.oauth2 = { token_url = "https://t/hunter2?a=hunter2", client_id = "i", client_secret = "env:S" }',
+        'url = "postgresql://db/hunter2"\npostgresql.table = "t"',
+    ],
+)
+def test_possible_secrets_are_not_shown(text):
+    shown = describe("", text)
+    assert shown
+    assert "hunter2" not in shown

@@ -5,9 +5,13 @@ An incremental backup holds only the entries after a given one. The stream is a 
 frames (docs/internals/backup-format.md), sent at the reader's pace. The log is not compacted
 meanwhile.
 
-Invariant: a backup marked ``current`` holds every write that the cluster acknowledged before the
-request. A node that cannot prove this (``crowd.raft.read_index``) rejects the request, unless it
-allows stale data.
+Invariants:
+
+- A backup marked ``current`` holds every write that the cluster acknowledged before the request. A
+  node that cannot prove this (``crowd.raft.read_index``) rejects the request, unless it allows
+  stale data.
+- A full backup holds every message that is pending at its end.
+- A stream buffers one frame and one chunk, however slow the reader is.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 from twisted.internet.defer import Deferred, DeferredLock
-from twisted.internet.interfaces import IPullProducer
+from twisted.internet.interfaces import IPushProducer
 from twisted.logger import Logger
 from zope.interface import implementer
 
@@ -28,7 +32,7 @@ from crowd.http.server.problems import BAD_QUERY, CHANGE_REFUSED, NOT_HERE, prob
 from crowd.model.errors import CorruptEntryError, CrowdError
 from crowd.model.struct import INTEGER_MAX, Counted
 from crowd.model.units import format_utc_time
-from crowd.sockets.frames import encode_frame
+from crowd.sockets.frames import LENGTH_BYTES, encode_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -47,8 +51,11 @@ BackupFrame: TypeAlias = list[Any]
 PayloadNotReady: TypeAlias = None
 
 _pack = msgspec.msgpack.Encoder().encode
-_END: Final[Any] = object()
 
+READ_AHEAD_LETTERS: Final = 128
+READ_AHEAD_BYTES: Final = 4 << 20
+"""Limits on the dead letters requested at once: half of the store's read queue, and an eighth of
+its cache, so that delivery can still use both."""
 PAYLOAD_TIMEOUT_S: Final = 10.0
 """How long to wait for a missing dead letter to be fetched from a peer before aborting the backup."""
 PAYLOAD_POLL_S: Final = 0.005
@@ -100,6 +107,22 @@ async def wait_until_up_to_date(clock: Clock, engine: RaftEngine) -> None:
     )
 
 
+def _require_pending_messages_in_log(engine: RaftEngine) -> None:
+    """Raise BackupUnavailableError if a message from before the base checkpoint may be missing.
+
+    A snapshot from the leader lists pending messages without their bytes. Later entries settle or
+    relocate them, and `AllowCompaction` then confirms that none is left behind.
+    """
+    ledger, base = engine.ledger, engine.installer.in_progress or engine.store.base
+    if base is None or ledger.released_index >= base.index:
+        return
+    if engine.installer.in_progress or ledger.lowest_delivery_watermark < base.last_position:
+        raise BackupUnavailableError(
+            f"node {engine.member.node} is still catching up and lacks some pending messages; use "
+            "another node, or try again. If no other node is left, stop it and run `crowd recover --show`"
+        )
+
+
 class BackupFrameGenerator:
     """Generator of one backup's frames: log entries and, in a full backup, the state before them."""
 
@@ -130,16 +153,19 @@ class BackupFrameGenerator:
         self._taken_us, self._is_current = taken_us, is_current
         self._engine = engine
         journal, base_checkpoint = engine.journal, engine.store.base
-        last_index = min(engine.raft.applied_index, journal.durable_index)
         is_incremental = (
-            journal.first_index <= after_index <= last_index
+            journal.first_index <= after_index <= engine.raft.applied_index
             and journal.term_at(after_index) == after_term
         )
         if not is_incremental and base_checkpoint is None and journal.first_index > 1:
             raise BackupUnavailableError(
                 "this node has no checkpoint to start a full backup from; use another node, or retry in a few minutes"
             )
+        if is_current or not is_incremental:
+            _require_pending_messages_in_log(engine)
         self.checkpoint = None if is_incremental else base_checkpoint
+        self.awaited_letter = 0
+        """The dead letter whose payload `generate_frames` last waited for."""
         self._pinned = base_checkpoint
         if base_checkpoint is not None:
             engine.store.pin(base_checkpoint)
@@ -176,16 +202,12 @@ class BackupFrameGenerator:
                 size_bytes = min(CHUNK_BYTES, checkpoint.size_bytes - offset)
                 chunk = engine.store.read(checkpoint, offset, size_bytes)
                 yield ["checkpoint", checkpoint.index, chunk]
-            for number in list(ledger.dead_letters):
-                while (
-                    message := engine.letters.get_or_load_payload(number)
-                ) is None and number in ledger.dead_letters:
-                    yield None
-                if message is not None:
-                    dead_letter_count += 1
-                    yield ["letter", number, message]
-        # Read this after the dead letters, so that the entries cover any dead letter removed in the meantime.
-        last_index = min(engine.raft.applied_index, engine.journal.durable_index)
+            for frame in self._generate_letter_frames():
+                dead_letter_count += frame is not None
+                yield frame
+        # Read this after the dead letters, so that the entries cover any dead letter removed in the
+        # meantime. Applied entries are committed, even if this node has not synced them yet.
+        last_index = engine.raft.applied_index
         if ledger.tag != tag:
             raise BackupUnavailableError("the cluster ID changed during the backup; retry")
         index = self.first_index
@@ -197,91 +219,156 @@ class BackupFrameGenerator:
                 index = entry_index + 1
         yield ["end", last_index, engine.journal.term_at(last_index), dead_letter_count]
 
+    def _generate_letter_frames(self) -> Iterator[BackupFrame | PayloadNotReady]:
+        """Yield the dead letters that exist now. Later ones are in the backup's entries."""
+        engine = self._engine
+        after, last = 0, engine.ledger.dead_letters.last
+        while after < last and (numbers := self._next_letters_to_read(after)):
+            after = numbers[-1]
+            while numbers:
+                waiting = []
+                for number in numbers:
+                    if (payload := engine.letters.get_or_load_payload(number)) is not None:
+                        yield ["letter", number, payload]
+                    elif number in engine.ledger.dead_letters:
+                        waiting.append(number)
+                if numbers := waiting:
+                    self.awaited_letter = waiting[0]
+                    yield None
 
-@implementer(IPullProducer)
+    def _next_letters_to_read(self, after: int) -> list[int]:
+        letters, size_bytes = self._engine.ledger.dead_letters, 0
+        numbers = letters.numbers_after(after, READ_AHEAD_LETTERS)
+        for count, number in enumerate(numbers, 1):
+            size_bytes += letters[number].size
+            if size_bytes >= READ_AHEAD_BYTES:
+                return numbers[:count]
+        return numbers
+
+
+def _encode_in_chunks(
+    frames: Iterator[BackupFrame | PayloadNotReady],
+) -> Iterator[bytes | PayloadNotReady]:
+    """Yield encoded frames about `CHUNK_BYTES` at a time, and pass None on.
+
+    If `frames` raises, the chunks so far hold the header and end with a complete frame, so that an
+    error frame can follow.
+    """
+    yield encode_frame(_pack(next(frames)))
+    chunk = bytearray()
+    for frame in frames:
+        if frame is None:
+            yield None
+            continue
+        body = memoryview(_pack(frame))
+        chunk += len(body).to_bytes(LENGTH_BYTES, "big")
+        for start in range(0, len(body), CHUNK_BYTES):
+            chunk += body[start : start + CHUNK_BYTES]
+            if len(body) > CHUNK_BYTES or len(chunk) >= CHUNK_BYTES:
+                yield bytes(chunk)
+                chunk.clear()
+    yield bytes(chunk)
+
+
+@implementer(IPushProducer)
 class BackupStream:
-    """Twisted pull producer that writes one backup to an HTTP response, a chunk at a time."""
+    """Twisted push producer that writes one backup to an HTTP response, a chunk per iteration.
+
+    It has one timer: for the next chunk or, while the transport has paused it, the idle timeout.
+    """
 
     _log = Logger()
 
     def __init__(
         self, request: Any, source: BackupFrameGenerator, engine: RaftEngine, clock: Clock
     ) -> None:
-        self.done: Deferred[None] = Deferred()
+        self.done: Deferred[None] = Deferred(lambda _: self.stopProducing())
         self._request, self._source, self._engine, self._clock = request, source, engine, clock
-        self._frames = source.generate_frames()
+        self._chunks = _encode_in_chunks(source.generate_frames())
         self._waiting_since_s: float | None = None
-        self._idle_timer: Timer | None = None
+        self._timer: Timer | None = None
 
     def start(self) -> None:
         self._request.setHeader("Content-Type", "application/octet-stream")
         self._request.setHeader("Cache-Control", "no-store")
-        self._request.registerProducer(self, False)
+        self._request.registerProducer(self, True)
+        # The header must describe the state that the source has just checked.
+        self._write_next_chunk()
+
+    def pauseProducing(self) -> None:  # noqa: N802  Twisted interface
+        self._set_timer(IDLE_TIMEOUT_S, self._disconnect_idle_client)
 
     def resumeProducing(self) -> None:  # noqa: N802  Twisted interface
-        if self._request is None:
-            return  # the response ended while waiting for a dead letter
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
-        self._idle_timer = self._clock.callLater(
-            IDLE_TIMEOUT_S, self._abort, "the client stopped reading"
-        )
-        chunk = bytearray()
+        self._set_timer(0, self._write_next_chunk)
+
+    def stopProducing(self) -> None:  # noqa: N802  Twisted interface
+        """Release the backup's resources when the response ends or the client disconnects."""
+        self._source.close()
+        self._request = None
+        self._cancel_timer()
+
+    def _set_timer(self, delay_s: float, call: Callable[[], None]) -> None:
+        self._cancel_timer()
+        if self._request is not None:
+            self._timer = self._clock.callLater(delay_s, call)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+        self._timer = None
+
+    def _write_next_chunk(self) -> None:
         try:
-            while len(chunk) < CHUNK_BYTES:
-                frame = next(self._frames, _END)
-                if frame is _END:
-                    self._request.write(bytes(chunk))
-                    self._finish_response()
-                    return
-                if frame is None:
-                    self._schedule_payload_poll()
-                    break
-                self._waiting_since_s = None
-                chunk += encode_frame(_pack(frame))
+            chunk = next(self._chunks)
+        except StopIteration:
+            self._finish_response()
         except CrowdError as error:
             if isinstance(error, CorruptEntryError):
                 # The entry is repaired from a peer, so a retry can succeed.
                 self._engine.repairs.on_corrupt_entry(error)
             self._abort(str(error))
-            return
         except IndexError:
-            self._abort("the log was truncated during the backup")
-            return
-        if chunk:
-            self._request.write(bytes(chunk))
+            self._abort("the log was truncated during the backup; retry")
+        else:
+            if chunk is None:
+                self._wait_for_payload()
+                return
+            self._waiting_since_s = None
+            # Set the timer first: the write replaces it if it fills the transport's buffer.
+            self._set_timer(0, self._write_next_chunk)
+            self._request.write(chunk)
 
-    def _schedule_payload_poll(self) -> None:
-        """Poll again for a dead letter's payload from a peer; BackupUnavailableError on timeout."""
-        now_s = self._clock.seconds()
+    def _wait_for_payload(self) -> None:
+        now_s, number = self._clock.seconds(), self._source.awaited_letter
         if self._waiting_since_s is None:
             self._waiting_since_s = now_s
-        elif now_s - self._waiting_since_s > PAYLOAD_TIMEOUT_S:
-            raise BackupUnavailableError(
-                "cannot back up a dead letter: its message is not on this node or any reachable peer"
-            )
-        self._clock.callLater(PAYLOAD_POLL_S, self.resumeProducing)
+        if now_s - self._waiting_since_s <= PAYLOAD_TIMEOUT_S:
+            self._set_timer(PAYLOAD_POLL_S, self._write_next_chunk)
+            return
+        self._abort(
+            f"the message of dead letter {number} is not on this node or any reachable peer. "
+            f"Start a node that has it or, if it is lost, run `crowd dead purge {number}`"
+        )
 
     def _abort(self, reason: str) -> None:
-        """Abort the response. The client detects the missing end frame and retries."""
+        """End the response with the reason in place of the end frame."""
         self._log.error("backup aborted: {why}", why=reason)
         request = self._request
         self.stopProducing()
-        request.transport.loseConnection()
+        request.write(encode_frame(_pack(["error", reason])))
+        request.loseConnection()
+
+    def _disconnect_idle_client(self) -> None:
+        self._log.error("backup aborted: the client stopped reading")
+        request = self._request
+        self.stopProducing()
+        request.transport.abortConnection()  # an orderly close would wait for the client to read
 
     def _finish_response(self) -> None:
         request = self._request
         self.stopProducing()
         request.unregisterProducer()
         self.done.callback(None)
-
-    def stopProducing(self) -> None:  # noqa: N802  Twisted interface
-        """Release the backup's resources when the response ends or the client disconnects."""
-        self._source.close()
-        self._request = None
-        if self._idle_timer is not None and self._idle_timer.active():
-            self._idle_timer.cancel()
-        self._idle_timer = None
 
 
 @dataclass(eq=False)

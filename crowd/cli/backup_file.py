@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import hashlib
 import re
+from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
+from crowd.ledger import Ledger
 from crowd.ledger.snapshot_header import parse_snapshot_header
 from crowd.model.command import (
     BootstrapCluster,
     BootstrapFromExistingLog,
+    Index,
+    Term,
     decode_logged_command,
     split_timestamp_and_command,
 )
@@ -19,9 +24,11 @@ from crowd.model.errors import CorruptDataError, MalformedError
 from crowd.raft.interfaces import REGULAR
 from crowd.sockets.frames import FrameDecoder, encode_frame
 from crowd.storage.checkpoints.format import CheckpointVerifier
+from crowd.storage.repair.audit import Audit, Auditor
+from crowd.storage.repair.offline_node import apply_entry, decode_log_entry
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
 MAGIC: Final = "crowd backup"
@@ -138,6 +145,44 @@ def read_frames(path: Path) -> Iterator[Frame]:
         raise _corruption_error(path) from error
     if decoder.buffered_bytes or previous != sha256.digest():
         raise _corruption_error(path)
+
+
+def is_complete(audit: Audit, header: BackupHeader) -> bool:
+    """Return whether a chain that ends with the file of this `header` has all its messages.
+
+    A node that is up to date blanks a pending message only if it was erased during the backup. One
+    that is catching up may have received blanked entries in place of messages that are still needed.
+    """
+    return not audit.has_losses or (audit.is_only_blanked and header.current is True)
+
+
+def audit_backup_chain(chain: Sequence[BackupFile]) -> Audit:
+    """Apply a full backup and its increments in memory, and find what they cannot supply.
+
+    Takes as long as a node needs to load that log. Raises CorruptDataError or
+    UnsupportedFormatError.
+    """
+    full = chain[0]
+    frames = (frame for file in chain for frame in read_frames(file.path))
+    ledger, auditor = Ledger(), Auditor()
+    ledger.apply_noop(Index(1), Term(0))  # every log starts with a no-op
+    checkpoint = CheckpointVerifier(str(full.path), full.header.cluster, keep_contents=True)
+    for kind, group in groupby(frames, itemgetter(0)):
+        if kind == "checkpoint":
+            for _, _, chunk in group:
+                checkpoint.feed(chunk)
+            base = checkpoint.finish()
+            ledger.restore(checkpoint.bodies[1:])
+            auditor = Auditor(base, base.index, ledger.dead_letters.last)
+            auditor.add_entry(base.index, decode_log_entry(checkpoint.bodies[0])[1])
+            checkpoint.bodies.clear()
+        elif kind == "letter":
+            for _, number, payload in group:
+                auditor.add_payload(ledger, number, payload)
+        elif kind == "entry":
+            for _, index, term, entry in group:
+                auditor.add_entry(index, apply_entry(ledger, entry, index, term))
+    return auditor.finish(ledger, can_refill_entries=True)
 
 
 def read_restore_history(path: Path, header: BackupHeader) -> RestoredFromClusters:

@@ -8,6 +8,7 @@ Invariants:
 - A folder accepts backups only from its own cluster or a descendant of it.
 - Files of different clusters never form one chain, and clocks never decide between clusters.
 - Pruning spares the newest chain and every file from outside the lineage.
+- An *incomplete* chain, which lacks pending messages or dead letters, never displaces a complete one.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from crowd.cli.backup_file import (
     NAME,
     BackupFile,
     RestoredFromClusters,
+    audit_backup_chain,
+    is_complete,
     is_intact,
     read_backup_file_metadata,
     read_restore_history,
@@ -31,8 +34,10 @@ from crowd.model.errors import CorruptDataError, CrowdError
 from crowd.model.units import format_count, parse_duration_us
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Sequence
     from pathlib import Path
+
+    from crowd.storage.repair.audit import Audit
 
 DAY_US: Final = 86_400_000_000
 
@@ -76,7 +81,10 @@ class BackupFolder:
         self.path = path
         self.files: list[BackupFile] = []
         self.corrupt: set[Path] = set()
+        self.incomplete: dict[Path, Audit] = {}
+        """The files that `longest_complete_backup_chain` skipped, with what they lack."""
         self._intact: set[Path] = set()
+        self._audits: dict[tuple[Path, Path], Audit] = {}  # by a chain's first and last file
         for each in sorted(path.iterdir()) if path.is_dir() else ():
             if NAME.fullmatch(each.name):
                 try:
@@ -86,8 +94,11 @@ class BackupFolder:
         self.unreadable = sorted(self.corrupt)
         """Files whose header is corrupt, so that their cluster is unknown."""
 
-    def add_verified_file(self, file: BackupFile) -> None:
+    def add_verified_file(self, file: BackupFile, audit: Audit | None) -> None:
+        """Add a new file, with the `audit` of a full backup if it is known."""
         self.files.append(file)
+        if audit is not None:
+            self._audits[file.path, file.path] = audit
         self._intact.add(file.path)
         vars(self).pop("unsuperseded_cluster_ids", None)
 
@@ -141,16 +152,38 @@ class BackupFolder:
             "`crowd restore`; to back up a different cluster, use another folder"
         )
 
-    def longest_intact_backup_chain(self, cluster_id: str) -> list[BackupFile]:
+    def longest_intact_backup_chain(
+        self, cluster_id: str, excluded: Container[Path] = ()
+    ) -> list[BackupFile]:
         """Return the intact full and incremental backups that reach furthest in a cluster's log.
 
         Reads all of the cluster's files.
         """
         while True:
             files = [f for f in self.files_of_cluster(cluster_id) if f.path not in self.corrupt]
-            chain = _longest_backup_chain(files)
+            chain = _longest_backup_chain([f for f in files if f.path not in excluded])
             if all(self.verify_file(file.path) for file in chain):
                 return chain
+
+    def longest_complete_backup_chain(self, cluster_id: str) -> list[BackupFile]:
+        """Return the longest intact chain that has every message that is pending at its end."""
+        while chain := self.longest_intact_backup_chain(cluster_id, self.incomplete):
+            if self.is_chain_complete(chain):
+                break
+            # Only a full backup can omit a message, but any file can hold a blanked one.
+            audit = self.audit(chain)
+            self.incomplete[chain[-1 if audit.is_only_blanked else 0].path] = audit
+        return chain
+
+    def is_chain_complete(self, chain: Sequence[BackupFile]) -> bool:
+        return is_complete(self.audit(chain), chain[-1].header)
+
+    def audit(self, chain: Sequence[BackupFile]) -> Audit:
+        """Return what an intact chain lacks, as `audit_backup_chain` does. The result is cached."""
+        key = chain[0].path, chain[-1].path
+        if key not in self._audits:
+            self._audits[key] = audit_backup_chain(chain)
+        return self._audits[key]
 
     def verify_file(self, path: Path) -> bool:
         """Return whether a file's checksum is valid. The result is cached."""
@@ -183,6 +216,8 @@ class BackupFolder:
         groups = [group for group in groups if group]
         if retention.count:
             usable = [g for g in groups if g[0].is_full and g[0].path not in self.corrupt]
+            if len(usable) >= retention.count > 1:  # only then is there a choice
+                usable = [g for g in usable if not self._is_known_incomplete(g)]
             kept = usable[::-1][: retention.count - 1]
             cutoff_us = min(group[0].header.taken_us for group in (*kept, newest_chain))
         else:
@@ -191,6 +226,13 @@ class BackupFolder:
         # Newest first: an interrupted run leaves shorter chains, never chains with a gap.
         paths = [file.path for group in groups if group not in kept for file in reversed(group)]
         return paths + [p for p in self.unreadable if p.stat().st_mtime_ns // 1_000 < cutoff_us]
+
+    def _is_known_incomplete(self, group: Sequence[BackupFile]) -> bool:
+        """Audit an older full backup and its increments, unless their node was up to date."""
+        chain = _longest_backup_chain(group)
+        if chain[-1].header.current or not all(self.verify_file(file.path) for file in chain):
+            return False
+        return not self.is_chain_complete(chain)
 
 
 def _longest_backup_chain(files: Sequence[BackupFile]) -> list[BackupFile]:

@@ -16,10 +16,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from crowd.model.errors import DataDirectoryError
+from crowd.model.message import Position
 from crowd.model.units import format_count
 from crowd.storage.dead_letters.sqlite import FILE_NAME as LETTERS
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.opening import LOCK_NAME
+from crowd.storage.repair.first_commands import plan_first_commands
 from crowd.storage.repair.offline_node import OfflineNode, StateAfterApplyingLog
 
 if TYPE_CHECKING:
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.storage.journal.interfaces import Lock
+    from crowd.storage.repair.audit import Audit
 
 ClusterId = str
 
@@ -109,27 +112,53 @@ def new_cluster_peer_addresses(
 
 
 def bootstrap_cluster_with_new_id(
-    node: OfflineNode, state: StateAfterApplyingLog, members: Mapping[str, str]
+    node: OfflineNode, state: StateAfterApplyingLog, members: Mapping[str, str], audit: Audit
 ) -> ClusterId:
-    """Make a stopped node the first member of a new cluster; return the new cluster's ID."""
+    """Make a stopped node the first member of a new cluster; return the new cluster's ID.
+
+    The new cluster drops whatever the `audit` found unreadable.
+    """
     tag = secrets.token_hex(4)
-    node.force_new_cluster(state, members, tag, time.time_ns() // 1_000)
+    commands = plan_first_commands(node, state.ledger, audit)
+    node.force_new_cluster(state, members, tag, time.time_ns() // 1_000, commands)
     return tag
 
 
-def summarize_restored_state(state: StateAfterApplyingLog) -> dict[str, Any]:
+def summarize_restored_state(state: StateAfterApplyingLog, audit: Audit) -> dict[str, Any]:
+    """Return what a new cluster starts with, and what it loses."""
     ledger = state.ledger
+    pending = {each.definition.name: each.backlog for each in ledger.consumers.values()}
+    lost = []
+    for consumer, positions in audit.messages.items():
+        name = ledger.consumers[consumer].definition.name
+        pending[name] -= positions.value_count()
+        for first, last in positions:
+            first_id, last_id = (ledger.ids.id_for_position(Position(p)) for p in (first, last))
+            count = last - first + 1
+            lost.append({"consumer": name, "first": first_id, "last": last_id, "count": count})
+    letters = (ledger.dead_letters[number] for number in audit.letters)
     return {
-        "letters": len(ledger.dead_letters),
-        "pending": {each.definition.name: each.backlog for each in ledger.consumers.values()},
+        "letters": len(ledger.dead_letters) - len(audit.letters),
+        "pending": pending,
         "newest_us": ledger.log_time_us,
+        "lost_messages": lost,
+        "lost_letters": [
+            {"letter": each.number, "id": ledger.ids.id_for_position(each.position)}
+            for each in letters
+        ],
     }
 
 
 def report_undelivered_counts(
-    state: StateAfterApplyingLog, print_text: Callable[[str], None]
+    summary: Mapping[str, Any], print_text: Callable[[str], None]
 ) -> None:
-    summary = summarize_restored_state(state)
+    """Print the result of `summarize_restored_state`."""
+    for each in summary["lost_messages"]:
+        ids = each["first"] if each["count"] == 1 else f"{each['first']} to {each['last']}"
+        messages = format_count(each["count"], "message")
+        print_text(f"MISSING: {messages} pending for {each['consumer']}: {ids}")
+    for each in summary["lost_letters"]:
+        print_text(f"MISSING: the payload of dead letter {each['letter']}: {each['id']}")
     pending = [
         f"{format_count(n, 'message')} for {name}" for name, n in summary["pending"].items() if n
     ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from crowd.model.command import (
     AcceptMessages,
@@ -10,11 +10,17 @@ from crowd.model.command import (
     decode_logged_command,
     split_timestamp_and_command,
 )
-from crowd.model.errors import CorruptDataError
+from crowd.model.errors import CorruptDataError, FatalError
 from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
     from crowd.replica.components import RaftEngineInterface
+
+INCOMPLETE_LOG: Final = (
+    "the log lacks messages, because this cluster was restored or recovered from a node that was "
+    "catching up. Stop all nodes, then restore another backup, or run `crowd recover --show FILE` "
+    "to see what is missing"
+)
 
 
 class LogMessageReader:
@@ -44,7 +50,17 @@ class LogMessageReader:
         return command
 
     def _read_command(self, log_index: int, expected: tuple[type, ...]) -> tuple[int, Any]:
-        entry = self._replica.journal.entry(log_index)[0]
+        replica = self._replica
+        try:
+            entry = replica.journal.entry(log_index)[0]
+        except IndexError:
+            # A follower lacks unreleased entries while it catches up, but a leader never should.
+            if (
+                replica.is_leading
+                and replica.ledger.released_index < log_index < replica.journal.first_index
+            ):
+                raise FatalError(INCOMPLETE_LOG) from None
+            raise
         log_time_us, body = split_timestamp_and_command(entry, len(REGULAR))
         command = decode_logged_command(body)
         if not isinstance(command, expected):

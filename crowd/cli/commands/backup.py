@@ -4,6 +4,7 @@ Invariants:
 
 - A file gets its name only after it is durable and verified, and never replaces another file.
 - Pruning and the node's metric follow only a backup that is current and whose whole chain was verified.
+- A full backup that lacks pending messages or dead letters is never stored.
 
 A new chain starts when the node has compacted its log past the start of the newest one. A full backup is
 then smaller than the chain, because it lacks the messages that were delivered in between.
@@ -30,8 +31,10 @@ from crowd.cli.backup_file import (
     BackupFile,
     BackupHeader,
     RestoredFromClusters,
+    audit_backup_chain,
     decode_frame,
     decode_header,
+    is_complete,
     is_intact,
     read_backup_file_metadata,
     read_restore_history,
@@ -41,7 +44,7 @@ from crowd.cli.cluster_status import fetch_statuses
 from crowd.cli.formatting import format_time
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import ExitStatus, ProgressLine, print_error
-from crowd.model.errors import CrowdError
+from crowd.model.errors import CrowdError, UnsupportedFormatError
 from crowd.sockets.frames import FrameDecoder, encode_frame
 from crowd.storage.journal import DiskFileSystem
 
@@ -50,10 +53,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
     from crowd.cli.arguments import CommandParser
+    from crowd.storage.repair.audit import Audit
 
 UNAVAILABLE: Final = 503
 
-_END_FRAME_BYTES_MAX: Final = 64
+_NEWER_FORMAT: Final = "the cluster uses a newer log format; upgrade the crowd command"
+
+_LAST_FRAME_STARTS: Final = (b"\x94\xa3end", b"\x92\xa5error")
+"""The msgpack encodings of the two frames that end a stream, up to their first field."""
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -254,7 +261,7 @@ class _BackupDownloader:
     def download_and_store_backup(
         self, source: BackupDownloadSource, *, allow_stale: bool
     ) -> BackupResult:
-        """Download and store one backup. Raises CrowdError before anything in the folder has changed."""
+        """Download and store one backup. Raises CrowdError before any file is deleted."""
         folder = self.folder
         suffix = "&stale=allow" if allow_stale else ""
         chain = self._find_backup_chain_to_extend()
@@ -284,22 +291,64 @@ class _BackupDownloader:
             )
         warnings = self._warnings_about_other_clusters(header.tag, ancestors)
         has_entries = header.is_full or header.first_index <= last_index
-        written = has_entries and self._store_unless_duplicate(received)
+        audit = self._audit_full_backup(received, warnings) if header.is_full else None
+        written = has_entries and self._store_unless_duplicate(received, audit)
         chain = folder.longest_intact_backup_chain(header.tag)
         warnings += [f"{path} is corrupt and is not used" for path in sorted(folder.corrupt)]
         result = BackupResult(chain[-1], header, written, current, warnings=warnings)
+        if current:
+            self._prune(chain, ancestors, result)
         if current and header.current is not None:  # a 0.2.0 node has no such metric
             try:
                 source.report_backup_verified(header)
             except CrowdError as error:
                 result.warnings.append(f"the node could not record the backup's time: {error}")
-        if current and (retention := self.retention) is not None:
-            result.pruned = folder.expired_backup_files(
-                chain, ancestors, retention, header.taken_us
-            )
-            for path in result.pruned:
-                path.unlink()
         return result
+
+    def _audit_full_backup(self, backup: _DownloadedBackup, warnings: list[str]) -> Audit | None:
+        """Audit the temporary file; None if this version cannot. Raises CrowdError if incomplete."""
+        header, last_index, last_term = backup
+        file = BackupFile(
+            self.temporary_file, header, is_full=True, first_index=header.first_index,
+            last_index=last_index, last_term=last_term,
+        )  # fmt: skip
+        self.progress("verifying messages")
+        try:
+            audit = audit_backup_chain([file])
+        except UnsupportedFormatError:
+            warnings.append(f"the backup's messages were not verified: {_NEWER_FORMAT}")
+            return None
+        if not is_complete(audit, header):
+            raise CrowdError(
+                f"the backup from node {header.node} lacks {audit.summary}, so it was not stored. The node "
+                "may still be catching up. If no other node is left, stop it and run `crowd recover --show`"
+            )
+        if audit.has_losses:
+            warnings.append(f"the backup lacks {audit.summary}, blanked by `crowd erase`")
+        return audit
+
+    def _prune(
+        self, chain: Sequence[BackupFile], ancestors: RestoredFromClusters, result: BackupResult
+    ) -> None:
+        """Delete the expired files. Raises CrowdError if the newest `chain` cannot replace them."""
+        folder, retention = self.folder, self.retention
+        if retention is None:
+            return
+        try:
+            expired = folder.expired_backup_files(
+                chain, ancestors, retention, result.header.taken_us
+            )
+            if expired and not folder.is_chain_complete(chain):
+                raise CrowdError(
+                    f"{chain[0].path} lacks {folder.audit(chain).summary}, so no file was deleted; "
+                    "run `crowd backup --full`"
+                )
+        except UnsupportedFormatError:
+            result.warnings.append(f"no file was deleted: {_NEWER_FORMAT}")
+            return
+        for path in expired:
+            path.unlink()
+        result.pruned = expired
 
     def _find_backup_chain_to_extend(self) -> list[BackupFile]:
         """Return the verified backups that the next one can extend; empty if it must be full."""
@@ -384,14 +433,13 @@ class _BackupDownloader:
                 self.progress(f"{file.tell() / 1e6:,.0f} MB copied")
                 for frame in decoder.feed(chunk):
                     if header is None:
-                        if (header := decode_header(frame)) is None:
-                            raise CrowdError(
-                                "the node sent an unsupported backup format; upgrade the crowd command"
-                            )
+                        header = _decode_first_frame(frame)
                         if not should_keep(header):
                             return None
-                    elif len(frame) < _END_FRAME_BYTES_MAX and decode_frame(frame)[0] == "end":
+                    elif frame.startswith(_LAST_FRAME_STARTS):
                         end = decode_frame(frame)
+                        if end[0] == "error":
+                            raise CrowdError(f"node {header.node} aborted the backup: {end[1]}")
             if header is None or not end:
                 raise CrowdError("the node aborted the backup; check its log and retry")
             file.write(encode_frame(sha256.digest()))
@@ -402,7 +450,7 @@ class _BackupDownloader:
             raise CrowdError(f"{self.temporary_file} differs from what was written; check the disk")
         return _DownloadedBackup(header, end[1], end[2])
 
-    def _store_unless_duplicate(self, backup: _DownloadedBackup) -> bool:
+    def _store_unless_duplicate(self, backup: _DownloadedBackup, audit: Audit | None) -> bool:
         """Rename the temporary file into place; return False if the same backup already exists."""
         folder, (header, last_index, last_term) = self.folder, backup
         kind = "full" if header.is_full else "more"
@@ -416,8 +464,14 @@ class _BackupDownloader:
             digits += 1
         self.temporary_file.rename(path)
         DiskFileSystem().sync_directory(str(folder.path))  # durable before any pruning
-        folder.add_verified_file(read_backup_file_metadata(path))
+        folder.add_verified_file(read_backup_file_metadata(path), audit)
         return True
+
+
+def _decode_first_frame(frame: bytes) -> BackupHeader:
+    if (header := decode_header(frame)) is None:
+        raise CrowdError("the node sent an unsupported backup format; upgrade the crowd command")
+    return header
 
 
 @contextmanager

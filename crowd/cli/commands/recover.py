@@ -22,6 +22,7 @@ from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
+from crowd.storage.repair.audit import audit_node
 from crowd.storage.repair.offline_node import FORK_AT_FORMAT, StateAfterApplyingLog
 
 if TYPE_CHECKING:
@@ -48,6 +49,11 @@ def add_arguments(command: CommandParser) -> None:
         action="store_true",
         help="only show the node's last log entry, to compare the surviving nodes",
     )
+    add(
+        "--partial",
+        action="store_true",
+        help="recover even if the node lacks pending messages or dead letters, and drop those",
+    )
     add_members_option(command, "the node's log")
     command.add_yes_option()
     command.add_json_option()
@@ -62,7 +68,11 @@ def run_recover(options: argparse.Namespace) -> ExitStatus:
     report = text_printer(options)
     confirm = None if options.show else is_confirmed
     summary = recover_cluster_from_surviving_node(
-        options.file, report, confirm, members_from_config=options.members == "file"
+        options.file,
+        report,
+        confirm,
+        members_from_config=options.members == "file",
+        allow_partial=options.partial,
     )
     if options.json:
         print_json(summary)
@@ -78,10 +88,12 @@ def recover_cluster_from_surviving_node(
     confirm: Callable[[], bool] | None,
     *,
     members_from_config: bool,
+    allow_partial: bool = False,
 ) -> dict[str, Any]:
     """Describe a surviving node's log and, if `confirm` returns True, create a new cluster from it.
 
-    In the returned summary ``tag`` is None if nothing was changed. Raises CrowdError.
+    In the returned summary ``tag`` is None if nothing was changed. Raises CrowdError, before
+    any change, if the node lacks pending messages or dead letters, unless `allow_partial`.
     """
     configuration = load_file(config_file)
     name, directory = configuration.node.name, Path(configuration.node.directory)
@@ -95,7 +107,8 @@ def recover_cluster_from_surviving_node(
         members = new_cluster_peer_addresses(
             configuration, state, members_from_config=members_from_config
         )
-        summary = summarize_restored_state(state) | {
+        audit = audit_node(node, state)
+        summary = summarize_restored_state(state, audit) | {
             "node": name,
             "last_index": journal.last_index,
             "last_term": journal.last_term,
@@ -109,8 +122,16 @@ def recover_cluster_from_surviving_node(
             f"{state.ledger.tag}, the newest from {format_time(state.ledger.log_time_us)}. "
             f"Entries up to {state.commit_index} are known to be committed."
         )
-        report_undelivered_counts(state, report)
+        report_undelivered_counts(summary, report)
         _report_recovery_risks(state, report)
+        if audit.has_losses:
+            problem = f"{name} lacks {audit.summary}; it may have been catching up"
+            if confirm is not None and not allow_partial:
+                raise CrowdError(
+                    f"{problem}. Nothing was changed. Recover from another node, or restore a backup. "
+                    "If this is the only copy, pass --partial to drop what is missing"
+                )
+            report(f"WARNING: {problem}. Recovery with --partial drops what is missing.")
         if confirm is None:
             return summary
         report(
@@ -119,7 +140,7 @@ def recover_cluster_from_surviving_node(
         )
         if not confirm():
             return summary
-        tag = bootstrap_cluster_with_new_id(node, state, members)
+        tag = bootstrap_cluster_with_new_id(node, state, members, audit)
     print_startup_instructions(configuration, members, tag, report)
     return summary | {"tag": tag}
 

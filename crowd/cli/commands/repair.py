@@ -65,6 +65,10 @@ CHUNK_BYTES: Final = 1 << 20
 PROGRESS_BYTES: Final = 16 * CHUNK_BYTES
 """Bytes of a large file read between progress reports."""
 
+_MISSING_MESSAGES: Final = (
+    "If the node reports that its log lacks messages, run `crowd recover --show FILE`"
+)
+
 _KEPT: Final = frozenset({TOKEN, LOCK_NAME, "lost+found"})
 """Files that are not quarantined. ``lost+found`` exists if the directory is a mount point."""
 
@@ -267,7 +271,8 @@ class DataDirectoryRepairer:
             raise CrowdError(
                 f"{self._directory}: node {node or 'single'} is the only voter, so no other copy of "
                 "its messages exists; refusing to quarantine its data, even with --force. Move the data "
-                "directory elsewhere, then run `crowd restore` or start with an empty directory"
+                "directory elsewhere, then run `crowd restore` or start with an empty directory. "
+                + _MISSING_MESSAGES
             )
         if not self.corruption.fatal and not force:
             raise CrowdError(
@@ -300,7 +305,9 @@ class DataDirectoryRepairer:
         """
         assert self._metadata is not None
         if not self._is_log_corrupt:
-            raise CrowdError(f"{self._directory}: the log is intact, so there is nothing to repair")
+            raise CrowdError(
+                f"{self._directory}: the log is intact, so there is nothing to repair. {_MISSING_MESSAGES}"
+            )
         checkpoints = [self._checkpoints[index] for index in sorted(self._checkpoints)]
         self._salvage = CorruptLogSalvager(
             self._filesystem, self._directory, self._metadata, checkpoints, self._progress

@@ -29,6 +29,7 @@ from crowd.storage.checkpoints.files import RECEIVED_SUFFIX
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
 from crowd.storage.journal.opening import LOCK_NAME
+from crowd.storage.repair.audit import Audit, audit_node, refill_dead_letters
 
 if TYPE_CHECKING:
     import argparse
@@ -64,7 +65,8 @@ def add_arguments(command: CommandParser) -> None:
     add(
         "--partial",
         action="store_true",
-        help="restore up to the first missing or corrupt backup file",
+        help="restore up to the first missing or corrupt backup file; if no backup has all its pending "
+        "messages and dead letters, restore the latest without those",
     )
     add_members_option(command, "the backup")
     command.add_json_option()
@@ -111,6 +113,12 @@ def restore_from_backup(
         )
     for path in sorted(catalog.corrupt):
         report(f"WARNING: {path} is corrupt and is not used")
+    skipped = catalog.incomplete if catalog.is_chain_complete(chain) else {}
+    for path, lacking in sorted(skipped.items()):
+        report(
+            f"WARNING: skipped {path} and any increments of it, because it lacks {lacking.summary}. "
+            "To restore it without them, copy it to another folder and pass --partial"
+        )
     missing = catalog.last_log_index(header.tag) - chain[-1].last_index
     if missing:
         report(f"WARNING: this restore is partial: the last {missing:,} log entries are left out")
@@ -119,18 +127,23 @@ def restore_from_backup(
     with _staging_directory(directory) as part:
         write_checkpoint(chain[0], DiskFileSystem(), str(part))
         with open_stopped_node_data(configuration, part) as node:
-            entries = write_backup_chain_to_node(chain, node, report)
+            entries = write_backup_chain_to_node(chain, node, report, catalog.audit(chain))
             state = node.replay_log()
+            audit = audit_node(node, state)
             members = new_cluster_peer_addresses(
                 configuration, state, members_from_config=members_from_config
             )
-            new_tag = bootstrap_cluster_with_new_id(node, state, members)
+            new_tag = bootstrap_cluster_with_new_id(node, state, members, audit)
     report(f"Restored cluster {header.tag} as of {format_time(header.recovery_point_us)}.")
-    report_undelivered_counts(state, report)
+    summary = summarize_restored_state(state, audit)
+    report_undelivered_counts(summary, report)
+    if audit.has_losses:
+        report(f"WARNING: the backup lacks {audit.summary}. The new cluster drops them.")
     print_startup_instructions(configuration, members, new_tag, report)
-    return summarize_restored_state(state) | {
+    return summary | {
         "entries": entries,
         "missing_entries": missing,
+        "skipped": [str(path) for path in sorted(skipped)],
         "members": members,
         "tag": new_tag,
     }
@@ -141,8 +154,9 @@ def select_backup_chain(
 ) -> list[BackupFile]:
     """Return the verified files to restore: those of `cluster_id`, or of the latest cluster.
 
-    Raises CrowdError if that is ambiguous, or, unless `allow_partial`, if files are missing or
-    corrupt.
+    A complete chain is preferred to a longer one that lacks messages. Raises CrowdError if the
+    cluster is ambiguous, or, unless `allow_partial`, if files are missing or corrupt, or no chain
+    is complete.
     """
     tags = sorted({file.header.tag for file in folder.files})
     candidates = (
@@ -172,6 +186,15 @@ def select_backup_chain(
             f"{folder.path}: backups after entry {last.last_index} are missing or unreadable{corrupt}. "
             f"Put the backup files back, or pass --partial to restore the state as of {format_time(last.header.recovery_point_us)}"
         )
+    if complete := folder.longest_complete_backup_chain(last.header.tag):
+        return complete
+    if not allow_partial:
+        older = ", choose an earlier cluster with --tag" if len(tags) > 1 else ""
+        raise CrowdError(
+            f"{folder.path} holds no complete backup: {chain[0].path.name} lacks {folder.audit(chain).summary}. "
+            f"Its node may have been catching up. Use another backup or a surviving node{older}, or "
+            "pass --partial to drop what is missing"
+        )
     return chain
 
 
@@ -193,15 +216,18 @@ def write_checkpoint(full_backup: BackupFile, filesystem: FileSystem, directory:
 
 
 def write_backup_chain_to_node(
-    chain: Sequence[BackupFile], node: OfflineNode, report: Callable[[str], None]
+    chain: Sequence[BackupFile], node: OfflineNode, report: Callable[[str], None], audit: Audit
 ) -> int:
-    """Write the backups' log entries and dead letters to an empty node; return the entry count."""
+    """Write the backups' log entries and dead letters to an empty node; return the entry count.
+
+    `audit` is that of the chain.
+    """
     count = 0
     for file in chain:
         report(f"{file.path.name}: entries up to {file.last_index}")
         for entries, letters in _read_backup_in_batches(file):
-            node.append_entries(entries)
             node.store_dead_letters(letters)
+            node.append_entries(refill_dead_letters(each, audit, node) for each in entries)
             count += len(entries)
     node.mark_whole_log_committed()
     return count

@@ -4,7 +4,8 @@ The node becomes the only voter, so its whole log is committed, including a tail
 known to have stored. The old cluster may have replaced that tail and given the same ids to other
 messages, so the messages in it get ids of the new cluster (`BootstrapFromUncommittedLog`).
 
-Order of writes: the data, the entry that starts the new cluster, the node's Raft configuration.
+Order of writes: the data, the entry that starts the new cluster, the entries that account for
+unreadable data (``crowd.storage.repair.audit``), the node's Raft configuration.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from crowd.model.command import Command
+    from crowd.storage.checkpoints import Checkpoint
     from crowd.storage.data_directory import NodeStorage
     from crowd.storage.journal.format import Entry
 
@@ -64,6 +66,8 @@ class StateAfterApplyingLog(msgspec.Struct, frozen=True):
 
     Entries up to ``commit_index`` are known to be committed, and ``last_committed_position`` is the
     last message in them. ``members`` are the newest that the node knows, with their addresses.
+    Dead letters up to ``last_stored_letter`` precede the applied entries, so their payloads must be
+    in the dead-letter store.
     """
 
     ledger: Ledger
@@ -71,6 +75,7 @@ class StateAfterApplyingLog(msgspec.Struct, frozen=True):
     last_committed_position: int
     members: dict[str, str]
     is_voter: bool
+    last_stored_letter: int
 
     @property
     def uncommitted_message_count(self) -> int:
@@ -150,6 +155,22 @@ class OfflineNode:
         self._dead_letters.queue_payload_writes_and_deletes(list(letters), [])
         self._writer.run_callbacks()
 
+    def read_dead_letter(self, number: int) -> bytes | None:
+        """Return a stored dead letter's payload, or None if it is missing or corrupt."""
+        hashes: list[tuple[int, bytes]] = []
+        payloads: list[bytes | None] = [None]
+        self._dead_letters.list_hashes(number - 1, 1, hashes.extend)
+        self._writer.run_callbacks()
+        if (sha256 := dict(hashes).get(number)) is not None:
+            self._dead_letters.try_start_read(number, sha256, payloads.append)
+            self._writer.run_callbacks()
+        return payloads[-1]
+
+    @property
+    def base(self) -> Checkpoint | None:
+        """The checkpoint from which other members copy this node's state, if any."""
+        return self._store.received or self._store.base
+
     def mark_whole_log_committed(self) -> None:
         """Mark the whole log as committed, for a restored backup, which holds only such entries."""
         self.journal.setRaftCommitIndex(self.journal.last_index)
@@ -168,7 +189,7 @@ class OfflineNode:
         commit_index = max(journal.getRaftCommitIndex(), ledger.applied_index)
         if is_voter and len(raft_config.voters) == 1:
             commit_index = journal.last_index  # no other member could have replaced an entry
-        last_committed_position = ledger.last_position
+        last_committed_position, last_stored_letter = ledger.last_position, ledger.dead_letters.last
         while ledger.applied_index < journal.last_index:
             for command, index, term in journal.entries(ledger.applied_index + 1, READ_BYTES):
                 if isinstance(apply_entry(ledger, command, index, term), BootstrapFromExistingLog):
@@ -182,7 +203,7 @@ class OfflineNode:
             # This node is a learner that had not caught up.
             members = {each.name: each.address for each in raft_config.members}
         return StateAfterApplyingLog(
-            ledger, commit_index, last_committed_position, members, is_voter
+            ledger, commit_index, last_committed_position, members, is_voter, last_stored_letter
         )
 
     def force_new_cluster(
@@ -191,10 +212,12 @@ class OfflineNode:
         member_addresses: Mapping[str, str],
         new_message_id_prefix: str,
         now_us: int,
+        first_commands: Iterable[Command] = (),
     ) -> None:
         """Start a new cluster with this node as its only voter, and the other members as learners.
 
         `new_message_id_prefix` distinguishes its message ids from those of the old cluster.
+        `first_commands` are appended to its log.
         """
         journal = self.journal
         term = max(journal.getCurrentTerm(), journal.last_term) + 1
@@ -213,7 +236,9 @@ class OfflineNode:
         self.append_entries(
             [(raised, index - 1, term), (prefix + encode_command(fork), index, term)]
         )
-        journal.setRaftCommitIndex(index)
+        for command in first_commands:
+            self.append_entries([(prefix + encode_command(command), journal.last_index + 1, term)])
+        journal.setRaftCommitIndex(journal.last_index)
         journal.setCurrentTerm(term, None)
         configured = [ConfiguredMember(self._node, founder.address, journal.journal_id, index)]
         configured += [ConfiguredMember(name, address, b"", index) for name, address in learners]

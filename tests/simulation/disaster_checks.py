@@ -8,8 +8,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from crowd.model.message import parse_message_id
-from crowd.peers.wire import AppendEntries
+import msgspec
+
+from crowd.model.errors import CrowdError
+from crowd.model.message import decode_message, parse_message_id
+from crowd.peers.wire import AppendEntries, DeadLetterFetched
+from tests.simulation.erasure_checks import same_entry
 from tests.simulation.producers import ID, token_of
 
 
@@ -51,6 +55,11 @@ class DisasterChecks:
         """Tokens that a recovery was allowed to give a new id."""
         self.rejected = set()
         """Tokens of rejected writes, which need not be delivered."""
+        self.erased = set()
+        """Tokens that the operator asked to erase."""
+        self.last_entry_for = {}
+        """By node: the last entry that reaches it. Later ones are lost, as are dead letters."""
+        self._bodies = {}
         self._history_of = {}
         self._tokens = {}
 
@@ -82,8 +91,13 @@ class DisasterChecks:
                     f"{process.name} of history {ours.number} accepted a {type(message).__name__} "
                     f"from {name} of history {theirs.number}",
                 )
+            if isinstance(message, DeadLetterFetched) and process.name in self.last_entry_for:
+                return
             if isinstance(message, AppendEntries):
                 process.leader_history = theirs
+                if (last := self.last_entry_for.get(process.name)) is not None:
+                    entries = tuple(each for each in message.entries if each[1] <= last)
+                    message = msgspec.structs.replace(message, entries=entries)
             receive(name, message)
 
         process.engine.peers.on_peer_message = checked
@@ -98,7 +112,8 @@ class DisasterChecks:
 
     def applied(self, process, index, term, command):
         history, ledger = self.history_of(process.disk), process.engine.ledger
-        if history.entries.setdefault(index, (term, command)) != (term, command):
+        first_term, first_command = history.entries.setdefault(index, (term, command))
+        if first_term != term or not same_entry(first_command, command):
             self.world.fail("OneHistory", f"{process.name} applied a different entry {index}")
         if index not in history.states:
             history.states[index] = frozenset(ledger.members), ledger.state_digest()
@@ -121,7 +136,7 @@ class DisasterChecks:
     def answering(self, request, answers):
         for (message, metadata), answer in zip(request.items, answers, strict=True):
             token = token_of(message)
-            self._assigned(metadata.id, token)
+            self._check_message(metadata.id, message)
             if getattr(answer, "status", 0) == 200:
                 arrived = self.delivered.setdefault(request.definition.name, {})
                 arrived.setdefault(token, set()).add(metadata.id)
@@ -129,6 +144,46 @@ class DisasterChecks:
     def _assigned(self, message_id, token):
         if (first := self._tokens.setdefault(message_id, token)) != token:
             self.world.fail("NoIdUsedTwice", f"{message_id} identifies both {first} and {token}")
+
+    # --- Content ------------------------------------------------------------------------------------
+
+    def taken(self, process, one):
+        self._bodies[one.token] = one.post.posting.body
+
+    def token_with_id(self, message_id):
+        """Return the token of an acknowledged or delivered message, or None."""
+        return self._tokens.get(message_id)
+
+    def _check_message(self, message_id, message):
+        token = token_of(message)
+        self._assigned(message_id, token)
+        if message.body != self._bodies.get(token):
+            self.world.fail("Content", f"{message_id} differs from what was sent as {token}")
+
+    def caught_up(self, process):
+        """Check that a node can read every pending message and dead letter, as it was sent."""
+        engine, ledger = process.engine, process.engine.ledger
+
+        def read_pending(position):
+            span = ledger.log_span_containing(position)
+            return engine.reader.read_message(span.index, span.offset + position - span.first)
+
+        def read_letter(number):
+            buffered = engine.letter_store.cached_payload(number)
+            return buffered or process.node.system.letters[number].message
+
+        reads = [(each.position, read_letter, each.number) for each in ledger.dead_letters.values()]
+        for consumer in ledger.consumers.values():
+            pending = consumer.pending_positions(0, consumer.backlog + 1)
+            reads += [(position, read_pending, position) for position in pending]
+        for position, read, key in reads:
+            message_id = ledger.ids.id_for_position(position)
+            try:
+                self._check_message(message_id, decode_message(read(key)))
+            except (LookupError, CrowdError) as error:
+                self.world.fail("Content", f"{process.name} cannot read {message_id}: {error!r}")
+        if not ledger.can_compare_state_digest:
+            self.world.fail("Content", f"{process.name} has an unfinished erasure")
 
     # --- NothingLost, IdsAreStable --------------------------------------------------------------------
 
@@ -138,7 +193,7 @@ class DisasterChecks:
         expected |= {name: periods[name] & history.owed.keys() for name in sorted(history.replays)}
         for name, tokens in expected.items():
             arrived = self.delivered.get(name, {})
-            for token in sorted(set(tokens) - self.rejected):
+            for token in sorted(set(tokens) - self.rejected - self.erased):
                 if token not in arrived:
                     self.world.fail("NothingLost", f"{name} never got {token}")
                 elif history.owed[token].id not in arrived[token] and token not in self.renamed:

@@ -22,6 +22,8 @@ from crowd.cli.offline import select_member_addresses
 from crowd.model.errors import CrowdError
 from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore
+from crowd.storage.repair.audit import audit_node
+from crowd.storage.repair.first_commands import plan_first_commands
 from crowd.storage.repair.offline_node import OfflineNode
 from tests.simulation import manners
 from tests.simulation.cluster import Cluster
@@ -76,24 +78,29 @@ class DisasterCluster(Cluster):
         node.system.kill()
         return OfflineNode(DIRECTORY, cluster=CLUSTER, node=node.name, storage=storage)
 
-    def restore(self, node, chain):
-        """Restore a chain onto a node's empty disk; return the log's state and the members."""
+    def restore(self, node, chain, audit):
+        """Restore a chain onto a node's empty disk; return what `force_new_cluster` does."""
         node.system.make_directory(DIRECTORY)
         write_checkpoint(chain[0], node.system, DIRECTORY)
         with self.offline(node) as opened:
-            write_backup_chain_to_node(chain, opened, lambda _: None)
+            write_backup_chain_to_node(chain, opened, lambda _: None, audit)
             return self.force_new_cluster(node, opened)
 
     def force_new_cluster(self, node, opened):
-        """Force a new cluster from an opened directory; return the log's state and the members."""
+        """Force a new cluster from an opened directory; return its state, members and audit."""
         state = opened.replay_log()
+        audit = audit_node(opened, state)
         members = select_member_addresses(node.name, state.members, node.peers)
-        opened.force_new_cluster(state, members, self.chance.randbytes(4).hex(), self.wall_us())
-        return state, members
+        tag, commands = (
+            self.chance.randbytes(4).hex(),
+            plan_first_commands(opened, state.ledger, audit),
+        )
+        opened.force_new_cluster(state, members, tag, self.wall_us(), commands)
+        return state, members, audit
 
 
 class Request:
-    """The subset of Twisted's request that the backup handlers use."""
+    """The subset of Twisted's request that the backup handlers use. Every write fills its buffer."""
 
     def __init__(self, query="", body=None):
         pairs = (each.partition("=") for each in query.split("&") if each)
@@ -121,9 +128,12 @@ class Request:
 
     def write(self, data):
         self.chunks.append(data)
+        self.producer.pauseProducing()
 
     def loseConnection(self):  # noqa: N802  Twisted's name
         self.is_lost = True
+
+    abortConnection = loseConnection  # noqa: N815  Twisted's name
 
 
 class SimulatedSource:
@@ -148,7 +158,7 @@ class SimulatedSource:
         try:
             while process.alive and not replies and not request.is_lost:
                 self._cluster.pause(STEP_S)
-                if process.alive and request.producer is not None:
+                if process.alive and request.producer is not None and request.chunks:
                     process.turn(request.producer.resumeProducing)
                 while request.chunks:
                     yield request.chunks.pop(0)

@@ -7,6 +7,11 @@ from tests.simulation.mutation import Mutation
 SIMULATION = "tests/simulation/test_disasters.py::test_invariants_hold[20]"
 FOLDER = "crowd/cli/backup_folder.py"
 OFFLINE = "crowd/storage/repair/offline_node.py"
+AUDIT = "crowd/storage/repair/audit.py"
+FIRST_COMMANDS = "crowd/storage/repair/first_commands.py"
+CATCH_UP = (
+    "tests/simulation/test_disasters.py::test_invariants_hold_when_only_a_catching_up_node_survives"
+)
 
 DISASTERS = (
     Mutation(
@@ -20,7 +25,7 @@ DISASTERS = (
     ),
     Mutation(
         "backup never expires", "--keep deletes old chains", "crowd/cli/commands/backup.py",
-        "                path.unlink()\n", "                pass\n", test=SIMULATION,
+        "            path.unlink()\n", "            pass\n", test=SIMULATION,
     ),
     Mutation(
         "backup prunes the newest chain", "the newest chain never expires", FOLDER,
@@ -45,5 +50,26 @@ DISASTERS = (
     Mutation(
         "recover renames all messages", "a committed message keeps its id", OFFLINE,
         "new_cluster, state.last_committed_position)", "new_cluster, 0)", test=SIMULATION,
+    ),
+    Mutation(
+        "backup of a catching-up node", "a stored full backup has every pending message",
+        "crowd/admin/api/backup.py", "            _require_pending_messages_in_log(engine)\n", "            pass\n",
+        also=(("crowd/cli/commands/backup.py", "if not is_complete(audit, header):", "if False:"),), test=CATCH_UP,
+    ),
+    Mutation(
+        "restore prefers an incomplete backup", "a complete chain wins over a longer one", FOLDER,
+        "            if self.is_chain_complete(chain):\n", "            if True:\n", test=CATCH_UP,
+    ),
+    Mutation(
+        "recover overlooks missing messages", "messages from before the snapshot are audited", AUDIT,
+        "unreleased_through = self._last_unreleased_position(ledger)", "unreleased_through = 0", test=CATCH_UP,
+    ),
+    Mutation(
+        "recover overlooks missing payloads", "dead letters are audited", AUDIT,
+        "lost_letters = blank_letters | missing_letters", "lost_letters = blank_letters", test=CATCH_UP,
+    ),
+    Mutation(
+        "recover leaves a relocation unfinished", "delivery reads the copies after a recovery",
+        FIRST_COMMANDS, "        yield AllowCompaction(Index(base.index))\n", "", test=CATCH_UP,
     ),
 )  # fmt: skip

@@ -12,12 +12,16 @@ of the commands:
 - FilesAreImmutable: a file never changes, and only ``--keep`` deletes one.
 - RetentionHolds: ``--keep N`` leaves at most N full backups.
 - RestoreIsExact: the restored ledger has the digest that the original had at that entry.
+- StoredMeansComplete: a full backup that the command stores has all its pending messages.
+- RestoreIsComplete: a restore drops nothing, and reaches at least the last successful backup.
+- LeaderIsComplete: a recovery from a leader drops nothing.
 - MembersSurvive: a restored or recovered cluster has the members of its log.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
 import random
 import sys
 import tempfile
@@ -28,13 +32,22 @@ import msgspec
 from twisted.logger import globalLogPublisher
 
 from crowd.admin.ops.replays import ReplayRequest
-from crowd.cli.backup_file import read_restore_history
+from crowd.cli.backup_file import decode_frame, read_restore_history
 from crowd.cli.backup_folder import BackupFolder, BackupRetentionPolicy
 from crowd.cli.commands.backup import take_backup
 from crowd.cli.commands.restore import select_backup_chain
-from crowd.model.command import REJECT_SINCE, RecordConsumerRejections, UpgradeLogFormat
+from crowd.model.command import (
+    ERASE_SINCE,
+    REJECT_SINCE,
+    RELOCATE_SINCE,
+    EraseMessages,
+    RecordConsumerRejections,
+    UpgradeLogFormat,
+)
 from crowd.model.errors import ChangeRefusedError, CrowdError
 from crowd.model.message import parse_message_id
+from crowd.replica import relocation
+from crowd.sockets.frames import FrameDecoder, encode_frame
 from tests.simulation import sizes, versions
 from tests.simulation.cluster import MACHINES, ROUTES, _watch_log, address_of
 from tests.simulation.disaster_cluster import DisasterCluster, SimulatedSource
@@ -43,7 +56,11 @@ from tests.simulation.plans import Plan
 from tests.simulation.world import ViolationError
 
 STEPS = 16
+CATCH_UP_EVERY = 4
+"""One seed in this many relocates eagerly, and repeatedly loses all but a catching-up node."""
 MACHINES_MAX = 6
+TRAFFIC_ROUNDS_MAX = 12
+"""Half-second rounds of traffic in which the leader may compact its log past an absent node."""
 HEAL_WITHIN_S = 40.0
 STUCK_AFTER_S = 8.0
 """An empty node that is not a voter by then has followed another cluster, and is wiped again."""
@@ -58,12 +75,17 @@ class Scenario:
             seed, "disasters", draw((1, 3, 3, 3, 3, 5)), (), consumers=1, mannerly=0.0,
             checkpoint_entries=draw((10, 10, 30, 10_000)), retention_us=draw((0, 0, 2_000_000)),
         )  # fmt: skip
+        self.is_about_catch_up = seed % CATCH_UP_EVERY == CATCH_UP_EVERY - 1
+        if self.is_about_catch_up:
+            plan = msgspec.structs.replace(plan, size=3, checkpoint_entries=10, retention_us=0)
         self.cluster = cluster = DisasterCluster(plan, keep_trace=keep_trace)
+        if self.is_about_catch_up:
+            sizes.relocate_eagerly()
         self.chance, self.checks, self.world = cluster.chance, cluster.checks, cluster.world
         self.folder = folder
         self.live = None
         self.backed_up = None
-        """The history and the last index of the folder's newest backup."""
+        """The history of the folder's newest backup, and the index that a restore must reach."""
         self.periods = {}
         self.done = Counter()
 
@@ -84,17 +106,23 @@ class Scenario:
         self.start_all()
         self.wait_for(lambda: self.cluster.is_bootstrapped, "the cluster is not bootstrapped")
         self.live = self.checks.histories[0]
-        if self.chance.random() < 0.6:  # some messages become dead letters
+        if (
+            self.chance.random() < 0.6 or self.is_about_catch_up
+        ):  # some messages become dead letters
             consumer = self.cluster.consumers["consumer-0"]
             consumer.poison_every, consumer.poison_status = 7, 422
         self.traffic(1.0)
         self.backup(self.cluster.leader)
-        operations, weights = zip(*OPERATIONS.items(), strict=True)
-        for operation in self.chance.choices(operations, weights, k=STEPS):
+        steps = self.chance.choices(list(OPERATIONS), list(OPERATIONS.values()), k=STEPS)
+        if self.is_about_catch_up:
+            del steps[9:]  # these take long
+            steps[2::3] = [Scenario.disaster_during_catch_up] * 3
+        for operation in steps:
             self.world.trace(f"operation {operation.__name__}")
             if operation(self) is not False:
                 self.done[operation.__name__] += 1
             self.traffic(self.chance.choice((0.05, 0.3, 0.8)))
+            self.check_content()
         self.heal()
         self.wait_for(self._drain, "messages are still pending")
         self.checks.ended_with(self.live, ["consumer-0"], self.periods)
@@ -152,6 +180,19 @@ class Scenario:
                 n.startswith("member") for p in processes for n in p.engine.housekeeper._retried
             )
         )
+
+    def check_content(self):
+        """Check the messages on every node that has applied all that the leader has."""
+        if (leader := self.leader) is None or not leader.engine.is_leading:
+            return
+        for process in self.cluster.processes():
+            if (
+                self.history_of(process.node) is self.live
+                and process.engine.raft.applied_index >= leader.engine.raft.applied_index
+                and process.engine.letters.has_all_payloads
+            ):
+                self.checks.caught_up(process)
+        self.cluster.pause(0)
 
     def wipe(self, node, *, power=True):
         """Replace a machine's disk; its configuration then lists the current members."""
@@ -270,6 +311,26 @@ class Scenario:
 
     # --- Commands -----------------------------------------------------------------------------------
 
+    def erase(self):
+        """Erase a recent message, an old one, and one that has a dead letter."""
+        if (leader := self.leader) is None or not leader.engine.ledger.last_position:
+            return False
+        engine, ledger = leader.engine, leader.engine.ledger
+        positions = {ledger.last_position, self.chance.randint(1, ledger.last_position)}
+        if ledger.dead_letters:
+            positions.add(
+                ledger.dead_letters[self.chance.choice(list(ledger.dead_letters))].position
+            )
+        tokens = {p: self.checks.token_with_id(ledger.ids.id_for_position(p)) for p in positions}
+        if not (known := tuple(sorted(p for p in positions if tokens[p]))):
+            return False
+        self.checks.erased.update(tokens.values())
+        self._ask(leader, lambda: engine.try_propose(UpgradeLogFormat(ERASE_SINCE)))
+        self.cluster.pause(0.1)
+        if leader.alive:
+            self._ask(leader, lambda: engine.try_propose(EraseMessages(known)))
+        return None
+
     def replay(self):
         if (leader := self.leader) is None:
             return False
@@ -342,8 +403,36 @@ class Scenario:
             and read_restore_history(result.file.path, as_from_0_2) != result.header.ancestors
         ):
             self.fail("OneLineage", "the ancestors in a file's log differ from its header")
-        self.backed_up = history, result.file.last_index
+        is_new_chain = result.written and result.file.is_full
+        if is_new_chain and not BackupFolder(self.folder).is_chain_complete([result.file]):
+            self.fail("StoredMeansComplete", f"{result.file.path.name} lacks messages")
+        if is_current or is_new_chain:  # a stale increment may hold blanked messages
+            self.backed_up = history, result.file.last_index
         return is_current
+
+    def backup_as_0_3(self):
+        """Store what release 0.3.0 got from a node that had a snapshot and few entries after it."""
+        if (leader := self.leader) is None or self.live is not self.backed_up[0]:
+            return False
+        try:
+            sent = b"".join(SimulatedSource(self.cluster, leader).download("after=0&term=0"))
+        except CrowdError:
+            return False
+        frames = list(map(decode_frame, FrameDecoder().feed(sent)))
+        entries = [frame for frame in frames if frame[0] == "entry"]
+        if not entries or not frames[0][2]["checkpoint"] or frames[-1][0] != "end":
+            return False
+        _, last_index, last_term, _ = last = self.chance.choice(entries)
+        if last_index < leader.engine.ledger.last_membership_change_index:
+            return False  # that release rejected the request, too
+        frames[0][2]["current"] = False
+        frames[frames.index(last) + 1 :] = [["end", last_index, last_term, 0]]
+        data = b"".join(encode_frame(msgspec.msgpack.encode(frame)) for frame in frames)
+        path = self.folder / f"full-{entries[0][1]:016}-{last_index:016}-{last_term:06}.crowd"
+        if path.exists():
+            return False
+        path.write_bytes(data + encode_frame(hashlib.sha256(data).digest()))
+        return None
 
     def backup_isolated_node(self):
         if not (processes := self.cluster.processes()):
@@ -357,24 +446,34 @@ class Scenario:
 
     def restore(self):
         """Lose the cluster and restore it. Other machines may come back empty, or with their old disks."""
-        cluster, (parent, last_index) = self.cluster, self.backed_up
+        cluster, (parent, needed_index) = self.cluster, self.backed_up
         if self.chance.random() < 0.5:
             self.change_members()
         if self.chance.random() < 0.3:
             self._bootstrap_by_accident()
         for node in cluster.nodes.values():
             node.kill(power=True)
+        folder = BackupFolder(self.folder)
+        try:
+            chain = select_backup_chain(folder, None)
+        except CrowdError as error:
+            self.fail("NothingLost", f"the restore fails: {error}")
+        last_index = chain[-1].last_index
         members, digest = parent.states[last_index]
         node = cluster.nodes[min(members)]
         own_file = node.peers
         self.wipe(node)
         node.peers = own_file
-        try:
-            chain = select_backup_chain(BackupFolder(self.folder), None)
-            state, restored = cluster.restore(node, chain)
-        except CrowdError as error:
-            self.fail("NothingLost", f"the restore fails: {error}")
-        if state.ledger.state_digest() != digest:
+        state, restored, audit = cluster.restore(node, chain, folder.audit(chain))
+        dropped = _lost_positions(state.ledger, audit)
+        ids = map(state.ledger.ids.id_for_position, dropped)
+        if (
+            last_index < needed_index
+            or set(map(self.checks.token_with_id, ids)) - self.checks.erased
+        ):
+            self.fail("RestoreIsComplete", f"{chain[-1].path.name} was chosen; lost: {dropped}")
+        self.done["restores past an incomplete backup"] += bool(folder.incomplete)
+        if state.ledger.can_compare_state_digest and state.ledger.state_digest() != digest:
             self.fail("RestoreIsExact", f"the ledger differs at entry {last_index}")
         self.done["restores with relocations"] += bool(state.ledger.relocations.started_index)
         self.done["restores with dead letters"] += bool(state.ledger.dead_letters)
@@ -395,13 +494,62 @@ class Scenario:
 
     def recover(self):
         """Recover from one voter, often a leader that was partitioned from the others."""
-        cluster, parent = self.cluster, self.live
+        cluster = self.cluster
         self.heal()
         is_leader = self.chance.random() < 0.7
         node = self.leader.node if is_leader else self.chance.choice(cluster.present())
-        members = set(cluster.names)
         self.partition([node.name])
         self.traffic(self.chance.choice((0.05, 2.5, 2.5)))
+        if self._recover_from(node).has_losses and is_leader:
+            self.fail("LeaderIsComplete", f"the recovery from {node.name} drops messages")
+
+    def disaster_during_catch_up(self):
+        """Lose every node but one that has installed a snapshot, and few entries after it."""
+        self.heal()
+        cluster, leader = self.cluster, self.leader
+        if len(cluster.names) < 3 or cluster.plan.checkpoint_entries > 30:
+            return False
+        node = cluster.nodes[self.chance.choice([n for n in cluster.names if n != leader.name])]
+        if relocation.GARBAGE_FACTOR:  # the log is compacted only past settled messages
+            cluster.consumers["consumer-0"].put("well")
+        else:
+            self._ask(leader, lambda: leader.engine.try_propose(UpgradeLogFormat(RELOCATE_SINCE)))
+            cluster.consumers["consumer-0"].put("gone")
+        self.traffic(0.3)
+        known_index = leader.journal.last_index
+        self.backup(leader)
+        if self.chance.random() < 0.5:
+            self.wipe(node)
+        else:
+            node.kill(power=True)
+        for _ in range(TRAFFIC_ROUNDS_MAX):
+            if leader.alive and leader.journal.first_index <= known_index + 1:
+                self.traffic(0.5)
+        if not leader.alive or leader.journal.first_index <= known_index + 1:
+            return False
+        self.backup_as_0_3()
+        first_index, last_index = leader.journal.first_index, leader.journal.last_index
+        stop_index = min(last_index, first_index + self.chance.choice((0, 5, 15, 25, 40)))
+        self.checks.last_entry_for[node.name] = stop_index
+        node.start()
+        for _ in range(100):
+            if node.process is None or node.process.journal.last_index < stop_index:
+                cluster.pause(0.02)
+        self.partition([node.name])
+        cluster.pause(0.1)
+        del self.checks.last_entry_for[node.name]
+        if node.process is None or node.process.engine.raft.applied_index < first_index:
+            return False
+        self.backup(node.process)
+        if self.chance.random() < 0.3:
+            self.restore()
+        else:
+            self._recover_from(node)
+        return None
+
+    def _recover_from(self, node):
+        """Run `crowd recover --partial`; return its audit. Only what that names may be lost."""
+        cluster, parent, members = self.cluster, self.live, set(self.cluster.names)
         node.kill(power=self.chance.random() < 0.5)
         with cluster.offline(node) as opened:
             journal = opened.journal
@@ -412,11 +560,17 @@ class Scenario:
                 if each.index <= journal.last_index
                 and (each.index <= known_committed or journal.term_at(each.index) == each.term)
             }
-            state, recovered = cluster.force_new_cluster(node, opened)
+            state, recovered, audit = cluster.force_new_cluster(node, opened)
+        lost = _lost_positions(state.ledger, audit)
+        owed = {t: each for t, each in owed.items() if parse_message_id(each.id)[1] not in lost}
+        self.done["recoveries without some messages"] += bool(audit.messages)
+        self.done["recoveries without some dead letters"] += bool(audit.letters)
+        self.done["recoveries that finish a relocation"] += bool(audit.unreleased)
         self.done["renamed messages"] += state.uncommitted_message_count
         self.checks.renamed |= {t for t, each in owed.items() if each.index > known_committed}
         self._continue_from(node, parent, owed, known_committed)
         self._start_others(node, recovered, members)
+        return audit
 
     def _continue_from(self, node, parent, owed, shared_index):
         self.live = self.checks.new_history(node.system, parent)
@@ -439,11 +593,19 @@ class Scenario:
         self.traffic(1.0)
 
 
+def _lost_positions(ledger, audit):
+    """Return the positions of the pending messages and dead letters that an audit reports."""
+    ranges = (pair for positions in audit.messages.values() for pair in positions)
+    pending = {position for first, last in ranges for position in range(first, last + 1)}
+    return pending | {ledger.dead_letters[number].position for number in audit.letters}
+
+
 OPERATIONS = {
     Scenario.backup: 6, Scenario.backup_isolated_node: 1.5, Scenario.restore: 1.5,
     Scenario.recover: 1.5, Scenario.replay: 2, Scenario.partition: 1, Scenario.heal: 1,
     Scenario.crash: 2, Scenario.consumer_fault: 3, Scenario.change_members: 1.5,
-    Scenario.reject: 1.5,
+    Scenario.reject: 1.5, Scenario.erase: 2, Scenario.backup_as_0_3: 1,
+    Scenario.disaster_during_catch_up: 2.5,
 }  # fmt: skip
 """The operations that a step can run, with their weights."""
 

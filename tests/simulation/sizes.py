@@ -76,15 +76,20 @@ def use(plan):
     erasure.REPAIR_TIMEOUT_S, erasure.CHUNK_BYTES = 2.0, ERASING_CHUNK_BYTES
     share = RELOCATING_IF_COMBINED if plan.profile == COMBINED else RELOCATING
     if random.Random(f"{plan.seed} relocation").random() < share:
-        relocation.GARBAGE_FACTOR, relocation.READ_BYTES_MAX = 0, RELOCATION_READ_BYTES
-        dependencies.FORMAT_UPGRADE_LOG_BYTES = 1
-        compaction.SIZE_FACTOR = 0  # a release past pending messages takes three checkpoints
+        relocate_eagerly()
     if plan.mixed:
         definitions.FORMAT_1_LIMITS = format_version.FORMAT_1_LIMITS = (ROUTES_BEFORE, 256)
     if plan.bytes_a_second:
         proposer.ASSUMED_BYTES_PER_S = plan.bytes_a_second // 4
     if plan.keys:
         proposer.BATCH_MESSAGES_MAX = BATCH_MESSAGES
+
+
+def relocate_eagerly():
+    """Make the leader relocate pending messages whenever they pin the log."""
+    relocation.GARBAGE_FACTOR, relocation.READ_BYTES_MAX = 0, RELOCATION_READ_BYTES
+    dependencies.FORMAT_UPGRADE_LOG_BYTES = 1
+    compaction.SIZE_FACTOR = 0  # a release past pending messages takes three checkpoints
 
 
 def put_back():

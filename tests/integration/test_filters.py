@@ -87,3 +87,50 @@ def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
             assert set(received) == {invoice[2], charge[2]}
         finally:
             nodes.close()
+
+
+def test_mistyped_filter_keeps_the_backlog_through_a_failover(tmp_path):
+    api, received = Flask("billing"), set()
+
+    @api.post("/leads")
+    def receive():
+        received.add(request.headers["Crowd-Message-Id"])
+        return "", 201
+
+    def crowd(*arguments):
+        token = tmp_path / "nodes" / follower / "token"
+        assert main([*arguments, "--admin", nodes.nodes[follower].admin, "--token-file", str(token)]) == 0  # fmt: skip
+
+    def apply(definition):
+        (tmp_path / "billing.toml").write_text(definition)
+        crowd("consumer", "apply", str(tmp_path / "billing.toml"))
+
+    def status():
+        with urlopen(f"{nodes.nodes[follower].admin}/api/status", timeout=30) as response:
+            return json.load(response)
+
+    with serving(api) as url:
+        extra = {
+            "limits": {"acknowledge_within": "30 s"},
+            "consumer": [{"name": "billing", "url": url, "only": {"json:/type": "invoice.*"}}],
+        }
+        nodes = Nodes(tmp_path, extra=extra)
+        try:
+            leader = nodes.leader()
+            follower = next(name for name in nodes.nodes if name != leader)
+            crowd("consumer", "pause", "billing")
+            responses = [nodes.post(follower, b'{"type": "invoice.paid"}') for _ in range(20)]
+            apply(CORRECTED.format(url).replace("invoice.*", "invoices.*"))
+            assert status()["format"]["log"] == 4
+            nodes.kill(leader)
+            eventually("a new leader", lambda: nodes.leader() != leader)
+            crowd("consumer", "resume", "billing")
+            eventually("the backlog is dead-lettered", lambda: status()["letters"] == 20)
+            assert not received
+
+            apply(CORRECTED.format(url))
+            crowd("dead", "replay", "--consumer", "billing", "--all")
+            sent = {headers["Crowd-Message-Id"] for _, headers, _ in responses}
+            eventually("every message arrives", lambda: received == sent)
+        finally:
+            nodes.close()

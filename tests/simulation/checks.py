@@ -15,6 +15,7 @@ import msgspec
 
 from crowd.model.command import AcceptMessages, decode_logged_command, split_timestamp_and_command
 from tests.simulation import (
+    accounting_checks,
     content_checks,
     delivery_checks,
     erasure_checks,
@@ -50,6 +51,7 @@ CHECK_MODULES = (
     replay_checks,
     relocation_checks,
     filter_checks,
+    accounting_checks,
 )
 CHECKS = tuple(
     value

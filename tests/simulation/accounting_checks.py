@@ -1,0 +1,87 @@
+"""The promise itself: every acknowledged message is accounted for, for each of its consumers."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from crowd.model.command import FILTER_HISTORY_SINCE
+from crowd.model.message import decode_message
+from tests.simulation.check import Check
+from tests.simulation.delivery_checks import is_success
+from tests.simulation.filters import verdict
+
+
+class Accounting(Check):
+    """I3: for each consumer, every acknowledged message ends in one of the documented ways.
+
+    It is delivered, is a dead letter, is a rejection that its client received, was excluded by the
+    filter in force at its acceptance, or was removed by a command or setting that covers it. This
+    is the list in docs/guarantees.md. `LettersCount` and `NothingEvicted` follow the dead letters.
+    """
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self.counts = Counter()
+        self._acknowledged = set()
+        self._received = set()
+        """(consumer name, position) of each success response."""
+        self._format_4_after = None
+        """By consumer id: how often it had been redefined when the log reached format 4."""
+        self._restored_position = 0
+        """The last position in any checkpoint that a process has loaded."""
+
+    def acknowledged(self, one, answer):
+        self._acknowledged.update(answer.positions)
+
+    def answering(self, request, answers):
+        for (_, metadata), answer in zip(request.items, answers, strict=True):
+            if is_success(request, metadata, answer):
+                self._received.add((request.service.name, metadata.position))
+
+    def entry_applied(self, ledger):
+        if self._format_4_after is None and ledger.format >= FILTER_HISTORY_SINCE:
+            consumers = self.truth.story.consumers
+            self._format_4_after = {number: len(each.replaced) for number, each in consumers.items()}
+
+    def restored(self, process, checkpoint):
+        self._restored_position = max(self._restored_position, checkpoint.last_position)
+
+    def filtered(self, consumer, position):
+        message = decode_message(self.truth.positions[position][1])
+        definitions = self._definitions_that_may_filter(consumer, position)
+        if all(verdict(each, message) != "excluded" for each in definitions):
+            self.fail(
+                f"{position} is filtered for {consumer.name}, but passed the filter at its acceptance"
+            )
+
+    def _definitions_that_may_filter(self, consumer, position):
+        """Return the definition at a message's acceptance, and the documented exceptions.
+
+        A checkpoint does not record the changes made before log format 4.
+        """
+        history = [*consumer.replaced, (position, consumer.definition)]
+        first = next(n for n, (through, _) in enumerate(history) if through >= position)
+        unrecorded = len(history)
+        if self._format_4_after is not None:
+            unrecorded = self._format_4_after.get(consumer.id, 0)
+        last = max(first, unrecorded) if position <= self._restored_position else first
+        return [definition for _, definition in history[first : last + 1]]
+
+    def run_finished(self, processes):
+        story = self.truth.story
+        for consumer in story.consumers.values():
+            for position in story.own(consumer):
+                if position in self._acknowledged:
+                    self._account_for(consumer, position)
+
+    def _account_for(self, consumer, position):
+        fate = consumer.fates.get(position, "removed" if consumer.gone else "pending")
+        self.counts[fate] += 1
+        if fate == "delivered":
+            is_right = (consumer.name, position) in self._received
+        elif fate == "full":
+            is_right = any(each.when_full == "skip" for _, each in consumer.defined)
+        else:  # the reference model derives the others from commands that name the message
+            is_right = fate != "pending"
+        if not is_right:
+            self.fail(f"{position} was acknowledged, and ends as {fate} for {consumer.name}")

@@ -21,6 +21,8 @@ T = TypeVar("T")
 
 REDACTED: Final = "… (requires the admin token)"
 
+_TOKEN_URL: Final = "auth.oauth2.token_url"  # noqa: S105  the name of an option
+
 
 class EmptyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of a request that takes no parameters."""
@@ -95,17 +97,24 @@ class AdminAuth:
 
 
 def _redact_consumer(consumer: dict[str, Any]) -> dict[str, Any]:
-    """Return a consumer's JSON description without the settings that may hold secrets.
+    """Return a consumer's JSON description without secrets and private text.
 
-    The URL is reduced to its origin; ``path``, ``auth.user`` and ``replay.text`` are replaced.
+    The URL is reduced to its origin, and the token URL loses its query. ``path``, ``auth.user``
+    and ``replay.text`` are replaced, and ``delivery.last_error`` is emptied.
     """
     redacted = dict(consumer)
     if "url" in redacted:
         redacted["url"] = url_origin(redacted["url"])
+    if (redacted.get("delivery") or {}).get("last_error"):
+        redacted["delivery"] = redacted["delivery"] | {"last_error": ""}
     if "definition" in redacted:
         redacted["definition"] = definition = _redact_consumer(redacted["definition"])
         if definition.get("path") is not None:
             definition["path"] = REDACTED
         for name in definition.get("options", {}).keys() & {"auth.user", "replay.text"}:
             definition["options"] = definition["options"] | {name: REDACTED}
+        if token_url := definition.get("options", {}).get(_TOKEN_URL):
+            definition["options"] = definition["options"] | {
+                _TOKEN_URL: token_url.partition("?")[0]
+            }
     return redacted

@@ -17,6 +17,7 @@ from crowd.cli.admin_client import (
     AdminClientError,
     AdminEndpoint,
     JsonObject,
+    auth_headers,
     create_connection,
     describe_connection_error,
 )
@@ -30,12 +31,15 @@ STATUS_TIMEOUT_S: Final = 3.0
 
 
 def fetch_node_status(
-    address: str, cacert: str | None = None, timeout_s: float = STATUS_TIMEOUT_S
+    address: str,
+    cacert: str | None = None,
+    timeout_s: float = STATUS_TIMEOUT_S,
+    token: str | None = None,
 ) -> JsonObject:
     """Fetch a node's status. On failure the result has an ``error`` key instead."""
     connection = create_connection(address, timeout_s, cacert)
     try:
-        connection.request("GET", "/api/status")
+        connection.request("GET", "/api/status", headers=auth_headers(address, token))
         response = connection.getresponse()
         body = response.read(RESPONSE_BYTES_MAX)
         if response.status != 200:
@@ -131,13 +135,23 @@ def endpoint_of(node: JsonObject, endpoints: Sequence[AdminEndpoint]) -> AdminEn
 
 
 def fetch_statuses(
-    endpoints: Sequence[AdminEndpoint], *, state_hash_at_index: int | None = None
+    endpoints: Sequence[AdminEndpoint],
+    *,
+    state_hash_at_index: int | None = None,
+    sends_token: bool = False,
 ) -> JsonObject:
-    cacerts = {endpoint.admin: endpoint.cacert for endpoint in endpoints}
+    """Fetch the nodes' statuses. With `sends_token`, they include the full text of errors."""
+    by_address = {endpoint.admin: endpoint for endpoint in endpoints}
+
+    def fetch(address: str) -> JsonObject:
+        endpoint = by_address[address]
+        token = endpoint.read_token_if_available() if sends_token else None
+        return fetch_node_status(address, endpoint.cacert, token=token)
+
     return fetch_statuses_concurrently(
         [endpoint.admin for endpoint in endpoints],
         state_hash_at_index=state_hash_at_index,
-        fetch=lambda admin: fetch_node_status(admin, cacerts[admin]),
+        fetch=fetch,
     )
 
 
@@ -166,7 +180,7 @@ def fetch_cluster_status(
     nodes that were not queried. If a queried node did not respond, disconnected nodes are omitted,
     because it may be one of them. Release 0.1 has no ``/api/cluster``, so such a node is skipped.
     """
-    status = fetch_statuses(endpoints, state_hash_at_index=state_hash_at_index)
+    status = fetch_statuses(endpoints, state_hash_at_index=state_hash_at_index, sends_token=True)
     responding = [node for node in status["nodes"] if "error" not in node]
     while responding:
         best = most_up_to_date_node(status | {"nodes": responding})

@@ -30,6 +30,7 @@ from crowd.delivery.health import REPORT_BUG
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
 from crowd.model.backoff import exponential_delay_s
+from crowd.model.disclosure import own_text
 from crowd.model.errors import FatalError, MalformedMessageError, MessageProcessingError
 
 if TYPE_CHECKING:
@@ -76,7 +77,9 @@ class AttemptErrorTranslator:
         if isinstance(error, MalformedMessageError | UndeliverableByFilterError):
             return AttemptFailure(FailureKind.UNDELIVERABLE, str(error))
         self._log_once("an attempt failed", error)
-        return AttemptFailure(FailureKind.INTERNAL, f"{type(error).__name__} in crowd's sender")
+        return AttemptFailure(
+            FailureKind.INTERNAL, own_text(f"{type(error).__name__} in crowd's sender")
+        )
 
     def failure_to_result(self, failure: Failure) -> AttemptFailure:
         """Apply `to_failure`, as an errback."""

@@ -33,11 +33,12 @@ class HTTPAuthCredentials:
     ) -> None:  # fmt: skip
         """Prepare the `auth` headers, reading secrets lazily. `seconds` is a monotonic clock."""
         self._user = auth.user.value_or_default(definition)
+        self._password = auth.password.value_or_default(definition)
         self._bearer = auth.bearer.value_or_default(definition)
         headers = auth.headers.value_or_default(definition)
         self._names = [name.encode() for name, _ in headers]
         custom = [reference for _, reference in headers]
-        values = (auth.password.value_or_default(definition), self._bearer, self._user)
+        values = (self._password, self._bearer, self._user)
         # A secret reference contains a colon; a literal user name cannot.
         references = custom + [value for value in values if value is not None and ":" in value]
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
@@ -47,6 +48,18 @@ class HTTPAuthCredentials:
 
     def reload_on_next_use(self) -> None:
         self._keyring.reload_on_next_use()
+
+    def recent_secrets(self) -> list[Secret]:
+        """Return the secrets that requests may have carried, including Basic credentials."""
+        recent = self._keyring.recent_secrets
+        if self._user is None or self._password is None:
+            return recent()
+        users = recent(self._user) if ":" in self._user else [Secret(self._user.encode())]
+        return recent() + [
+            Secret(b64encode(_as_line(user) + b":" + _as_line(password)))
+            for user in users
+            for password in recent(self._password)
+        ]
 
     def auth_headers(self) -> Fields:
         """Return the configured headers, if any. Raises SecretUnreadableError."""
@@ -64,12 +77,16 @@ class HTTPAuthCredentials:
         return custom
 
 
+def _as_line(secret: Secret) -> bytes:
+    return secret.reveal().removeprefix(BOM_UTF8).rstrip(b"\r\n")
+
+
 def clean_single_line_secret(secret: Secret) -> Secret:
     """Return a secret as a header value, without a trailing newline or byte order mark.
 
     Raises ValueError if it is empty or has control characters. The error never includes the secret.
     """
-    text = secret.reveal().removeprefix(BOM_UTF8).rstrip(b"\r\n")
+    text = _as_line(secret)
     is_usable = bool(text) and not _CONTROL.search(text)
     line, text = Secret(text), b""  # keep the secret out of traceback frames
     if not is_usable:

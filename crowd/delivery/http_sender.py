@@ -10,7 +10,6 @@ idempotent.
 
 from __future__ import annotations
 
-import re
 import time
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -23,6 +22,7 @@ from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.delivery.credentials import HTTPAuthCredentials
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.delivery.oauth2 import TokenSource
+from crowd.delivery.redaction import redact_results, redact_secrets, redact_text
 from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
     ConsumerResponse,
@@ -31,7 +31,7 @@ from crowd.delivery.scheduling.outcome import (
     outcome_of,
     parse_retry_after_s,
 )
-from crowd.delivery.scheduling.redirect import classify_redirect
+from crowd.delivery.scheduling.redirect import URL_LENGTH_MAX, classify_redirect
 from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.buffered_exchange import (
     ERROR_BODY_BYTES_MAX,
@@ -44,6 +44,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool
 from crowd.http.client.request import parse_destination
 from crowd.model.definition import url_origin
+from crowd.model.disclosure import own_text
 from crowd.model.errors import AttemptFailedError, MessageProcessingError, SecretUnreadableError
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.credentials import Fields
     from crowd.delivery.formats.encoder import EncodedRequest
-    from crowd.delivery.formats.signing import SigningKey
+    from crowd.delivery.formats.signing import Secret, SigningKey
     from crowd.delivery.oauth2 import AccessToken
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress
@@ -135,9 +136,11 @@ class HTTPSender:
             return self._send(request, items[0][1])
 
         def on_response(response: Any) -> list[AttemptResult]:
-            return self._encoder.split_batch_response(
-                items, self._result_from_response(response, None), response.original.body
-            )
+            result = self._result_from_response(response, None)
+            results = self._encoder.split_batch_response(items, result, response.original.body)
+            if not self._encoder.has_results_in_body:
+                return results
+            return redact_results(results, self._recent_secrets)  # errors inside a 2xx response
 
         def on_failure(failure: Failure) -> list[AttemptResult]:
             return self._encoder.split_batch_response(
@@ -175,6 +178,10 @@ class HTTPSender:
         if self._tokens is not None:
             self._tokens.close()
 
+    def _recent_secrets(self) -> list[Secret]:
+        tokens = [] if self._tokens is None else self._tokens.recent_secrets()
+        return [*self._credentials.recent_secrets(), *self._keyring.recent_secrets(), *tokens]
+
     def _send_authenticated(
         self, send: _SendWithAuthHeaders, *, may_resend: bool = True
     ) -> Deferred[Any]:
@@ -197,8 +204,6 @@ class HTTPSender:
 
         def resend_if_unauthorized(response: Any) -> Any:
             original = response.original
-            if token is not None and original.code >= 300:
-                original.body = _redact_token(original.body, token)
             if original.code != 401:
                 if tokens is not None and token is not None:
                     tokens.record_server_accepted_token(token)
@@ -224,7 +229,13 @@ class HTTPSender:
         headers, status = original.headers, original.code
         if original.is_plain:
             return ConsumerResponse(status)
-        excerpt = original.body[:ERROR_BODY_BYTES_MAX] if status >= 300 else b""
+        excerpt = b""
+        if status >= 300:
+            # In place, so that a waiting client does not receive crowd's credentials either.
+            original.body = redact_secrets(
+                original.body, self._recent_secrets(), is_truncated=not original.is_complete
+            )
+            excerpt = original.body[:ERROR_BODY_BYTES_MAX]
         retry_after = headers.getRawHeaders(b"retry-after")
         wait_s = None
         if retry_after is not None:
@@ -243,12 +254,14 @@ class HTTPSender:
 
         A 401 is withheld if crowd sent its own credentials, because it concerns only crowd.
         """
-        result, original = self._result_from_response(response, message), response.original
+        original = response.original
+        is_too_large = len(original.body) >= BODY_BYTES_MAX  # before redaction changes its length
+        result = self._result_from_response(response, message)
         if self._has_credentials and result.status == 401:
             return result
         if original.is_complete:
             return replace(result, headers_and_body=(tuple(original.raw_headers), original.body))
-        dropped = TOO_LARGE if len(original.body) >= BODY_BYTES_MAX else INCOMPLETE
+        dropped = TOO_LARGE if is_too_large else INCOMPLETE
         return replace(result, unavailable_reason=dropped)
 
     def _mark_redirect_success_or_failure(
@@ -261,12 +274,19 @@ class HTTPSender:
         )
         if self._destination.prefix or self._destination.path is not None:
             leads_to = url_origin(leads_to)  # the path may repeat a token from the configured path
+        is_truncated = len(leads_to) >= URL_LENGTH_MAX
+        leads_to = redact_text(leads_to, self._recent_secrets(), is_truncated=is_truncated)
         result = replace(result, redirect_target=leads_to, is_successful_redirect=not reason)
         is_delivered = outcome_of(result, self._overrides) is Outcome.DELIVERED
         if is_delivered not in self._redirects_logged:
             self._redirects_logged.add(is_delivered)
+            # The Location may repeat a form's fields or a one-time link, so it is not logged.
             text = "consumer {consumer} responded {status} with a redirect to {leads_to}: "
-            url = leads_to or "an unknown location"
+            url = (
+                "a URL that `crowd why` shows with the admin token"
+                if leads_to
+                else "an unknown location"
+            )
             fields = {"consumer": self._name, "status": result.status, "leads_to": url}
             if is_delivered:
                 self._log.info(text + "counted as delivered", **fields)
@@ -279,22 +299,11 @@ class HTTPSender:
         """Return the result for an expected error, and raise any other again."""
         error = failure.value
         if isinstance(error, AttemptFailedError):
-            return AttemptFailure(FailureKind(error.kind), error.detail)
+            return AttemptFailure(FailureKind(error.kind), own_text(error.detail))
         if isinstance(error, SecretUnreadableError):
-            return AttemptFailure(FailureKind.UNSIGNED, str(error))
+            return AttemptFailure(FailureKind.UNSIGNED, own_text(str(error)))
         assert error is not None
         raise error
-
-
-def _redact_token(body: bytes, token: AccessToken) -> bytes:
-    """Remove a token from an error response, which is stored with a dead letter and displayed.
-
-    The token is recognized by its start, because the end of the body may have been cut off.
-    """
-    start = token.value.reveal()[:16]
-    if start not in body:
-        return body
-    return re.sub(re.escape(start) + rb"[^\s\"'<>,]*", b"[redacted]", body)
 
 
 def make_pool(

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
+from collections import deque
 from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
@@ -61,6 +62,9 @@ RETRY_AFTER_MAX_S: Final = 600.0
 REJECTED_RETRY_S: Final = 30.0
 """Minimum interval between token requests while every token gets 401. Providers have quotas."""
 
+RECENT_TOKENS_MAX: Final = 64
+"""Tokens kept for redaction. At one per `RETRY_S`, they cover attempts of about a minute."""
+
 _ERROR_CODES: Final = frozenset({
     "invalid_request", "invalid_client", "invalid_grant", "invalid_scope", "invalid_target",
     "unauthorized_client", "unsupported_grant_type", "access_denied", "server_error",
@@ -105,6 +109,7 @@ class TokenSource:
             [reference], reactor.seconds, parse=clean_single_line_secret
         )
         self._token: AccessToken | None = None
+        self._recent_tokens: deque[tuple[float, Secret]] = deque(maxlen=RECENT_TOKENS_MAX)
         self._waiters: list[Deferred[AccessToken]] = []
         self._is_requesting = self._is_closed = False
         self._error = ""
@@ -146,6 +151,16 @@ class TokenSource:
         """Report that `token` was accepted, so that a later rejection replaces it promptly."""
         if token is self._token:
             self._accepted_s = self._seconds()
+
+    def recent_secrets(self) -> list[Secret]:
+        """Return the client secret and the tokens that attempts in flight may use, for redaction."""
+        oldest_attempt_s = self._seconds() - self._definition.timeout_us / 1e6 - RETRY_S
+        secrets = self._keyring.recent_secrets()
+        for received_s, token in reversed(self._recent_tokens):
+            secrets.append(token)
+            if received_s < oldest_attempt_s:
+                break
+        return secrets
 
     def close(self) -> None:
         self._is_closed = True
@@ -196,6 +211,7 @@ class TokenSource:
 
     def _on_token(self, token: AccessToken) -> None:
         self._token, self._error, self._next_request_s = token, "", -inf
+        self._recent_tokens.append((self._seconds(), token.value))
         for waiter in self._end_request_and_pop_waiters():
             waiter.callback(token)
 

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import os
 import stat
+from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from crowd.config.encoding import strip_secret_bom
@@ -60,6 +62,8 @@ class SecretKeyring(Generic[ParsedKey]):
         self._parse = parse
         self._on_error = on_error
         self._keys: tuple[ParsedKey, ...] = ()
+        # An attempt in flight may still use the value from before a rotation.
+        self._recent: dict[str, deque[Secret]] = {each: deque(maxlen=2) for each in references}
         self._error: SecretUnreadableError | None = None
         self._read_at_s = self._last_read_s = float("-inf")
 
@@ -82,11 +86,25 @@ class SecretKeyring(Generic[ParsedKey]):
         """Reread the secrets early, after a server rejected them; at most once a second."""
         self._read_at_s = self._last_read_s + READ_AGAIN_S
 
+    def recent_secrets(self, reference: str | None = None) -> list[Secret]:
+        """Return the current and previous values of one reference or of all, for redaction."""
+        references = self._references if reference is None else (reference,)
+        return [secret for each in references for secret in self._recent[each]]
+
+    def _parse_and_remember(self, reference: str, secret: Secret) -> ParsedKey:
+        key, recent = self._parse(secret), self._recent[reference]
+        if not recent or recent[-1].reveal() != secret.reveal():
+            recent.append(secret)
+        return key
+
     def _reload(self, now_s: float) -> None:
         self._last_read_s = now_s
         try:
             self._keys = tuple(
-                [load_secret_key(each, self._getenv, self._parse) for each in self._references]
+                [
+                    load_secret_key(each, self._getenv, partial(self._parse_and_remember, each))
+                    for each in self._references
+                ]
             )
         except SecretUnreadableError as error:
             self._keys, self._error = (), error

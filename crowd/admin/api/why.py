@@ -1,6 +1,6 @@
 """Handler for ``GET /api/why/ID``, which explains a message's delivery state.
 
-The producer's request and the consumers' response bodies are shown only with the token.
+The producer's request and the consumers' responses and error texts are shown only with the token.
 """
 
 from __future__ import annotations
@@ -32,14 +32,29 @@ class MessageExplanationApi:
             if (problem := _PROBLEM_BY_STATE.get(explanation["state"])) is not None:
                 return problem_reply(problem, f"{explanation['why']}. {explanation['do']}")
             if not self.auth.is_authenticated(request):
-                explanation = _redact_request_and_responses(explanation)
-            return json_response(200, explanation)
+                return json_response(200, _redact_request_and_responses(explanation))
+            consumers = [_with_full_error_texts(each) for each in explanation["consumers"]]
+            return json_response(200, explanation | {"consumers": consumers})
 
         return self.explanations.explain(name).addCallback(render)
 
 
+def _with_full_error_texts(consumer: dict[str, Any]) -> dict[str, Any]:
+    """Replace the public form of each failure that got no response with its full text."""
+    why = consumer["why"]
+    attempts: list[dict[str, Any]] = []
+    for attempt in reversed(consumer["last"]):
+        is_failure = attempt["status"] is None and attempt["said"]
+        if is_failure and not attempts:  # `why` cites only the last attempt
+            why = why.replace(attempt["answer"], attempt["said"])
+        attempts.append(
+            attempt | {"answer": attempt["said"], "said": ""} if is_failure else attempt
+        )
+    return consumer | {"why": why, "last": attempts[::-1]}
+
+
 def _redact_request_and_responses(explanation: dict[str, Any]) -> dict[str, Any]:
-    """Redact the producer's request and the consumers' response bodies."""
+    """Redact the producer's request and the consumers' responses and error texts."""
     accepted = explanation["accepted"]
     return explanation | {
         "accepted": accepted and {key: accepted[key] for key in ("at_us", "by")},

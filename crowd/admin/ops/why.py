@@ -4,6 +4,9 @@
 ``crowd.admin.leader_queries`` forwards the query to the leader. Only the leader has the full
 explanation. If it does not reply, a node reports what its own ledger contains, and why that is
 incomplete.
+
+Invariant: private text (``crowd.model.disclosure``) appears only in ``accepted`` and in each
+attempt's ``said``, which ``crowd.admin.api.why`` withholds from clients without the token.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from crowd.delivery.scheduling.outcome import (
     ConsumerResponse,
     dead_letter_error_text,
     describe_result,
+    describe_stored_failure,
     to_printable_line,
 )
 from crowd.delivery.scheduling.retry_state import dead_letter_pseudo_position
@@ -209,7 +213,7 @@ class MessageDeliveryExplainer:
             )
             reason = filtered or reason
         if reason is not None and letter is not None and self._was_unsafe_to_retry(letter):
-            reason = _explain_retry_was_unsafe(status.name, letter)
+            reason = _explain_retry_was_unsafe(status.name, letter, attempts)
         if reason is None:
             queried = MessageWithAttempts(position, position, attempts)
             if letter is not None:
@@ -220,7 +224,10 @@ class MessageDeliveryExplainer:
                 consumer if letter is None else letter.target, queried
             )
         last = [
-            _attempt_to_json(each, log_us - round((now_s - each.at_s) * 1e6)) for each in attempts
+            _attempt_to_json(
+                each, log_us - round((now_s - each.at_s) * 1e6), is_last=each is attempts[-1]
+            )
+            for each in attempts
         ]
         return {
             "name": status.name,
@@ -347,7 +354,7 @@ def _explain_final_outcome(
             "settled", detail, f"Search the logs of {consumer_name} for the message ID"
         )
     if dead_letter is not None and dead_letter.state == "dead":
-        return _explain_dead_letter(consumer_name, dead_letter)
+        return _explain_dead_letter(consumer_name, dead_letter, attempts)
     return None
 
 
@@ -378,8 +385,20 @@ def _explain_filtered_message(
     return WaitReason("filtered", why, do)
 
 
-def _explain_retry_was_unsafe(consumer_name: str, letter: DeadLetterEntry) -> WaitReason:
-    failure = f"HTTP {letter.status}" if letter.status else letter.detail[:DETAIL_LENGTH_MAX]
+def _describe_letter_failure(letter: DeadLetterEntry, attempts: Sequence[AttemptRecord]) -> str:
+    """Return the public description of a dead letter's failure."""
+    if letter.status:
+        return f"HTTP {letter.status}"
+    # Only the leader's history has the error code. The dead letter stores the full text.
+    if attempts and dead_letter_error_text(attempts[-1].result) == letter.detail:
+        return describe_result(attempts[-1].result)
+    return describe_stored_failure(letter.detail)
+
+
+def _explain_retry_was_unsafe(
+    consumer_name: str, letter: DeadLetterEntry, attempts: Sequence[AttemptRecord]
+) -> WaitReason:
+    failure = _describe_letter_failure(letter, attempts)
     why = (
         f"{consumer_name} may have processed the message ({failure}) and has `idempotent = false`, so the message is not "
         f"retried. It is dead letter {letter.number}"
@@ -388,9 +407,10 @@ def _explain_retry_was_unsafe(consumer_name: str, letter: DeadLetterEntry) -> Wa
     return WaitReason("dead", why, do)
 
 
-def _explain_dead_letter(consumer_name: str, letter: DeadLetterEntry) -> WaitReason:
-    # The error of a queue or table is not shortened: its cause is often at the end.
-    answer = f"HTTP {letter.status}" if letter.status else letter.detail
+def _explain_dead_letter(
+    consumer_name: str, letter: DeadLetterEntry, attempts: Sequence[AttemptRecord]
+) -> WaitReason:
+    answer = _describe_letter_failure(letter, attempts)
     why = {
         "undeliverable": f"the message cannot be delivered to {consumer_name}: {answer}",
         "operator": "an operator moved the message to the dead-letter queue",
@@ -404,22 +424,28 @@ def _explain_dead_letter(consumer_name: str, letter: DeadLetterEntry) -> WaitRea
     return WaitReason("dead", f"{why}. It is dead letter {letter.number}", do)
 
 
-def _attempt_to_json(attempt: AttemptRecord, time_us: int) -> dict[str, Any]:
-    response = attempt.result if isinstance(attempt.result, ConsumerResponse) else None
+def _attempt_to_json(attempt: AttemptRecord, time_us: int, *, is_last: bool) -> dict[str, Any]:
+    result = attempt.result
+    status, said = None, dead_letter_error_text(result)
+    if isinstance(result, ConsumerResponse):
+        redirect = result.redirect_target and f"redirect to {result.redirect_target}"
+        status, said = result.status, ": ".join(filter(None, [redirect, said]))
     return {
         "at_us": time_us,
-        "status": None if response is None else response.status,
-        "answer": describe_result(attempt.result)[:DETAIL_LENGTH_MAX],
-        "said": "" if response is None else dead_letter_error_text(response)[:DETAIL_LENGTH_MAX],
+        "status": status,
+        "answer": describe_result(result),
+        # The last error of a queue or table is not shortened: its cause is often at the end.
+        "said": said if is_last and status is None else said[:DETAIL_LENGTH_MAX],
     }
 
 
 def _describe_last_attempt(letter: DeadLetterEntry) -> dict[str, Any]:
     """Return the last attempt as recorded in a dead letter."""
-    detail = letter.detail[:DETAIL_LENGTH_MAX]
     return {
         "at_us": letter.last_us,
         "status": letter.status or None,
-        "answer": f"answered {letter.status}" if letter.status else detail,
-        "said": detail if letter.status else "",
+        "answer": f"answered {letter.status}"
+        if letter.status
+        else describe_stored_failure(letter.detail),
+        "said": letter.detail[:DETAIL_LENGTH_MAX] if letter.status else letter.detail,
     }

@@ -93,7 +93,9 @@ def _format_backlog_cause(consumer: JsonObject) -> list[str]:
     """Format why a consumer's backlog grows: it is paused, or its last delivery attempt failed."""
     if consumer.get("paused"):
         return [colorize("paused", SeverityColor.WARNING)]
-    problem = consumer.get("backlog") and (consumer.get("delivery") or {}).get("last_problem")
+    delivery = consumer.get("delivery") or {}
+    problem = (consumer.get("backlog") or delivery.get("troubles")) and delivery.get("last_problem")
+    problem = problem and (delivery.get("last_error") or problem)  # it requires the admin token
     return [colorize(f"the last attempt failed: {problem}", SeverityColor.BAD)] if problem else []
 
 

@@ -53,6 +53,7 @@ from crowd.http.client.endpoint import (
 )
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.tls import ConsumerTLS, describe_tls_error
+from crowd.model.disclosure import ErrorText, describe_exception, join_texts, own_text
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 from crowd.sockets.error_text import describe_failure
 
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
+    from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.definition import ConsumerDefinition
 
@@ -89,7 +91,7 @@ its leader can keep nacking afterwards, and so can a node that is cut off from t
 """
 
 _QUEUE_FULL: Final = AttemptFailure(
-    FailureKind.BUSY, "the broker rejected the message; the queue may be full"
+    FailureKind.BUSY, own_text("the broker rejected the message; the queue may be full")
 )
 
 
@@ -163,8 +165,11 @@ def _combine_connect_failures(
     if len(failures) == 1:
         return failures[0][1]
     ranked = sorted(failures, key=lambda each: each[1].kind is FailureKind.CONNECT)
-    reason = "; ".join(f"{broker.endpoint.authority}: {each.reason}" for broker, each in ranked)
-    return AttemptFailure(ranked[0][1].kind, reason)
+    parts: list[str] = []
+    for broker, failure in ranked:
+        separator = "; " if parts else ""
+        parts += [own_text(f"{separator}{broker.endpoint.authority}: "), failure.reason]
+    return AttemptFailure(ranked[0][1].kind, join_texts(*parts))
 
 
 class _BrokerChannel:
@@ -329,7 +334,9 @@ class _BrokerChannel:
         """Enforce the connect or confirm timeout, or re-arm the timer for the next deadline."""
         self._timer = None
         if self._channel is None:
-            self._fail_over(AttemptFailure(FailureKind.CONNECT, "timed out while connecting"))
+            self._fail_over(
+                AttemptFailure(FailureKind.CONNECT, own_text("timed out while connecting"))
+            )
             return
         oldest = next(iter(self._unconfirmed.values()), None)
         if oldest is None:
@@ -338,11 +345,11 @@ class _BrokerChannel:
         if wait_s > 0:
             self._timer = self._sender.reactor.callLater(wait_s, self._on_timeout)
             return
-        reason = f"the broker did not confirm within {self._sender.timeout_s:g} s"
+        reason = own_text(f"the broker did not confirm within {self._sender.timeout_s:g} s")
         if self._blocked_reason:
             # Keep the connection: the broker will read these messages later, and on a new
             # connection it would read another one before blocking that too.
-            reason += f": {self._blocked_reason}"
+            reason = join_texts(reason, own_text(": "), self._blocked_reason)
             self._fail_in_flight(AttemptFailure(FailureKind.TIMEOUT, reason))
         else:
             self._fail_over(AttemptFailure(FailureKind.TIMEOUT, reason))
@@ -361,7 +368,8 @@ class _BrokerChannel:
             self.send(batch)
 
     def _on_connection_blocked(self, _: Any, frame: Any) -> None:
-        self._blocked_reason = f"the broker has blocked publishing: {frame.method.reason}"
+        public = "the broker has blocked publishing"
+        self._blocked_reason = ErrorText(f"{public}: {frame.method.reason}", public=public)
 
     def _on_connection_unblocked(self, *_: Any) -> None:
         self._blocked_reason = ""
@@ -372,7 +380,7 @@ class _BrokerChannel:
         if isinstance(reason.value, AttemptFailedError):
             self._fail_over(error_to_failure(reason.value))
         else:
-            self._fail_over(AttemptFailure(FailureKind.CONNECT, describe_failure(reason)))
+            self._fail_over(AttemptFailure(FailureKind.CONNECT, own_text(describe_failure(reason))))
 
     def _on_closed(self, source: Any, error: BaseException) -> None:
         """Map the closing of the channel or connection to a failure of the messages in flight."""
@@ -380,10 +388,13 @@ class _BrokerChannel:
             return
         cause = error.__cause__ or error  # prefer the original error to pika's guess
         code = getattr(cause, "reply_code", 0)
-        reason = getattr(cause, "reply_text", "") or str(error)
-        reason = reason.removesuffix(".")  # the text is embedded in a sentence
+        text = getattr(cause, "reply_text", "") or str(error)
+        public = f"AMQP reply code {code:d}" if code else describe_exception(cause).public
+        reason = ErrorText(text.removesuffix("."), public=public)  # it is embedded in a sentence
         if isinstance(cause, ProtocolSyntaxError) and self._channel is None:
-            reason = "the server does not speak AMQP; if it requires TLS, use an amqps:// URL"
+            reason = own_text(
+                "the server does not speak AMQP; if it requires TLS, use an amqps:// URL"
+            )
         if code in _TOO_LARGE_CODES and self._unconfirmed:
             self._blame_size_error_on_largest_message(reason)
         elif code in _MISCONFIGURED_CODES:
@@ -391,7 +402,7 @@ class _BrokerChannel:
         elif self._channel is not None:
             self._fail_over(AttemptFailure(FailureKind.BROKEN, reason))
         elif tls_reason := describe_tls_error(error):
-            self._fail_over(AttemptFailure(FailureKind.TLS, tls_reason))
+            self._fail_over(AttemptFailure(FailureKind.TLS, own_text(tls_reason)))
         else:
             self._fail_over(AttemptFailure(FailureKind.CONNECT, reason))
 
@@ -406,7 +417,7 @@ class _BrokerChannel:
         if "size" in reason:
             self._sender.fail_fast_on_bodies_this_large(sizes[largest], rejection)
         others = "the broker closed the channel because it rejected a different message"
-        self.close_now(AttemptFailure(FailureKind.BROKEN, others))
+        self.close_now(AttemptFailure(FailureKind.BROKEN, own_text(others)))
         batch.set_result(index, rejection)
 
 
@@ -427,8 +438,10 @@ class AMQPSender(QueueOrTableSender):
         self.routing_key = queue or ROUTING_KEY.value_or_default(definition) or ""
         self.unroutable_failure = AttemptFailure(
             FailureKind.MISPLACED if queue else FailureKind.DENIED,  # an exchange may route by header
-            f"queue {queue!r} does not exist" if queue
-            else f"no queue is bound to exchange {exchange!r} for routing key {self.routing_key!r}",
+            own_text(
+                f"queue {queue!r} does not exist" if queue
+                else f"no queue is bound to exchange {exchange!r} for routing key {self.routing_key!r}"
+            ),
         )  # fmt: skip
         self._login = DestinationCredentials(definition, self.reactor.seconds)
         self._channels: list[_BrokerChannel] = []  # the last one gets new messages; others drain
@@ -453,7 +466,10 @@ class AMQPSender(QueueOrTableSender):
         is_oversized = size_bytes >= rejected_bytes and self.reactor.seconds() < until_s
         return failure if is_oversized else None
 
-    def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
+    def _recent_secrets(self) -> list[Secret]:
+        return self._login.recent_secrets()
+
+    def _send_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
             return succeed([STOPPED] * len(items))
         batch = InFlightRecords(self._encode_batch(items, to_amqp_message))

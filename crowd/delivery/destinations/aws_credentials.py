@@ -11,6 +11,7 @@ is known not to have expired, and while it is, no request waits for a lookup or 
 from __future__ import annotations
 
 import threading
+from collections import deque
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, fail, succeed
@@ -18,14 +19,15 @@ from twisted.internet.defer import Deferred, fail, succeed
 from crowd.delivery.credentials import clean_single_line_secret
 from crowd.delivery.destinations.sender import STOPPED, DestinationCredentials
 from crowd.delivery.destinations.sigv4 import AWSKey
+from crowd.delivery.formats.signing import Secret
 from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.failure import FailureKind
+from crowd.model.disclosure import ErrorText, join_texts, own_text
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.delivery.formats.signing import Secret
     from crowd.model.definition import ConsumerDefinition
 
 REFRESH_EVERY_S: Final = 30.0
@@ -65,6 +67,9 @@ class ConfiguredAWSKey:
         key_id, secret = self._login.user_and_password() or ("", "")
         tokens = (token.reveal().decode("latin-1") for token in self._token.get_or_reload_keys())
         return succeed(AWSKey(key_id, secret, *tokens))
+
+    def recent_secrets(self) -> list[Secret]:
+        return [*self._login.recent_secrets(), *self._token.recent_secrets()]
 
 
 class _KeyLookupResult(NamedTuple):
@@ -109,6 +114,7 @@ class CredentialChain:
     def __init__(self, reactor: Any, region: str) -> None:
         self._reactor, self._region = reactor, region
         self._key: AWSKey | None = None
+        self._recent_keys: deque[AWSKey] = deque(maxlen=2)
         self._botocore_credentials: Any = None
         self._expires_s = self._refresh_s = float("-inf")
         self._waiting: list[Deferred[AWSKey]] = []
@@ -128,6 +134,11 @@ class CredentialChain:
             return fail(_lookup_error(f"{THREADS_MAX} earlier lookups have not returned"))
         self._waiting.append(Deferred())
         return self._waiting[-1]
+
+    def recent_secrets(self) -> list[Secret]:
+        """Return the secret parts of the current and the previous key, for redaction."""
+        parts = (part for key in self._recent_keys for part in (key.secret, key.session_token))
+        return [Secret(part.encode()) for part in parts]
 
     def abort(self) -> None:
         """Abandon the running AWS credential lookup, and fail the requests that wait for it."""
@@ -158,7 +169,10 @@ class CredentialChain:
         try:
             result = _look_up_key(self._region, botocore_credentials)
         except Exception as error:  # noqa: BLE001  botocore also raises built-in types
-            result = _lookup_error(str(error).strip().removesuffix(".") or type(error).__name__)
+            # Its errors quote the responses of credential endpoints and helper programs.
+            name = type(error).__name__
+            reason = str(error).strip().removesuffix(".") or name
+            result = _lookup_error(ErrorText(reason, public=name))
         self._reactor.callFromThread(self._on_key_lookup_done, lookup_timer, result, started_s)
 
     def _on_key_lookup_done(
@@ -170,6 +184,7 @@ class CredentialChain:
         if isinstance(result, _KeyLookupResult):
             self._key, lifetime_s, self._botocore_credentials = result
             self._expires_s = started_s + lifetime_s
+            self._recent_keys.append(result.key)
         self._finish_lookup(result)
 
     def _finish_lookup(self, result: _KeyLookupResult | AttemptFailedError) -> None:
@@ -185,4 +200,5 @@ class CredentialChain:
 
 
 def _lookup_error(reason: str) -> AttemptFailedError:
-    return AttemptFailedError(FailureKind.UNSIGNED, f"cannot get AWS credentials: {reason}")
+    detail = join_texts(own_text("cannot get AWS credentials: "), own_text(reason))
+    return AttemptFailedError(FailureKind.UNSIGNED, detail)

@@ -43,6 +43,7 @@ from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 if TYPE_CHECKING:
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
+    from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.definition import ConsumerDefinition
 
@@ -139,7 +140,10 @@ class KafkaSender(QueueOrTableSender):
                     return f"{host}: {reason}"
         return None
 
-    def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
+    def _recent_secrets(self) -> list[Secret]:
+        return (self._tokens or self._login).recent_secrets()
+
+    def _send_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
             return succeed([STOPPED] * len(items))
         records = self._encode_batch(items, to_kafka_record)

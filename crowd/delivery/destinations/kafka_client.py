@@ -20,6 +20,7 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 from crowd.delivery.destinations.sender import FENCED, STOPPED, InFlightRecords
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.failure import FailureKind
+from crowd.model.disclosure import ErrorText, join_texts, own_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -67,10 +68,20 @@ _NO_RESPONSE_HINTS: Final = {
 """Likely reasons why brokers close connections silently, by the security protocol in use."""
 
 
-def describe_kafka_error(error: KafkaError) -> str:
+_PUBLIC_CAUSES: Final = (
+    "Connection refused", "Connection reset by peer", "Failed to resolve", "No route to host",
+    "certificate verify failed", "timed out",
+)  # fmt: skip
+"""Phrases that tell connection errors apart, since librdkafka gives most of them one code."""
+
+
+def describe_kafka_error(error: KafkaError) -> ErrorText:
+    """Describe an error. Its text may quote a broker, so the public form has only its code."""
     reason = _DEBUG_DETAILS.sub("", error.str())
     tls = _TLS_ERROR.search(reason)
-    return f"{tls[1]} {tls[2]}" if tls else reason
+    causes = [cause for cause in _PUBLIC_CAUSES if cause in reason]
+    public = ", ".join([f"Kafka error {error.name()}", *causes])
+    return ErrorText(f"{tls[1]} {tls[2]}" if tls else reason, public=public)
 
 
 class KafkaRecord(NamedTuple):
@@ -103,7 +114,9 @@ class KafkaClient:
         self._has_written = False  # until then, a timeout means a connection failure
         self.created_s = self._reactor.seconds()
         reason = f"no broker responded; {_NO_RESPONSE_HINTS[settings['security.protocol']]}"
-        self._connect_failure = AttemptFailure(FailureKind.CONNECT, reason)  # the latest one
+        self._connect_failure = AttemptFailure(
+            FailureKind.CONNECT, own_text(reason)
+        )  # the latest one
         self._last_client_error = ""
         self._reports: list[_DeliveryReport] = []  # used only by the polling thread
         self._errors: list[KafkaError] = []  # likewise
@@ -161,7 +174,8 @@ class KafkaClient:
                     self._topic, value, key, on_delivery=on_report, headers=headers
                 )
             except BufferError as error:
-                self._set_record_result(batch, index, AttemptFailure(FailureKind.BUSY, str(error)))
+                reason = ErrorText(str(error), public="the Kafka client's queue is full")
+                self._set_record_result(batch, index, AttemptFailure(FailureKind.BUSY, reason))
             except KafkaException as error:
                 self._set_record_result(batch, index, self._classify_error(error.args[0]))
 
@@ -204,9 +218,11 @@ class KafkaClient:
         kind = _KIND_BY_ERROR.get(error.name(), FailureKind.BROKEN)
         if error.name() == "_MSG_TIMED_OUT" and not self._has_written:
             return self._connect_failure
-        reason = f"topic {self._topic}: {describe_kafka_error(error)}"
+        reason = join_texts(own_text(f"topic {self._topic}: "), describe_kafka_error(error))
         if error.name() == "_MSG_TIMED_OUT" and self._last_client_error:
-            reason += f"; last connection error: {self._last_client_error}"
+            reason = join_texts(
+                reason, own_text("; last connection error: "), self._last_client_error
+            )
         result = AttemptFailure(kind, reason)
         if kind is FailureKind.MISPLACED:
             self._stop_and_fail_records(result)  # librdkafka would cache this error for minutes
@@ -219,7 +235,7 @@ class KafkaClient:
     ) -> None:
         report_creation = partial(self._reactor.callFromThread, self._on_producer_created)
         if reason := egress_denial_reason():
-            report_creation(AttemptFailure(FailureKind.CONNECT, reason))
+            report_creation(AttemptFailure(FailureKind.CONNECT, own_text(reason)))
             return
         try:
             producer = Producer(settings, error_cb=self._errors.append)

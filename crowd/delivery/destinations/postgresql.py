@@ -22,6 +22,7 @@ from crowd.delivery.destinations.sender import (
 )
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
+from crowd.model.disclosure import join_texts, own_text
 from crowd.model.errors import MessageProcessingError
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from crowd.delivery.destinations.postgresql_insert import PostgreSQLSession
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
+    from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.definition import ConsumerDefinition
 
@@ -59,7 +61,10 @@ class PostgreSQLSender(QueueOrTableSender):
         self._in_flight: set[Deferred[Any]] = set()
         self._is_closed = False
 
-    def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
+    def _recent_secrets(self) -> list[Secret]:
+        return self._login.recent_secrets()
+
+    def _send_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
             return succeed([STOPPED] * len(items))
         records = self._encode_batch(items, lambda record: record)
@@ -104,16 +109,19 @@ class PostgreSQLSender(QueueOrTableSender):
         except asyncio.CancelledError:
             result = STOPPED
         except TimeoutError:
-            result = AttemptFailure(*if_timed_out)
+            kind, reason = if_timed_out
+            result = AttemptFailure(kind, own_text(reason))
         except Exception as error:  # noqa: BLE001  any error leaves the insert unconfirmed
             result = classify_error(error)
         if session is None:
             if isinstance(result, AttemptFailure) and result.kind is FailureKind.BROKEN:
                 # A server that rejects a certificate closes at once, so its TLS alert may be lost.
-                reason = f"{result.reason}; check the server's log"
+                advice = "; check the server's log"
                 if self._connector.is_secure:
-                    reason += "; it may require a different tls.certificate"
-                return AttemptFailure(FailureKind.CONNECT, reason)
+                    advice += "; it may require a different tls.certificate"
+                return AttemptFailure(
+                    FailureKind.CONNECT, join_texts(result.reason, own_text(advice))
+                )
             return result
         if isinstance(result, AttemptFailure) and result is not FENCED:
             run_as_deferred(self._loop, session.cancel_and_close())

@@ -12,6 +12,7 @@ import asyncpg
 from crowd.delivery.destinations.sender import error_to_failure
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
+from crowd.model.disclosure import ErrorText, describe_exception, own_text
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 from crowd.sockets.tls import describe_verify_error
 
@@ -52,6 +53,8 @@ _POOLER_ERRORS: Final = {
 _TLS_REQUIRED: Final = re.compile("no encryption$|SSL off$|^SSL (is |connection is )?required")
 """Matches the errors with which PostgreSQL and PgBouncer reject a connection without TLS."""
 
+_SQLSTATE: Final = re.compile("[0-9A-Z]{5}")
+
 _READ_ONLY: Final = "the server is read-only"
 
 _ADVICE_BY_SQLSTATE: Final = {
@@ -63,39 +66,50 @@ _ADVICE_BY_SQLSTATE: Final = {
 def classify_error(error: Exception) -> AttemptFailure:
     """Convert an exception to a delivery failure.
 
-    The error's DETAIL is omitted: it repeats the row, and failures are shown in places where
-    message contents must not be.
+    Of a server's error, only the SQLSTATE is public, because the text may quote the row. The DETAIL
+    is omitted: it repeats the whole row.
     """
     if isinstance(error, asyncpg.ConnectionDoesNotExistError) and isinstance(
         error.__cause__, asyncpg.PostgresError | ssl.SSLError
     ):
         return classify_error(error.__cause__)  # the last error before the disconnect
     if isinstance(error, asyncpg.PostgresError):
-        return _classify_server_error(error.sqlstate or "", error.args[0])
+        return _classify_server_error(error)
     if isinstance(error, AttemptFailedError | SecretUnreadableError):
         return error_to_failure(error)
     if isinstance(error, ssl.SSLError):
-        return AttemptFailure(FailureKind.TLS, _describe_tls_error(error))
-    kind, reason = FailureKind.BROKEN, str(error)
+        return AttemptFailure(FailureKind.TLS, own_text(_describe_tls_error(error)))
+    kind, reason = (
+        FailureKind.BROKEN,
+        ErrorText(str(error), public=describe_exception(error).public),
+    )
     if isinstance(error, asyncpg.TargetServerAttributeNotMatched):
-        kind, reason = FailureKind.CONNECT, _READ_ONLY
+        kind, reason = FailureKind.CONNECT, own_text(_READ_ONLY)
     elif isinstance(error, OSError):  # asyncio's own text is meant for developers
-        kind, reason = FailureKind.CONNECT, os.strerror(error.errno) if error.errno else reason
+        kind, reason = (
+            FailureKind.CONNECT,
+            own_text(os.strerror(error.errno)) if error.errno else reason,
+        )
     return AttemptFailure(kind, reason)
 
 
-def _classify_server_error(sqlstate: str, reason: str) -> AttemptFailure:
+def _classify_server_error(error: asyncpg.PostgresError) -> AttemptFailure:
+    sqlstate, reason = error.sqlstate or "", error.args[0]
     kind = _KIND_BY_SQLSTATE.get(sqlstate) or _KIND_BY_SQLSTATE.get(
         sqlstate[:2], FailureKind.BROKEN
     )
     if sqlstate.startswith("08"):
         matches = (each for pattern, each in _POOLER_ERRORS.items() if re.search(pattern, reason))
         kind = next(matches, kind)
+    advice = ""
     if _TLS_REQUIRED.search(reason):
-        reason += "; the server requires TLS: set postgresql.tls, or sslmode in url"
+        advice = "; the server requires TLS: set postgresql.tls, or sslmode in url"
     elif sqlstate in _ADVICE_BY_SQLSTATE:
-        reason += f"; {_ADVICE_BY_SQLSTATE[sqlstate]}"
-    return AttemptFailure(kind, f"{reason} ({sqlstate})")
+        advice = f"; {_ADVICE_BY_SQLSTATE[sqlstate]}"
+    # asyncpg has a class for each condition in appendix A. A trigger may raise any other code.
+    code = f"SQLSTATE {sqlstate}" if _SQLSTATE.fullmatch(sqlstate) else "invalid SQLSTATE"
+    public = f"{code} ({type(error).__name__}){advice}"
+    return AttemptFailure(kind, ErrorText(f"{reason}{advice} ({sqlstate})", public=public))
 
 
 def _describe_tls_error(error: ssl.SSLError) -> str:

@@ -23,6 +23,7 @@ from crowd.delivery.destinations.postgresql_row import (
 )
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.failure import FailureKind
+from crowd.model.disclosure import ErrorText, own_text
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ _UNLOGGED_TABLE: Final = """
 
 _DISCARDED: Final = AttemptFailure(
     FailureKind.REFUSED,
-    "the row is not in the table after its INSERT; a trigger may have returned NULL",
+    own_text("the row is not in the table after its INSERT; a trigger may have returned NULL"),
 )
 
 
@@ -163,7 +164,7 @@ class PostgreSQLSession:
             and error.column_name in self._unfilled_columns
         ):
             reason = f"column {error.column_name} of {self._table} is NOT NULL without a default, and crowd does not write it; add a default"
-            return AttemptFailure(FailureKind.DENIED, reason)
+            return AttemptFailure(FailureKind.DENIED, own_text(reason))
         lacks_partition = (
             isinstance(error, asyncpg.CheckViolationError) and not error.constraint_name
         )
@@ -206,7 +207,8 @@ class PostgreSQLSession:
     def _on_server_notice(self, _: Any, notice: Any) -> None:
         """Keep a warning that a commit skipped the synchronous standby, to fail that INSERT."""
         if notice.server_source_function == "SyncRepWaitForLSN":
-            self._standby_warning = notice.message
+            public = "the commit may not have reached the synchronous standby"
+            self._standby_warning = ErrorText(notice.message, public=public)
 
     def close_idle_connection(self) -> None:
         self._connection.terminate()

@@ -16,6 +16,7 @@ from crowd.delivery.destinations.record import combine_repeated_headers, header_
 from crowd.delivery.formats.conversion import form_body_to_json
 from crowd.delivery.formats.json_body import compact_json
 from crowd.http.client.failure import FailureKind
+from crowd.model.disclosure import ErrorText, join_texts, own_text
 from crowd.model.errors import AttemptFailedError, MessageProcessingError
 from crowd.model.selector import MessageView, UnreadableBodyError
 
@@ -160,10 +161,11 @@ def _decode_body(record: QueueRecord, encoding: str, body_type: str) -> str:
             return _body_as_json(view, record.content_type)
         return view.body().decode()
     except UnicodeDecodeError:
-        reason = "the body is not valid UTF-8"
+        reason = own_text("the body is not valid UTF-8")
     except UnreadableBodyError as error:
-        reason = str(error)
-    raise AttemptFailedError(FailureKind.REFUSED, f"{reason}; a bytea column stores any body")
+        reason = ErrorText(str(error), public="the body cannot be decoded")
+    advice = own_text("; a bytea column stores any body")
+    raise AttemptFailedError(FailureKind.REFUSED, join_texts(reason, advice))
 
 
 def _body_as_json(view: MessageView, content_type: bytes) -> str:

@@ -11,9 +11,11 @@ from twisted.internet.defer import Deferred
 from crowd.config import options
 from crowd.delivery.credentials import clean_single_line_secret
 from crowd.delivery.destinations.record import QueueRecordEncoder
+from crowd.delivery.redaction import redact_results
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.failure import FailureKind
+from crowd.model.disclosure import own_text
 from crowd.model.errors import AttemptFailedError, MessageProcessingError, SecretUnreadableError
 
 if TYPE_CHECKING:
@@ -34,14 +36,18 @@ CONNECTION_AGE_MAX_S: Final = 60.0
 credentials and certificates therefore take effect within a minute.
 """
 
-FENCED: Final = AttemptFailure(FailureKind.FENCED, "this node may no longer be the leader")
-STOPPED: Final = AttemptFailure(FailureKind.STOPPED, "delivery from this node is stopping")
+FENCED: Final = AttemptFailure(
+    FailureKind.FENCED, own_text("this node may no longer be the leader")
+)
+STOPPED: Final = AttemptFailure(
+    FailureKind.STOPPED, own_text("delivery from this node is stopping")
+)
 
 
 def error_to_failure(error: AttemptFailedError | SecretUnreadableError) -> AttemptFailure:
     if isinstance(error, SecretUnreadableError):
-        return AttemptFailure(FailureKind.UNSIGNED, str(error))
-    return AttemptFailure(FailureKind(error.kind), error.detail)
+        return AttemptFailure(FailureKind.UNSIGNED, own_text(str(error)))
+    return AttemptFailure(FailureKind(error.kind), own_text(error.detail))
 
 
 class QueueOrTableSender(ABC):
@@ -69,7 +75,15 @@ class QueueOrTableSender(ABC):
         """Initialize the state of the subclass, without connecting."""
 
     @abstractmethod
-    def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]: ...
+    def _send_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
+        """Send a batch, and fire with one result per message."""
+
+    @abstractmethod
+    def _recent_secrets(self) -> list[Secret]:
+        """Return the secrets that the destination may repeat in an error."""
+
+    def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
+        return self._send_batch(items).addCallback(redact_results, self._recent_secrets)
 
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
         return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
@@ -94,6 +108,9 @@ class DestinationCredentials:
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
             references, seconds, parse=clean_single_line_secret
         )
+
+    def recent_secrets(self) -> list[Secret]:
+        return self._keyring.recent_secrets()
 
     def user_and_password(self) -> tuple[str, str] | None:
         """Return the user and password, or None if they are not configured.

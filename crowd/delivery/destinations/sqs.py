@@ -30,6 +30,7 @@ from crowd.http.client.buffered_exchange import BufferedExchange
 from crowd.http.client.client import TreqClient
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import parse_destination
+from crowd.model.disclosure import ErrorText, own_text
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.destinations.sigv4 import AWSKey
     from crowd.delivery.formats.batch import BatchItems
+    from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.definition import ConsumerDefinition
 
@@ -71,6 +73,16 @@ _QUEUE_ERRORS: Final = re.compile(
 """Matches the SQS error codes that concern the queue or the credentials, never one message."""
 
 _RETRYABLE_ERRORS: Final = re.compile("Throttl|Internal|Unavailable|LimitExceeded")
+
+_PUBLIC_ERRORS: Final = _MESSAGE_ERRORS | {
+    "AccessDenied", "ExpiredToken", "IncompleteSignature", "InternalError", "InternalFailure",
+    "InvalidAddress", "InvalidClientTokenId", "InvalidSecurity", "InvalidSignature", "KmsAccessDenied",
+    "KmsDisabled", "KmsInvalidKeyUsage", "KmsInvalidState", "KmsNotFound", "KmsOptInRequired",
+    "KmsThrottled", "MissingAuthenticationToken", "MissingParameter", "NonExistentQueue",
+    "QueueDoesNotExist", "RequestExpired", "RequestThrottled", "ServiceUnavailable",
+    "SignatureDoesNotMatch", "Throttling", "UnrecognizedClient", "UnsupportedOperation",
+}  # fmt: skip
+"""Documented error codes. They are listed because a response can put any text in that field."""
 
 
 class _SuccessfulEntry(msgspec.Struct, rename="pascal"):
@@ -182,7 +194,10 @@ def classify_error(status: int, code: str, reason: str) -> AttemptFailure:
         kind = FailureKind.BUSY
     # Keep only the first line: signature errors echo the request, including the session token.
     first_line = reason.partition("\n")[0].rstrip(".")
-    return AttemptFailure(kind, ": ".join(filter(None, (name, first_line))))
+    public = f"SQS error {name}" if name in _PUBLIC_ERRORS else f"SQS error with status {status}"
+    return AttemptFailure(
+        kind, ErrorText(": ".join(filter(None, (name, first_line))), public=public)
+    )
 
 
 class SQSSender(QueueOrTableSender):
@@ -206,7 +221,10 @@ class SQSSender(QueueOrTableSender):
         self._host = destination.authority.decode("ascii")
         self._path = destination.prefix.decode("ascii") + "/"
 
-    def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
+    def _recent_secrets(self) -> list[Secret]:
+        return self._keys.recent_secrets()
+
+    def _send_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         """Send a batch in as many requests as the SQS limits require."""
         is_fifo, name = self._queue.is_fifo, self.definition.name
         to_entry = partial(to_sqs_batch_entry, is_fifo=is_fifo, consumer_name=name)
@@ -224,7 +242,7 @@ class SQSSender(QueueOrTableSender):
         """Send one request and return the result of each entry."""
         if entries[0].size > BYTES_MAX:
             reason = f"the message is {entries[0].size:,} bytes with attributes; the SQS limit is {BYTES_MAX:,}"
-            return [AttemptFailure(FailureKind.UNDELIVERABLE, reason)]
+            return [AttemptFailure(FailureKind.UNDELIVERABLE, own_text(reason))]
         body = msgspec.json.encode({
             "QueueUrl": self._queue.url,
             "Entries": [{"Id": str(n), **entry.fields} for n, entry in enumerate(entries)],
@@ -269,11 +287,11 @@ def _parse_results(status: int, body: bytes, count: int) -> list[AttemptResult]:
         response = msgspec.json.decode(body, type=_BatchResponse)
     except msgspec.MsgspecError:
         reason = "the 200 response is not a valid SQS result"
-        return [AttemptFailure(FailureKind.MALFORMED, reason)] * count
+        return [AttemptFailure(FailureKind.MALFORMED, own_text(reason))] * count
     found: dict[str, AttemptResult] = {one.id: CONFIRMED for one in response.successful}
     found |= {one.id: classify_error(200, one.code, one.message) for one in response.failed}
     reason = "the 200 response from SQS has no result for this message"
-    missing = AttemptFailure(FailureKind.MALFORMED, reason)
+    missing = AttemptFailure(FailureKind.MALFORMED, own_text(reason))
     return [found.get(str(n), missing) for n in range(count)]
 
 

@@ -15,6 +15,7 @@ from crowd.delivery.formats.json_body import compact_json, wrap_body_as_base64
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import DETAIL_LENGTH_MAX
+from crowd.model.disclosure import own_text
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -72,7 +73,7 @@ def parse_bulk_response(
     """
 
     def fail_all(reason: str) -> list[AttemptResult]:
-        return [AttemptFailure(FailureKind.MALFORMED, reason)] * len(message_ids)
+        return [AttemptFailure(FailureKind.MALFORMED, own_text(reason))] * len(message_ids)
 
     try:
         bulk = _decode(body)

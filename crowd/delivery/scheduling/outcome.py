@@ -22,6 +22,7 @@ from crowd.delivery.scheduling.redirect import is_login_page
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import DETAIL_LENGTH_MAX
 from crowd.model.definition import ResponseStatusRules
+from crowd.model.disclosure import public_form
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 
 RETRY_AFTER_DIGITS_MAX: Final = 9
 """A Retry-After of ten digits is more than thirty years, and is ignored."""
+
+DETAILS_WITHHELD: Final = "for details, run `crowd status` or `crowd why` with the admin token"
 
 
 class Outcome(Enum):
@@ -50,7 +53,7 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
 
     - `body_excerpt`: up to 1,024 bytes of the body; empty for a 2xx.
     - `headers_and_body`: the full response, kept only for a client that waits for it.
-    - `redirect_target`: a redirect's URL, for display.
+    - `redirect_target`: a redirect's URL. Like the body, it is private.
     - `is_successful_redirect`: a 302 or 303 that indicates success (Post/Redirect/Get).
     - `is_bulk_rejected`: a bulk API stored none of a batch, even if the status would count as
       delivered for one message.
@@ -68,7 +71,10 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
 
 
 class AttemptFailure(msgspec.Struct, frozen=True, gc=False):
-    """An attempt that got no response, with a human-readable reason."""
+    """An attempt that got no response, with a human-readable reason.
+
+    The reason is private, unless it is an `ErrorText` with a public form.
+    """
 
     kind: FailureKind
     reason: str
@@ -285,21 +291,40 @@ def is_auth_or_routing_error(result: AttemptResult) -> bool:
 
 
 def describe_result(result: AttemptResult) -> str:
-    """Return a one-line description. Alerts and the dashboard parse its ``answered NNN`` prefix."""
+    """Return a result's public description, for the log and for clients without the admin token.
+
+    Alerts and the dashboard parse its ``answered NNN`` or ``KIND:`` prefix.
+    """
     if result is CONFIRMED:
         return "confirmed"
     if isinstance(result, ConsumerResponse):
-        if not result.redirect_target:
-            return f"answered {result.status}"
-        return to_printable_line(f"answered {result.status}, redirect to {result.redirect_target}")
-    return to_printable_line(f"{result.kind}: {result.reason}")
+        return f"answered {result.status}"
+    public = public_form(result.reason)
+    if public != result.reason:
+        public = f"{public}; {DETAILS_WITHHELD}" if public else DETAILS_WITHHELD
+    return to_printable_line(f"{result.kind}: {public}")
+
+
+def describe_result_in_full(result: AttemptResult) -> str:
+    """Return a result's description for the holder of the admin token. It may quote a message."""
+    if not isinstance(result, ConsumerResponse):
+        return to_printable_line(f"{result.kind}: {result.reason}")
+    if not result.redirect_target:
+        return describe_result(result)
+    return to_printable_line(f"answered {result.status}, redirect to {result.redirect_target}")
+
+
+def describe_stored_failure(error_text: str) -> str:
+    """Return the public description of a dead letter's error text: only the failure's kind."""
+    kind = next((each for each in FailureKind if error_text.startswith(f"{each}: ")), None)
+    return error_text and (f"{kind}: {DETAILS_WITHHELD}" if kind else DETAILS_WITHHELD)
 
 
 def dead_letter_error_text(result: AttemptResult) -> str:
     """Return the start of the response body or the failure reason, to store with a dead letter."""
     if isinstance(result, ConsumerResponse):
         return to_printable_line(result.body_excerpt.decode("utf-8", "replace"))
-    return describe_result(result)
+    return describe_result_in_full(result)
 
 
 def to_printable_line(text: str) -> str:

@@ -14,7 +14,13 @@ from tests.unit.admin.port import AUTH, BEARER, admin_site, http_client, problem
 MESSAGE = {
     "state": "retrying",
     "accepted": {"at_us": 1, "by": "a", "target": "/leads?name=ann", "client": "192.0.2.1"},
-    "consumers": [{"name": "crm", "last": [{"answer": "answered 422", "said": "no ann here"}]}],
+    "consumers": [
+        {
+            "name": "crm",
+            "why": "it failed",
+            "last": [{"status": 422, "answer": "answered 422", "said": "no ann here"}],
+        }
+    ],
 }
 
 
@@ -50,6 +56,17 @@ def test_producer_and_consumer_data_is_redacted_without_the_token(send):
     assert b"ann" not in body
     assert b"192.0.2.1" not in body
     assert json.loads(body)["accepted"] == {"at_us": 1, "by": "a"}
+
+
+def test_full_text_of_a_failure_replaces_its_code_only_with_the_token(send, known):
+    attempt = {"status": None, "answer": "refused: 22P02", "said": "refused: ann is no number"}
+    consumer = {"why": "it failed (refused: 22P02)", "last": [attempt]}
+    known.answer = succeed(MESSAGE | {"consumers": [consumer]})
+    assert b"ann" not in send("/api/why/x")[2]
+    known.answer = succeed(MESSAGE | {"consumers": [consumer]})
+    (shown,) = json.loads(send("/api/why/x", headers=(BEARER,))[2])["consumers"]
+    assert shown["why"] == "it failed (refused: ann is no number)"
+    assert shown["last"] == [{"status": None, "answer": "refused: ann is no number", "said": ""}]
 
 
 @pytest.mark.parametrize(

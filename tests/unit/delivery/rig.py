@@ -31,10 +31,11 @@ from crowd.model.definition import (
     RetryPolicy,
     RouteDefinition,
 )
+from crowd.model.disclosure import own_text
 from crowd.model.message import Message, RouteId, encode_message
 
 OK = ConsumerResponse(200)
-DOWN = AttemptFailure(FailureKind.CONNECT, "refused")
+DOWN = AttemptFailure(FailureKind.CONNECT, own_text("refused"))
 REFUSES = ResponseStatusRules(dead=("400", "409", "410", "413", "415", "422"))
 RETRY = RetryPolicy(1_000_000, 2.0, 300_000_000, 10**12)
 

@@ -323,17 +323,18 @@ def redirects(reactor, consumer, *locations, status=303, **fields):
 
 
 def test_redirect_classification_is_logged_once_per_kind(reactor, consumer):
-    """One line for delivered redirects and one for the rest; Location cannot inject text."""
+    """One line for delivered redirects and one for the rest; neither has the Location."""
     there = b"//elsewhere.example/a b{consumer}?token=1"
     answers, lines = redirects(reactor, consumer, b"/thanks", there, b"/again", b"/login")
     assert [answer.is_successful_redirect for answer in answers] == [True, False, True, False]
     done, not_done = lines
-    own = f"http://127.0.0.1:{consumer.port}/thanks"
+    hidden = "a URL that `crowd why` shows with the admin token"
     assert (
-        done == f"info: consumer shop responded 303 with a redirect to {own}: counted as delivered"
+        done
+        == f"info: consumer shop responded 303 with a redirect to {hidden}: counted as delivered"
     )
     assert not_done == (
-        "warn: consumer shop responded 303 with a redirect to http://elsewhere.example/a%20b%7Bconsumer%7D: "
+        f"warn: consumer shop responded 303 with a redirect to {hidden}: "
         "not counted as delivered because the redirect leads to another host"
     )
 

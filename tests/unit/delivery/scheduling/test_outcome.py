@@ -17,7 +17,7 @@ from crowd.delivery.scheduling.outcome import (
     Outcome,
     OutcomesByStatus,
     dead_letter_error_text,
-    describe_result,
+    describe_result_in_full,
     is_failure_returned_to_client,
     is_overload,
     is_response_from_consumer_itself,
@@ -127,7 +127,7 @@ def test_same_site_redirect_is_delivered_unless_configured_otherwise():
     assert outcome_of(done, OutcomesByStatus(dead=("303",))) is Outcome.DEAD
     elsewhere = ConsumerResponse(302, redirect_target="http://login.example/")
     assert outcome_of(elsewhere) is Outcome.RETRY
-    assert describe_result(elsewhere) == "answered 302, redirect to http://login.example/"
+    assert describe_result_in_full(elsewhere) == "answered 302, redirect to http://login.example/"
 
 
 def test_answers_done_marks_a_status_as_delivered():

@@ -36,6 +36,7 @@ from crowd.delivery.scheduling.settings import SchedulerSettings
 from crowd.delivery.scheduling.uncommitted_results import DEAD_MAX, positions_to_ranges
 from crowd.http.client.failure import FailureKind
 from crowd.model.definition import BreakerSettings as BreakerDefinition
+from crowd.model.disclosure import own_text
 from crowd.model.message import Position, SkippedOrErasedMessages
 
 BACKOFF = Backoff(1.0, 2.0, 300.0)
@@ -292,7 +293,7 @@ def test_unreadable_secret_opens_the_breaker_immediately():
     scheduler.enqueue_messages(positions(1, 2))
     started(scheduler)
     scheduler.complete_attempt(
-        Position(1), AttemptFailure(FailureKind.UNSIGNED, "no file"), 0.0, 0.5
+        Position(1), AttemptFailure(FailureKind.UNSIGNED, own_text("no file")), 0.0, 0.5
     )
     assert scheduler.suspension_reason_and_end_s(0.0)[0] == "unsigned: no file"
 

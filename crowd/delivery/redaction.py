@@ -1,0 +1,134 @@
+"""Redaction of a consumer's configured secrets from the errors that it returns.
+
+Debug pages and proxies echo request headers, and an error is stored with its dead letter, replicated
+and backed up. So each sender redacts an error before anything else receives it.
+
+Unlike message contents (``crowd.model.disclosure``), secrets are known and can be searched for.
+Not recognized: a secret in a compressed response, or in an encoding that `_encodings_of` lacks.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+from base64 import b64encode
+from codecs import BOM_UTF8
+from itertools import starmap, takewhile
+from operator import eq
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, quote_plus
+
+from msgspec.structs import replace
+
+from crowd.delivery.formats.signing import ASYMMETRIC, SYMMETRIC
+from crowd.delivery.scheduling.outcome import AttemptFailure
+from crowd.model.command import DETAIL_LENGTH_MAX
+from crowd.model.disclosure import ErrorText
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from crowd.delivery.formats.signing import Secret
+    from crowd.delivery.scheduling.outcome import AttemptResult
+
+REDACTED: Final = b"[redacted]"
+
+SHORT_BYTES_MAX: Final = 3
+"""A secret this short is redacted only as a whole word, because it occurs inside many others."""
+
+PREFIX_BYTES: Final = 16
+"""A secret is recognized by this many leading bytes, because a consumer may shorten a long one."""
+
+_REST_OF_WORD: Final = re.compile(rb"[^\s\"'<>,]*")
+_PERCENT_ESCAPE: Final = re.compile("%[0-9A-F]{2}")
+_AUTH_SCHEME: Final = re.compile(rb"[A-Za-z-]+ +")
+
+
+def redact_secrets(text: bytes, secrets: Iterable[Secret], *, is_truncated: bool) -> bytes:
+    """Replace the secrets in `text`. If it `is_truncated`, it may end with the start of one."""
+    forms = {form for secret in secrets for form in _forms_of(secret)}
+    spans = [span for form in forms for span in _find_spans(text, form)]
+    if is_truncated:
+        spans += [(len(text) - size, len(text)) for form in forms if (size := _overlap(text, form))]
+    parts, end = [], 0
+    for start, stop in sorted(spans):
+        if start >= end:  # otherwise it overlaps the previous span, and extends it
+            parts += [text[end:start], REDACTED]
+        end = max(end, stop)
+    return b"".join([*parts, text[end:]]) if parts else text
+
+
+def redact_results(
+    results: list[AttemptResult], secrets: Callable[[], Sequence[Secret]]
+) -> list[AttemptResult]:
+    """Redact a batch's results. Messages that share one result object still do afterwards."""
+    redacted = {
+        key: _redact_result(result, secrets())
+        for key, result in {id(each): each for each in results}.items()
+        if isinstance(result, AttemptFailure) or result.body_excerpt
+    }
+    return [redacted.get(id(each), each) for each in results] if redacted else results
+
+
+def _redact_result(result: AttemptResult, secrets: Sequence[Secret]) -> AttemptResult:
+    if isinstance(result, AttemptFailure):
+        reason = redact_text(result.reason, secrets)
+        return result if reason is result.reason else replace(result, reason=reason)
+    is_truncated = len(result.body_excerpt) >= DETAIL_LENGTH_MAX
+    excerpt = redact_secrets(result.body_excerpt, secrets, is_truncated=is_truncated)
+    return result if excerpt is result.body_excerpt else replace(result, body_excerpt=excerpt)
+
+
+def redact_text(text: str, secrets: Iterable[Secret], *, is_truncated: bool = False) -> str:
+    """Return `text` without the secrets, and with the same public form."""
+    if isinstance(text, ErrorText) and text == text.public:
+        return text  # crowd's own wording, in which a short password may be an ordinary word
+    before = text.encode("utf-8", "replace")
+    after = redact_secrets(before, secrets, is_truncated=is_truncated)
+    if after is before:
+        return text
+    full = after.decode("utf-8", "replace")
+    return ErrorText(full, public=text.public) if isinstance(text, ErrorText) else full
+
+
+def _forms_of(secret: Secret) -> Iterator[bytes]:
+    """Yield the encodings of a secret, also without a prefix such as "Bearer " or "whsec_"."""
+    whole = secret.reveal().removeprefix(BOM_UTF8).strip()
+    scheme = _AUTH_SCHEME.match(whole)
+    bare = whole[scheme.end() :] if scheme else whole.removeprefix(SYMMETRIC)
+    for value in {whole, bare.removeprefix(ASYMMETRIC)} - {b""}:
+        yield from _encodings_of(value)
+
+
+def _encodings_of(value: bytes) -> Iterator[bytes]:
+    yield value
+    yield b64encode(value).rstrip(b"=")
+    for url_encoded in (quote(value), quote(value, safe=""), quote_plus(value)):
+        yield url_encoded.encode()
+        yield _PERCENT_ESCAPE.sub(lambda found: found[0].lower(), url_encoded).encode()
+    text = value.decode("utf-8", "replace")
+    in_json = json.dumps(text)[1:-1]
+    yield in_json.encode()
+    yield in_json.replace("/", "\\/").encode()  # as PHP writes it
+    yield html.escape(text).encode()
+
+
+def _find_spans(text: bytes, form: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each occurrence of `form`, complete or not."""
+    end = 0
+    while (start := text.find(form[:PREFIX_BYTES], end)) >= 0:
+        pairs = zip(text[start : start + len(form)], form, strict=False)
+        end = start + sum(takewhile(bool, starmap(eq, pairs)))  # the length of the common prefix
+        # If the text diverges, the rest of the secret may follow in an unknown encoding.
+        if end < start + len(form) and (rest := _REST_OF_WORD.match(text, end)):
+            end = rest.end()
+        is_inside_word = text[start - 1 : start].isalnum() or text[end : end + 1].isalnum()
+        if len(form) > SHORT_BYTES_MAX or not is_inside_word:
+            yield start, end
+
+
+def _overlap(text: bytes, form: bytes) -> int:
+    """Return the length of the longest end of `text` that is too short for `_find_spans`."""
+    sizes = range(min(len(form), PREFIX_BYTES) - 1, 0, -1)
+    return next((size for size in sizes if text.endswith(form[:size])), 0)

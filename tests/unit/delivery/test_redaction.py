@@ -1,0 +1,113 @@
+"""Configured secrets that a consumer echoes are removed before its error is kept."""
+
+import json
+import random
+from base64 import b64encode
+from urllib.parse import quote, quote_plus
+
+import pytest
+
+from crowd.delivery.formats.signing import Secret
+from crowd.delivery.redaction import redact_results, redact_secrets
+from crowd.delivery.scheduling.outcome import (
+    CONFIRMED,
+    AttemptFailure,
+    ConsumerResponse,
+    describe_result,
+    has_one_response_for_whole_batch,
+)
+from crowd.delivery.secrets import READ_EVERY_S, SecretKeyring
+from crowd.http.client.failure import FailureKind
+from crowd.model.disclosure import ErrorText, own_text
+
+PASSWORD = 'Zq/"x +é&K9wYt4Lm7Rb2Vn'
+SECRETS = [Secret(PASSWORD.encode() + b"\n")]
+
+
+def redact(text, secrets=SECRETS, *, is_truncated=False):
+    return redact_secrets(text.encode(), secrets, is_truncated=is_truncated).decode()
+
+
+@pytest.mark.parametrize(
+    "echo",
+    [
+        PASSWORD,
+        quote(PASSWORD),
+        quote_plus(PASSWORD),
+        "Zq%2f%22x%20%2b%c3%a9%26K9wYt4Lm7Rb2Vn",
+        json.dumps(PASSWORD)[1:-1],
+        json.dumps(PASSWORD)[1:-1].replace("/", "\\/"),
+        "Zq/&quot;x +é&amp;K9wYt4Lm7Rb2Vn",
+        b64encode(PASSWORD.encode()).decode().rstrip("="),
+    ],
+)
+def test_secret_is_redacted_in_each_encoding(echo):
+    assert redact(f"<{echo}> and {echo}.") == "<[redacted]> and [redacted]."
+
+
+def test_secret_is_redacted_wherever_the_size_limit_cuts_it():
+    echo = quote(PASSWORD)
+    for size in range(1, len(echo) + 1):
+        assert redact("got " + echo[:size], is_truncated=True) == "got [redacted]"
+
+
+def test_complete_text_that_ends_like_a_secret_begins_is_kept():
+    assert redact("wrong password", [Secret(b"password123")]) == "wrong password"
+
+
+def test_secret_that_the_consumer_shortened_is_redacted():
+    assert (
+        redact("bad key sk_0123456789abcdefgh... sorry", [Secret(b"sk_0123456789abcdefghijkl")])
+        == "bad key [redacted] sorry"
+    )
+
+
+@pytest.mark.parametrize("prefix", [b"Token ", b"whsec_", b"whsk_"])
+def test_secret_is_redacted_without_its_prefix(prefix):
+    assert redact("got c2VjcmV0", [Secret(prefix + b"c2VjcmV0")]) == "got [redacted]"
+
+
+def test_very_short_secret_is_redacted_only_as_a_word():
+    assert redact("x: expected a box", [Secret(b"x")]) == "[redacted]: expected a box"
+
+
+def test_no_secret_survives_in_random_text():
+    rng = random.Random(1)
+    for _ in range(300):
+        secrets = ["".join(rng.choices("xy/ ", k=rng.randint(2, 30))).join("xy") for _ in range(3)]
+        text = "".join(rng.choices([*secrets, "x", "y", " ", "-"], k=12))
+        redacted = redact(text, [Secret(each.encode()) for each in secrets])
+        assert not any(each in redacted for each in secrets)
+
+
+def test_batch_keeps_its_shared_result_and_public_description():
+    reason = ErrorText(f"bad password {PASSWORD}", public="SQLSTATE 28P01")
+    failure = AttemptFailure(FailureKind.MISPLACED, reason)
+    results = redact_results([failure, failure], lambda: SECRETS)
+    assert has_one_response_for_whole_batch(results)
+    assert results[0].reason == "bad password [redacted]"
+    assert describe_result(results[0]) == describe_result(failure)
+
+
+def test_errors_of_single_messages_in_a_batch_are_redacted():
+    results = redact_results(
+        [CONFIRMED, ConsumerResponse(400, None, PASSWORD.encode())], lambda: SECRETS
+    )
+    assert results[0] is CONFIRMED
+    assert results[1].body_excerpt == b"[redacted]"
+
+
+def test_crowds_own_wording_does_not_reveal_a_password_by_losing_a_word():
+    failure = AttemptFailure(FailureKind.CONNECT, own_text("timed out while connecting"))
+    assert redact_results([failure], lambda: [Secret(b"while")]) == [failure]
+
+
+def test_keyring_remembers_the_secret_from_before_a_rotation():
+    now_s, value = 0.0, ""
+    keyring = SecretKeyring(
+        ["env:KEY"], lambda: now_s, lambda _: value, parse=lambda secret: secret
+    )
+    for each in ("first", "second", "third", "third"):
+        now_s, value = now_s + READ_EVERY_S, each
+        keyring.get_or_reload_keys()
+    assert [secret.reveal() for secret in keyring.recent_secrets()] == [b"second", b"third"]

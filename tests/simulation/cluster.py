@@ -17,6 +17,7 @@ from twisted.logger import LogLevel, globalLogBeginner, globalLogPublisher
 from crowd.model.errors import DataDirectoryError
 from crowd.raft import consensus
 from tests.simulation import manners, plans, postings, sizes
+from tests.simulation.bugs import PlantedBugError
 from tests.simulation.checks import POLL_EVERY_S, Checks
 from tests.simulation.consumers import Consumer
 from tests.simulation.disk import Garbled
@@ -475,7 +476,7 @@ def _watch_log(world):
         failure = event.get("log_failure")
         if failure is None or event.get("log_level") is not LogLevel.critical:
             return
-        is_planted = Garbled.__name__ in str(failure.value)
+        is_planted = Garbled.__name__ in str(failure.value) or failure.check(PlantedBugError)
         # A BaseException is a simulated crash, not an error.
         if isinstance(failure.value, Exception) and not is_planted:
             world.fail("NoErrorIsLost", f"{event.get('log_format')}: {failure.value!r}")

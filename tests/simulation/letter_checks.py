@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 
 from crowd.config.replays import is_replay
+from tests.simulation.bugs import is_unencodable
 from tests.simulation.check import Check
 
 
@@ -205,3 +206,12 @@ EXPIRES_LATE_S = 3.0
 """Allowed delay, since expiry runs only periodically. Measured in simulated time, because a fast
 wall clock can advance log time by seconds at once.
 """
+
+
+class BugsAreContained(Check):
+    """Only a message that cannot be encoded is dead-lettered for that reason, even in a batch."""
+
+    def letter_created(self, _letter, letter_payload, _older):
+        position = letter_payload.position
+        if "cannot encode" in letter_payload.detail and not is_unencodable(position):
+            self.fail(f"position {position} is a dead letter because of another message")

@@ -11,6 +11,7 @@ affects performance and not correctness.
 
 from __future__ import annotations
 
+from tests.simulation.bug_mutations import BUGS
 from tests.simulation.delivery_mutations import DELIVERY
 from tests.simulation.destination_mutations import DESTINATIONS
 from tests.simulation.disaster_mutations import DISASTERS
@@ -685,5 +686,6 @@ MUTATIONS = (
     *FILTERS,
     *RELOCATIONS,
     *DESTINATIONS,
+    *BUGS,
     *DISASTERS,
 )  # fmt: skip

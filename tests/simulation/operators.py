@@ -263,8 +263,8 @@ class Operators:
         is_held = definition.on_dead == "hold" or ledger.dead_letters.stored_bytes(known.id) > (
             definition.dead.bytes_max // 2
         )
-        if ending == "replay" and self._cluster.plan.profile == "filters":
-            ending = "leave"  # an unreadable body would fail again every time
+        if ending == "replay" and self._cluster.plan.profile in {"bugs", "filters"}:
+            ending = "leave"  # an unreadable or unencodable message would fail again every time
         if ending == "leave" and is_held:
             ending = "purge"
         counts = ledger.dead_letters.counts_by_state(known.id)

@@ -184,6 +184,10 @@ FAMILIES = {
         "consumer-alike", "consumer-alike", "consumer-barring", "consumer-poison", "consumer-refusing",
         "consumer-stretches", "consumer-failing", "consumer-gone", "letters-replay", "kill", "cut-off",
     ),
+    "bugs": (
+        "consumer-failing", "consumer-gone", "consumer-refusing", "consumer-far", "consumer-order",
+        "consumer-pause", "consumer-remove", "letters-replay", "kill", "cut-off", "restart",
+    ),
     "stretches": (
         "consumer-stretches", "consumer-stretches", "consumer-stretches", "consumer-alike", "consumer-failing",
         "consumer-poison", "kill", "cut-off", "restart",
@@ -233,6 +237,7 @@ COMBINED_SHARE = 0.15
 BIASED_PROFILES = ("letters", "orders", "trials", "straggling")
 """Targeted profiles that also bias the consumers' settings."""
 TARGETED_PROFILES = (
+    "bugs",
     "copies",
     "clocks",
     "destinations",

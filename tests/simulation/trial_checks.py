@@ -13,6 +13,7 @@ from crowd.delivery.scheduling.backoff import DEFAULT_MAX_AGE_US
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.model.message import decode_message
+from tests.simulation import bugs
 from tests.simulation.check import Check
 from tests.simulation.destinations import LOGIN_FAILURES, status_of
 from tests.simulation.filters import verdict
@@ -134,7 +135,7 @@ class TrialsBounded(Check):
             key = older.target, older.number, letter.position
         trial = self._trials.pop(key, None)
         self._cut_off_s.pop(key, None)
-        if key[0] in self._exempt:
+        if key[0] in self._exempt or self.cluster.plan.profile == bugs.PROFILE:
             return
         whose = self.truth.story.consumers[key[0]]
         if letter_payload.reason == "undeliverable" and self._is_blocked(whose, letter, older):

@@ -146,10 +146,12 @@ def test_wiped_disk_is_not_mistaken_for_an_upgrade(cluster):
     assert cluster.sync().in_force() == {"crm": 9, "audit": 1}
 
 
-def test_readded_member_applies_only_what_was_edited_meanwhile(cluster):
+@pytest.mark.parametrize("load", [ConfiguredCluster.reload, ConfiguredCluster.restart])
+def test_readded_member_applies_only_what_was_edited_meanwhile(cluster, load):
+    """As after `crowd recover`, the node has its record, but the ledger has no hash for it."""
     name, leader = cluster.followers[0], cluster.leader
     cluster.reload(name, file(crm=2)).sync().apply(file(crm=9))
-    cluster.expel(name, leader).run(2).reload(name, file(crm=2, audit=2)).enroll(name, leader)
+    load(cluster.expel(name, leader).run(2), name, file(crm=2, audit=2)).enroll(name, leader)
     assert cluster.sync().in_force() == {"crm": 9, "audit": 2}
 
 

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReadDescriptor
+from twisted.logger import Logger
+from twisted.python.failure import Failure
 from zope.interface import implementer
 
 if TYPE_CHECKING:
@@ -30,6 +32,8 @@ T = TypeVar("T")
 @implementer(IReadDescriptor)
 class ReactorDrivenLoop(asyncio.SelectorEventLoop):
     """An asyncio loop whose epoll descriptor is watched by a Twisted reactor."""
+
+    _log = Logger()
 
     def __init__(self, reactor: Any) -> None:
         self.report_time: Callable[[float], None] = lambda _: None
@@ -43,6 +47,12 @@ class ReactorDrivenLoop(asyncio.SelectorEventLoop):
         self._epoll = selectors.EpollSelector()
         super().__init__(self._epoll)
         reactor.addReader(self)
+
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        """Log through Twisted. asyncio would print the exception's text and callback's arguments."""
+        error = context.get("exception") or RuntimeError(context["message"])
+        failure = Failure(error)  # type: ignore[no-untyped-call]  # Twisted's
+        self._log.failure("unhandled error in the asyncio loop", failure)
 
     # --- IReadDescriptor --------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, overload
 import msgspec
 from twisted.logger import Logger
 
+from crowd.model.disclosure import describe_exception
 from crowd.model.errors import FatalError, NoSpaceError, StorageFailedError
 from crowd.model.histogram import LatencyHistogram
 from crowd.storage.journal.entry_store import ENTRY_OVERHEAD_BYTES, EntryStore, LogEntryRangeView
@@ -571,7 +572,8 @@ class Journal:
         self._failed = self._stopped = True
         self._maintenance.stop()
         if not isinstance(error, FatalError):
-            fatal = StorageFailedError(f"the log writer thread failed: {error!r}")
+            cause = describe_exception(error).public
+            fatal = StorageFailedError(f"the log writer thread failed: {cause}")
             fatal.__cause__ = error
             error = fatal
         self._log.critical("log storage failed: {error}", error=error)

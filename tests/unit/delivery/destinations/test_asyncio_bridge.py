@@ -6,8 +6,10 @@ import asyncio
 import time
 
 from twisted.internet.defer import CancelledError
+from twisted.logger import capturedLogs
 
 from crowd.delivery.destinations.asyncio_bridge import asyncio_loop_for, run_as_deferred
+from crowd.logs import format_json_line, to_public_event
 
 
 def outcome(reactor, coroutine, seconds=5):
@@ -110,3 +112,12 @@ def test_idle_bridge_does_not_poll(reactor):
     finally:
         loop._run_iteration = turn
     assert len(turns) <= 1
+
+
+def test_unhandled_error_is_logged_without_the_callbacks_arguments(reactor, caplog):
+    with capturedLogs() as events:
+        asyncio_loop_for(reactor).call_soon(int, "ann@private.example")
+        spin(reactor, lambda: bool(events), 5)
+    line = format_json_line(to_public_event(events[0]))
+    assert "ValueError" in line
+    assert "ann@" not in line + caplog.text

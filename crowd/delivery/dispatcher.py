@@ -166,7 +166,7 @@ class Dispatcher(Service):
         self._deps = PipelineDependencies(
             clock, rng, ledger, leadership, entries, senders, self.awaited, self.attempts,
             self.memory, self._request_dispatch_run, self._is_dispatch_run_due,
-            self._on_pipeline_error, ParsedMessageCache(ledger),
+            self._on_pipeline_error, ParsedMessageCache(ledger), self._may_have_reached_others,
         )  # fmt: skip
         self._pipelines: dict[ConsumerId, DeliveryPipeline] = {}
         self.failures: dict[ConsumerId, PipelineFailure] = {}
@@ -280,6 +280,19 @@ class Dispatcher(Service):
             except Exception as error:  # noqa: BLE001  only this consumer is affected
                 self._on_pipeline_error(pipeline, error)
         return consumer in self.failures
+
+    def _may_have_reached_others(self, api: ConsumerId, position: Position) -> bool:
+        """Return whether a consumer other than `api` may have been sent a message, by any leader."""
+        for consumer, state in self._ledger.consumers.items():
+            pipeline = self._pipelines.get(consumer)
+            if consumer == api or not (pipeline is None or pipeline.may_have_sent(position)):
+                continue
+            try:
+                if state.is_recipient_of(position):
+                    return True
+            except LookupError:  # skipped and compacted during the attempt, so its route is unknown
+                return True
+        return False
 
     def _close_pipelines(self, *, abort_in_flight: bool) -> None:
         for pipeline in self.pipelines():

@@ -94,6 +94,11 @@ class ConsumerFilterApplier:
                 self._propose_at_s = self._scan_from_s = now_s + SETTLE_EVERY_S
         return excluded
 
+    def has_excluded(self, position: Position) -> bool:
+        """Return whether a message is filtered out, even if that is not committed yet."""
+        filtered = self._ledger.consumers[self._consumer].filtered
+        return position in self._uncommitted or position in filtered
+
     def next_filter_run_s(self) -> float | None:
         """Return when there is filtering work to do again; None until a log entry is applied."""
         dues = [self._scan_from_s] if self._has_messages_to_filter_now else []

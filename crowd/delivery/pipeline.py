@@ -95,6 +95,8 @@ class PipelineDependencies(NamedTuple):
     on_error: Callable[[DeliveryPipeline, BaseException], None]
     """Receives an exception after which the pipeline's state may be inconsistent."""
     views: ParsedMessageCache
+    may_have_reached_others: Callable[[ConsumerId, Position], bool]
+    """Whether a message may have been sent, or is queued, to a consumer other than this one."""
 
 
 class _InFlightMessage(msgspec.Struct, gc=False):
@@ -574,8 +576,12 @@ class DeliveryPipeline:
             is_returned if relays else passthrough.client_may_receive_response(position)
         )
         is_logged = is_rejected and self._reporter.ensure_log_can_store_rejections()
-        # A rejection that the log format cannot record becomes a dead letter instead.
-        is_response_relayed = is_returned and (is_logged or not is_rejected)
+        # The state `rejected` promises that the write is logged as such, and that no other consumer
+        # gets it. If that cannot be promised, the write becomes a dead letter instead.
+        is_response_relayed = is_returned and (
+            not is_rejected
+            or (is_logged and not deps.may_have_reached_others(self.consumer, position))
+        )
         learns_outcome = is_returned or (awaited and not relays)
         outcome = scheduler.complete_attempt(
             position, result, now_s, deps.rng.random(), is_response_relayed=is_response_relayed,
@@ -634,6 +640,13 @@ class DeliveryPipeline:
         if self.scheduler.bypass_queue:
             self._request_poll()
         return should_ack_early
+
+    def may_have_sent(self, position: Position) -> bool:
+        """Return whether a message for this consumer may have been sent, or is queued for that."""
+        if position <= self._passthrough.inherited_through:
+            return True
+        is_excluded = self._filter is not None and self._filter.has_excluded(position)
+        return position <= self.scheduler.queue.cursor and not is_excluded
 
     def _arm_502_for_slow_response_body(self, position: Position) -> None:
         self._passthrough.send_502_if_client_times_out(position)

@@ -15,7 +15,9 @@ If the client has disconnected, no waiter registers, and the 422 is retried like
 
 A write that the client saw rejected did not happen, so an audit trail or a queue must not get it.
 Other consumers therefore wait until the API's outcome is in the log or the client gets its 200,
-which takes at most the route's `wait`.
+which takes at most the route's `wait` plus one commit. A client can wait again later, with its key
+or through a new leader. If another consumer may have the write by then, a rejection makes it a dead
+letter, so the client gets the state ``dead`` and not ``rejected``.
 """
 
 from __future__ import annotations
@@ -106,6 +108,8 @@ class ResponseRelay:
         self._clock = clock
         self._reader = reader
         self._marks = (RESPONSE_MARK, make_waiting_client_header(consumer))
+        self.inherited_through = ledger.last_position
+        """Messages up to here may have been sent by an earlier leader or pipeline."""
         self._old_through = self._last_position = ledger.last_position
         """Clients of messages up to here have had `REGISTER_WAIT_S` to register as waiters."""
         self._sampled_s = clock.seconds()
@@ -197,10 +201,13 @@ class ResponseRelay:
         """Return how many messages at the start of `pending` may be delivered to this consumer.
 
         A message is withheld while its client waits for another consumer, which may still reject
-        it.
+        it, and while its rejection is being committed.
         """
         if len(self._ledger.consumers) > 1:
+            being_rejected = self._waiters.positions_being_rejected(now_s)
             for count, position in enumerate(pending):
+                if position in being_rejected:
+                    return count
                 is_recent = position > self._old_through
                 may_wait = is_recent or (
                     self._waiters.waiter_count and self._waiters.has_waiter_for(position)

@@ -121,6 +121,8 @@ class _ConsumerWaiters(msgspec.Struct):
     waiters: dict[Position, dict[str, _ResponseWaiter]] = {}
     uncommitted: set[Position] = set()
     """Messages whose result awaits commit: only recent ones, or those in uncommitted proposals."""
+    rejected: dict[Position, float] = {}
+    """Those of `uncommitted` whose result is a rejection, with the time when that result expires."""
     poll_s: float = -math.inf
     is_poll_deferred: bool = False
 
@@ -146,6 +148,18 @@ class ClientsAwaitingDelivery:
     def has_capacity_for(self, result: WaitingClientResult) -> bool:
         size = result.size_bytes
         return size <= SMALL_BYTES or self._pinned_bytes + size <= PINNED_BYTES_MAX
+
+    def positions_being_rejected(self, now_s: float) -> set[Position]:
+        """Return the messages whose rejection awaits commit, even if no client waits any more.
+
+        A message counts for `CACHE_TTL_S`, because a pipeline that fails never proposes its results.
+        """
+        return {
+            position
+            for table in self._by_consumer.values()
+            for position, until_s in table.rejected.items()
+            if now_s < until_s
+        }
 
     def has_waiter_for(self, position: Position) -> bool:
         """Return whether a client waits for any consumer's response to this message."""
@@ -251,6 +265,7 @@ class ClientsAwaitingDelivery:
         table = self._by_consumer.get(consumer)
         if table is not None:
             table.uncommitted.discard(position)
+            table.rejected.pop(position, None)
             if position in table.waiters:
                 self._make_response_evictable(consumer, position)
                 self._notify_each_node(table.waiters.pop(position), result)
@@ -260,7 +275,10 @@ class ClientsAwaitingDelivery:
     ) -> None:  # fmt: skip
         """Cache a response, to be reported once the message's outcome is committed."""
         self._cache_result(consumer, position, result, now_s, is_safe_to_report=False)
-        self._by_consumer[consumer].uncommitted.add(position)
+        table = self._by_consumer[consumer]
+        table.uncommitted.add(position)
+        if result.state == "rejected":
+            table.rejected[position] = now_s + CACHE_TTL_S
 
     def notify_waiters_of_committed(
         self, consumer: ConsumerId, ledger: LedgerQueries, now_s: float

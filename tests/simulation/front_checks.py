@@ -7,6 +7,7 @@ from collections import Counter
 from crowd.http.client.failure import FailureKind
 from tests.simulation.check import Check
 from tests.simulation.front import NOT_IDEMPOTENT
+from tests.simulation.key_checks import remembered
 
 
 class RejectionsAreFinal(Check):
@@ -40,6 +41,73 @@ class RejectionsAreFinal(Check):
         for position in () if request.letter else request.positions:
             if self._final.get(position, applied + 1) <= applied:
                 self.fail(f"{request.definition.name} gets {position}, which was rejected")
+
+
+class RejectedWritesReachNobodyElse(Check):
+    """No other consumer was ever sent a write that is logged as rejected, under any leader."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._sent_to = {}
+        """The ids of the consumers that were sent a message, by position."""
+
+    def attempted(self, request):
+        for position in () if request.letter else request.positions:
+            self._sent_to.setdefault(position, set()).add(request.consumer)
+
+    def rejected(self, position, index, as_letter):
+        living = {consumer.id for consumer in self.truth.story.living()}
+        receivers = self._sent_to.get(position, set()) & living
+        if not as_letter and len(receivers) > 1:  # one of them is the API
+            self.fail(f"{position} is rejected, but was sent to consumers {sorted(receivers)}")
+
+
+class EarlierAttemptsAreRejectedToo(Check):
+    """No attempt that a node received before the API rejected its key's write is ever delivered.
+
+    The check fails as soon as such an attempt is stored as a new message.
+    """
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._keys = {}
+        """The name of each stored message's key, by position."""
+        self._refused_s = {}
+        """When a consumer first responded to a message with 3xx or 4xx, by position."""
+        self._just_rejected = []
+        self._rejections = {}
+        """(position, time of the API's response) of the last rejected write, by key name."""
+
+    def answering(self, request, answers):
+        for position, answer in zip(request.positions, answers, strict=True):
+            if 300 <= getattr(answer, "status", 0) <= 499:
+                self._refused_s.setdefault(position, self.world.now)
+
+    def rejected(self, position, index, as_letter):
+        if position in self._keys and position in self._refused_s:
+            self._just_rejected.append(position)
+
+    def entry_applied(self, ledger):
+        positions, self._just_rejected = self._just_rejected, []
+        for position in positions:
+            if position in remembered(ledger):  # an expired or evicted key promises nothing
+                self._rejections[self._keys[position]] = position, self._refused_s[position]
+
+    def batch(self, batch):
+        for attempt, offset, _ in batch.requests:
+            for key in attempt.post.posting.keys if attempt is not None else ():
+                position = batch.stored.get(offset + key.place)
+                if position is not None:
+                    self._keys[position] = key.name
+                    self._check_is_new(attempt, key.name, position)
+
+    def _check_is_new(self, attempt, key, position):
+        rejected, rejected_s = self._rejections.get(key, (None, 0.0))
+        if attempt.taken_s < rejected_s and not attempt.process.is_old:
+            self.fail(
+                f"{attempt.token} is stored at {position}, but {attempt.process.name} received it "
+                f"{rejected_s - attempt.taken_s:.3f} s before {rejected} was rejected under {key}"
+            )
 
 
 class UnrepeatableSentOnce(Check):

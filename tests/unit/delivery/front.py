@@ -56,7 +56,11 @@ class Front:
         self.store(
             body, *((RESPONSE_MARK,) if own else ()), make_waiting_client_header(API), **request
         )
-        got, now_s, position = [], self.cluster.clock.seconds(), Position(self.ledger.last_position)
+        return self.wait(Position(self.ledger.last_position), within_s)
+
+    def wait(self, position, within_s=10.0):
+        """Wait for a stored write, like a retry with its key or a client after a failover."""
+        got, now_s = [], self.cluster.clock.seconds()
         self.node.dispatcher.awaited.add_waiter(
             API, position, "a", lambda ending: got.append((ending.state, ending.status)),
             now_s, now_s + within_s, self.ledger.final_outcome(API, position),

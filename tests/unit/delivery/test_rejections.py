@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from crowd.config.replays import build_replay_consumer
 from crowd.delivery.client_response import TOO_LARGE
@@ -92,6 +93,62 @@ def test_other_consumers_wait_no_longer_than_the_client():
     assert front.node.bodies("audit") == []
     front.pass_s(0.3)
     assert front.node.bodies("audit") == [b"slow"]
+
+
+def reject_after(delay_s):
+    return lambda _: (response(402), delay_s)
+
+
+def test_other_consumers_wait_for_a_rejection_that_commits_after_the_wait_ends():
+    front = Front(shop, consumer("audit"))
+    front.call(b"bad")  # raises the log format
+    front.respond = reject_after(2.5)
+    front.post(b"late", within_s=3.0)
+    front.cluster.held = True
+    front.pass_s(4)
+    front.cluster.commit()
+    front.pass_s(1)
+    assert front.ledger.final_outcome(API, 2) == "rejected"
+    assert front.node.bodies("audit") == []
+
+
+def test_write_that_another_consumer_received_is_reported_as_dead_to_a_retry():
+    front = Front(reject_after(4.0), consumer("audit"))
+    front.post(b"bad", within_s=3.0)
+    front.pass_s(3.5)
+    assert front.node.bodies("audit") == [b"bad"]
+    retry = front.wait(1)
+    front.pass_s(1)
+    assert retry == [("dead", 402)]
+    assert replay_all(front) == []
+    assert front.received == [b"bad"]
+
+
+def test_write_that_an_earlier_leader_may_have_released_is_reported_as_dead():
+    front = Front(reject_after(1.0), consumer("audit"))
+    front.post(b"bad")
+    front.fail_over()
+    resumed = front.wait(1)
+    front.pass_s(2)
+    assert resumed == [("dead", 402)]
+
+
+def test_write_that_no_other_consumer_takes_is_rejected_after_a_failover():
+    front = Front(reject_after(1.0))
+    front.post(b"bad")
+    front.cluster.define(replace(consumer("audit"), from_="now"))
+    front.fail_over()
+    resumed = front.wait(1)
+    front.pass_s(2)
+    assert (resumed, front.node.bodies("audit")) == ([("rejected", 402)], [])
+
+
+def test_write_that_the_other_consumer_filters_out_is_rejected():
+    front = Front(shop, consumer("audit", options=(("only", '{"method":["PUT"]}'),)))
+    got = front.post(b"bad")
+    front.store(b"other", method=b"PUT")
+    front.pass_s(0.5)
+    assert (got, front.node.bodies("audit")) == ([("rejected", 402)], [b"other"])
 
 
 @pytest.mark.parametrize(

@@ -37,11 +37,13 @@ if TYPE_CHECKING:
 
     from crowd.ledger.snapshot_header import SnapshotHeader
 
-RELOCATED_MAX: Final = 250_000
-"""Maximum number of pending messages copied in one relocation pass. Their records take 10 MB."""
+RECORDS_MAX: Final = 500_000
+"""Maximum number of records: 20 MB, in memory and in each checkpoint. It is part of the log format,
+because it determines whether a `CopyMessagesForCompaction` takes effect."""
 
-RECORDS_MAX: Final = 2 * RELOCATED_MAX
-"""Maximum number of records: those of the current pass, and those of the pass that it replaces."""
+RELOCATED_MAX: Final = 450_000
+"""Maximum number of pending messages for which the leader relocates. A pass replaces the previous
+one's records as it advances, so the margin is only for messages that a new consumer adds."""
 
 _TYPE_CODES: Final = "QQHHQIQ"
 """The `array` type of each field of `CompactionCopyLocation`."""
@@ -80,7 +82,7 @@ class CompactionCopyIndex:
         """The last position that the current pass has covered."""
         self._columns = tuple(array(code) for code in _TYPE_CODES)
         self._positions, _, _, self._routes, _, self._sizes, _ = self._columns
-        self._digest: bytes | None = None  # cached: hashing all records takes up to 30 ms
+        self._digest: bytes | None = None  # cached: hashing all records takes up to 60 ms
 
     def can_record_copied_messages(
         self, after_position: Position, through_position: Position, count: int

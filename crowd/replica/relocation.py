@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
 from twisted.logger import Logger
 
 from crowd.ledger.backlog import BacklogSize
@@ -49,6 +50,19 @@ READ_BYTES_MAX: Final = 1 << 20
 QUERIES_PER_CONSUMER_MAX: Final = 4
 """Queries per consumer for one entry. Each scans up to 16,384 positions, in about a millisecond."""
 
+NAMES_LISTED_MAX: Final = 5
+"""Consumers named in a log line or alert, those with the largest backlogs first."""
+
+_SHRINK_BACKLOG: Final = "Fix or resume the consumers, or skip their messages"
+
+
+class RelocationObstacle(msgspec.Struct, frozen=True):
+    """Why pending messages of ``consumers`` keep a much larger log on disk, and the remedy."""
+
+    consumers: str
+    why: str
+    do: str
+
 
 class _UndeliveredScanResult(NamedTuple):
     undelivered: list[Position]
@@ -68,7 +82,12 @@ class CompactionCopier:
         self._ledger = replica.ledger
         self._reader = reader
         self._in_flight_index = 0
-        self._warning = ""
+        self._obstacle: RelocationObstacle | None = None
+
+    @property
+    def obstacle(self) -> RelocationObstacle | None:
+        """What prevents a relocation that is due. Only the leader knows."""
+        return self._obstacle if self._replica.is_leading else None
 
     def forget_in_flight_copy_command(self) -> None:
         """Stop waiting for the last proposed message copies: a new leader may never commit them."""
@@ -77,7 +96,11 @@ class CompactionCopier:
     def can_free_disk_by_copying_backlog(self, last_position: Position) -> bool:
         """Return whether copying the undelivered messages to the log's end would free disk space."""
         messages, size_bytes = self._backlog_of_consumers_behind(last_position)
-        return messages <= RELOCATED_MAX and self._is_backlog_small_enough_to_copy(size_bytes)
+        return (
+            messages <= RELOCATED_MAX
+            and self._is_worth_copying(size_bytes)
+            and self._fits_on_disk(size_bytes)
+        )
 
     def next_command_to_unblock_compaction(
         self, compaction_target: Checkpoint | None
@@ -87,27 +110,42 @@ class CompactionCopier:
         The command copies undelivered messages from before the checkpoint to the end of the log, or
         first upgrades to a log format that allows this. The caller must propose it immediately.
         """
-        ledger = self._ledger
-        if compaction_target is None or ledger.applied_index < self._in_flight_index:
+        if self._ledger.applied_index < self._in_flight_index:
             return None
-        through = Position(compaction_target.last_position)
+        step = None if compaction_target is None else self._next_step(compaction_target)
+        if not isinstance(step, RelocationObstacle):
+            self._obstacle = None
+            return step
+        if self._obstacle is None or self._obstacle.why != step.why:
+            self._log.warn(
+                "cannot compact the log past old pending messages of {names}: {why}",
+                names=step.consumers, why=step.why,
+            )  # fmt: skip
+        self._obstacle = step
+        return None
+
+    def _next_step(
+        self, compaction_target: Checkpoint
+    ) -> CopyMessagesForCompaction | UpgradeLogFormat | RelocationObstacle | None:
+        ledger, through = self._ledger, Position(compaction_target.last_position)
         if ledger.relocations.allows_compaction_through(Index(compaction_target.index), through):
             return None
         messages, size_bytes = self._backlog_of_consumers_behind(through)
-        if not self._is_backlog_small_enough_to_copy(size_bytes):
+        if not self._is_worth_copying(size_bytes):
             return None
         if messages > RELOCATED_MAX:
-            self._warn_backlog_blocks_compaction(
-                f"more than {RELOCATED_MAX:,} messages are pending; deliver or skip them", through
-            )
-            return None
+            why = f"more than {RELOCATED_MAX:,} messages are pending, too many to copy to the end of the log"
+            return self._build_obstacle(through, why, _SHRINK_BACKLOG)
+        if not self._fits_on_disk(size_bytes):
+            why = "the leader's disk has no space to copy them to the end of the log"
+            return self._build_obstacle(through, why, "Free up disk space, or enlarge the disks")
         if ledger.format < RELOCATE_SINCE:
             return self._upgrade_command_if_log_is_large(through)
         return self._next_command_to_copy_backlog(compaction_target, messages)
 
     def _next_command_to_copy_backlog(
         self, compaction_target: Checkpoint, message_count: int
-    ) -> CopyMessagesForCompaction | None:
+    ) -> CopyMessagesForCompaction | RelocationObstacle | None:
         ledger, through = self._ledger, Position(compaction_target.last_position)
         after = self._last_position_copied_in_this_pass(compaction_target)
         try:
@@ -118,12 +156,8 @@ class CompactionCopier:
         if not ledger.relocations.can_record_copied_messages(
             command.after, command.through, len(command.positions)
         ):
-            self._warn_backlog_blocks_compaction(
-                "too many pending messages were already copied to the end of the log; deliver or skip them",
-                through,
-            )
-            return None
-        self._warning = ""
+            why = "too many pending messages were already copied to the end of the log"
+            return self._build_obstacle(through, why, _SHRINK_BACKLOG)
         if not command.after:
             self._log.info(
                 "copying up to {count} pending messages of {names} to the end of the log to free disk space",
@@ -150,34 +184,34 @@ class CompactionCopier:
         lagging = self._consumers_behind(last_position)
         return BacklogSize(sum(c.backlog for c in lagging), sum(c.backlog_bytes for c in lagging))
 
-    def _is_backlog_small_enough_to_copy(self, size_bytes: int) -> bool:
+    def _is_worth_copying(self, size_bytes: int) -> bool:
         ledger = self._ledger
         was_relocated = (
             ledger.lowest_delivery_watermark < ledger.released_position
             and size_bytes <= ALWAYS_RELOCATE_BYTES
         )
-        if GARBAGE_FACTOR * size_bytes > self._log_size_bytes and not (
+        return GARBAGE_FACTOR * size_bytes <= self._log_size_bytes or (
             was_relocated and self._replica.backpressure.is_disk_full
-        ):
-            return False
+        )
+
+    def _fits_on_disk(self, size_bytes: int) -> bool:
         return size_bytes + HEADROOM_BYTES <= self._replica.backpressure.disk_space.free_bytes
 
     @property
     def _log_size_bytes(self) -> int:
         return self._ledger.position_index.bytes_after(self._ledger.released_position)
 
-    def _upgrade_command_if_log_is_large(self, last_position: Position) -> UpgradeLogFormat | None:
+    def _upgrade_command_if_log_is_large(
+        self, last_position: Position
+    ) -> UpgradeLogFormat | RelocationObstacle | None:
         if (
             not self._replica.backpressure.is_disk_nearly_full
             and self._log_size_bytes < self._replica.limits.format_upgrade_threshold_bytes
         ):
             return None
         if blockers := self._replica.formats.describe_upgrade_blockers(RELOCATE_SINCE):
-            self._warn_backlog_blocks_compaction(
-                f"copying them to the end of the log requires log format {RELOCATE_SINCE}, but {blockers}",
-                last_position,
-            )
-            return None
+            why = f"copying them to the end of the log requires log format {RELOCATE_SINCE}, but {blockers}"
+            return self._build_obstacle(last_position, why, "Start and upgrade every member")
         self._log.info(
             "raising the log format to {version}, to free the disk space held by pending messages of {names}",
             version=RELOCATE_SINCE, names=self._format_consumers_behind(last_position),
@@ -235,16 +269,14 @@ class CompactionCopier:
             through = Position(positions[RELOCATE_BATCH_MAX] - 1)
         return _UndeliveredScanResult(positions[:RELOCATE_BATCH_MAX], through)
 
-    def _warn_backlog_blocks_compaction(self, reason: str, last_position: Position) -> None:
-        if reason != self._warning:
-            self._warning = reason
-            self._log.warn(
-                "cannot compact the log past old pending messages of {names}: {why}",
-                names=self._format_consumers_behind(last_position), why=reason,
-            )  # fmt: skip
+    def _build_obstacle(self, last_position: Position, why: str, do: str) -> RelocationObstacle:
+        return RelocationObstacle(self._format_consumers_behind(last_position), why, do)
 
     def _format_consumers_behind(self, last_position: Position) -> str:
-        return ", ".join(each.definition.name for each in self._consumers_behind(last_position))
+        lagging = sorted(self._consumers_behind(last_position), key=lambda each: -each.backlog)
+        names = ", ".join(each.definition.name for each in lagging[:NAMES_LISTED_MAX])
+        unlisted = len(lagging) - NAMES_LISTED_MAX
+        return f"{names} and {unlisted:,} more" if unlisted > 0 else names
 
     def _consumers_behind(self, last_position: Position) -> list[Consumer]:
         return [each for each in self._ledger.consumers.values() if each.watermark < last_position]

@@ -13,6 +13,7 @@ from crowd.model.command import (
     UpgradeLogFormat,
 )
 from crowd.replica.dependencies import DiskSpace
+from crowd.replica.relocation import HEADROOM_BYTES
 from crowd.storage.journal.metadata_file import read_both_metadata_copies
 from crowd.storage.repair.salvage_plan import CorruptLogSalvager, IntactCheckpoint
 from tests.unit.replica.cluster import BRISK, Cluster
@@ -90,6 +91,35 @@ def test_the_format_is_raised_only_when_space_is_needed_and_all_members_support_
     traffic(cluster.start(absent).run(3), 4)
     assert ledger.format == 3
     assert ledger.released_position > 2
+
+
+def obstacles(cluster):
+    found = (engine.housekeeper.relocator.obstacle for engine in cluster.engines.values())
+    return [each for each in found if each is not None]
+
+
+def test_absent_member_is_reported_as_an_obstacle_until_it_returns():
+    cluster = traffic(started(log_format=2), 6)
+    assert obstacles(cluster) == [], "the log is too small to need a higher format"
+    absent = cluster.followers[0]
+    cluster.crash(absent)
+    cluster.space = DiskSpace(6 << 30, 200 << 30)
+    (obstacle,) = obstacles(traffic(cluster, 3))
+    assert obstacle.consumers == "rest-api"
+    assert "requires log format 3" in obstacle.why
+    assert obstacles(traffic(cluster.start(absent).run(3), 4)) == []
+
+
+def test_lack_of_disk_space_for_the_copies_is_reported_as_an_obstacle():
+    cluster = started(size=1)
+    cluster.space = DiskSpace(HEADROOM_BYTES, 1 << 30)
+    leader = cluster.engines["a"]
+    leader.backpressure._limits = leader.limits._replace(free_bytes_min=1)
+    (obstacle,) = obstacles(traffic(cluster, 6))
+    assert "no space" in obstacle.why
+    cluster.space = DiskSpace(100 << 30, 200 << 30)
+    assert obstacles(traffic(cluster, 4)) == []
+    assert leader.ledger.released_position > 2
 
 
 def test_a_full_disk_is_freed_although_no_message_is_accepted():

@@ -11,6 +11,12 @@ Parked and replaying messages are kept here too, and count as dead letters. Stat
 States are stored apart from the records, as range sets of numbers. Replaying all dead letters, or
 removing a consumer with many parked messages, therefore touches only a few ranges.
 
+A dead letter is *blank* on a node that applied its entry with a tombstone for the payload. Normally
+a later `EraseMessages` purges it. Releases 0.2 and 0.3 also blanked dead letters that were not
+erased, and those stay. A tombstone is never stored or delivered. If it replaces an intact dead
+letter, as when such a release replays one, the intact payload is retained under its old number.
+This is tracked only in memory: no checkpoint is taken meanwhile, so a restart finds it again.
+
 Invariant: numbers are never reused and ascend with log time. Every number is in exactly one set.
 There is at most one dead letter per consumer and position, and that position is settled.
 """
@@ -19,7 +25,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping
-from itertools import chain, takewhile
+from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 import msgspec
@@ -28,6 +34,7 @@ from crowd.ledger.dead_letter_records import DeadLetterNumber, DeadLetterRecord,
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.message import ConsumerId, Position
+from crowd.model.tombstone import is_tombstone
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -123,6 +130,9 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         # Not replicated: changes that the payload store has not collected yet.
         self._added: list[tuple[int, bytes]] = []
         self._removed: list[int] = []
+        # Not replicated: each blank dead letter, with the intact one that it replaced, if any.
+        self._blank: dict[int, DeadLetterRecord | None] = {}
+        self._retained: set[int] = set()  # the numbers of those intact ones
 
     # --- Changes ----------------------------------------------------------------------------------
 
@@ -158,7 +168,13 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
             self.last += 1
             record = _build_dead_letter_record(self.last, command.consumer, payload, log_time_us)
             created.append((payload, record))
+        blank = {
+            record.number: self.intact_record(table.number_by_position.get(record.position, 0))
+            for payload, record in created
+            if is_tombstone(payload.message)
+        }
         self._remove_entries(self._existing_entries(sorted(replaced)))
+        self._track_blank_dead_letters(blank)
         table.counters.dead -= len(replaced)
         table.counters.failed_again += len(replaced)
         self._records.add([record for _, record in created])
@@ -173,9 +189,16 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
             else:
                 table.counters.parked += 1
                 table.add_to_state_index(record.number, "parked", record.consumer)
-            self._added.append((record.number, payload.message))
+            if record.number not in blank:
+                self._added.append((record.number, payload.message))
         if consumer is not None:
             consumer.remove_from_backlog(positions)
+
+    def _track_blank_dead_letters(self, blank: Mapping[int, DeadLetterRecord | None]) -> None:
+        """Record new blank dead letters, and cancel the deletion of the payloads they replace."""
+        self._blank.update(blank)
+        self._retained.update(record.number for record in blank.values() if record is not None)
+        self._removed = [number for number in self._removed if number not in self._retained]
 
     def _remove_entries(self, entries: Iterable[DeadLetterEntry]) -> list[DeadLetterEntry]:
         """Remove dead letters, given in ascending order, and return them."""
@@ -185,6 +208,9 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
             table.remove_from_state_index(entry)
             table.size_bytes -= entry.size
             del table.number_by_position[entry.position]
+            if (intact := self._blank.pop(entry.number, None)) is not None:
+                self._retained.remove(intact.number)
+                self._removed.append(intact.number)
         numbers = [entry.number for entry in removed]
         self._records.remove(numbers)
         self._removed.extend(numbers)
@@ -257,6 +283,32 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
             raise KeyError(number)
         status = self._by_consumer[record.consumer].state_and_delivery_target(number)
         return DeadLetterEntry(*msgspec.structs.astuple(record) + status)
+
+    def intact_record(self, number: DeadLetterNumber) -> DeadLetterRecord | None:
+        """Return the record whose number and hash identify a dead letter's real payload.
+
+        Returns None if the dead letter does not exist, or is blank and replaced no intact one.
+        """
+        return self._blank[number] if number in self._blank else self._records.get(number)
+
+    def needs_payload(self, number: DeadLetterNumber) -> bool:
+        """Return whether the payload store must keep what it has under this number."""
+        return number in self._records or number in self._retained
+
+    def is_blank(self, number: DeadLetterNumber) -> bool:
+        return number in self._blank
+
+    def blank_numbers(self, limit: int) -> tuple[DeadLetterNumber, ...]:
+        return tuple(islice(self._blank, limit))
+
+    @property
+    def blank_count(self) -> int:
+        return len(self._blank)
+
+    @property
+    def lost_payload_count(self) -> int:
+        """The number of blank dead letters for which this node retains no intact payload."""
+        return len(self._blank) - len(self._retained)
 
     def has_capacity(self, count: int, error_text_bytes: int) -> bool:
         """Return whether `count` more dead letters with `error_text_bytes` of error text would fit.

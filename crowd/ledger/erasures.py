@@ -30,10 +30,9 @@ from crowd.model.idempotency import (
     unpack_duplicate_message_ranges,
 )
 from crowd.model.message import Position
-from crowd.model.tombstone import is_tombstone
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
+    from collections.abc import Container, Sequence
 
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.position_index import PositionIndex
@@ -92,7 +91,6 @@ class ErasureTracker:
         # The attributes below are not replicated.
         self.has_hashed_tombstones = False
         """Whether the message hash chain includes a message that was already erased in the log."""
-        self._erased_dead_letters: set[int] = set()
         self._tasks: list[ErasureTask] = []
         self._search_text_entries: dict[str, list[int]] = {}  # log indexes by replay name
         self._replays_with_erased_text: set[str] = set()
@@ -103,11 +101,7 @@ class ErasureTracker:
 
         False from applying an entry that was already overwritten until applying the erase command.
         """
-        return not (
-            self.has_hashed_tombstones
-            or self._erased_dead_letters
-            or self._replays_with_erased_text
-        )
+        return not (self.has_hashed_tombstones or self._replays_with_erased_text)
 
     @property
     def can_record_more_erasures(self) -> bool:
@@ -137,7 +131,6 @@ class ErasureTracker:
             )
         )
         self.has_hashed_tombstones = False  # the hash chain restarts
-        self._erased_dead_letters.difference_update(positions)
 
     def forget_erasures_through(self, through: Position) -> None:
         """Forget erased positions up to `through`: no new consumer can start that early."""
@@ -159,24 +152,12 @@ class ErasureTracker:
             self._tasks.append(ErasureTask(log_index, log_index, frozenset(), {log_index: offsets}))
 
     def erase_dead_letters_of_erased_messages(
-        self,
-        log_index: Index,
-        payloads: Sequence[DeadLetterPayload],
-        is_dead_letter: Callable[[Position], bool],
+        self, log_index: Index, payloads: Sequence[DeadLetterPayload]
     ) -> None:
-        """If the entry at `log_index` dead-letters erased messages, queue their overwriting there.
-
-        A payload that is already overwritten, and did become a dead letter (`is_dead_letter`),
-        makes this node's state differ from the others' until the erase command is applied.
-        """
+        """If the entry at `log_index` dead-letters erased messages, queue their overwriting there."""
         erased = frozenset(each.position for each in payloads if each.position in self.positions)
         if erased:
             self._tasks.append(ErasureTask(log_index, log_index, erased, {}))
-        self._erased_dead_letters.update(
-            each.position
-            for each in payloads
-            if is_tombstone(each.message) and is_dead_letter(each.position)
-        )
 
     def note_search_text_for_erasure(
         self, log_index: Index, command: Command, consumer_names: Container[str]

@@ -254,10 +254,7 @@ class Ledger(LedgerQueries):
 
     def _create_dead_letters(self, command: CreateDeadLetters, consumer: Consumer | None) -> None:
         self.dead_letters.add_dead_letters(command, consumer, self.log_time_us)
-        self.erasures.erase_dead_letters_of_erased_messages(
-            self.applied_index, command.letters,
-            is_dead_letter=partial(self.dead_letters.has_message, command.consumer),
-        )  # fmt: skip
+        self.erasures.erase_dead_letters_of_erased_messages(self.applied_index, command.letters)
 
     def _erase_messages(self, positions: Sequence[Position]) -> None:
         """Queue the erasure of these messages, purge their dead letters and stop their delivery."""

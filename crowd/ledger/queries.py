@@ -158,9 +158,10 @@ class LedgerQueries:
         """Whether the hash of this node's state must equal that of every other node at this index.
 
         A node that replays its log after ``crowd erase`` finds the erased messages already zeroed,
-        so its state differs until it reaches the erase command.
+        so its state differs until it reaches the erase command. It also differs for as long as the
+        node has a blank dead letter.
         """
-        return self.erasures.is_state_same_as_on_other_nodes
+        return self.erasures.is_state_same_as_on_other_nodes and not self.dead_letters.blank_count
 
     def log_span_containing(self, position: Position) -> MessageSpanInLogEntry:
         """Return the log entry and offset to read a message from, or raise LookupError.

@@ -474,10 +474,12 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """Ask an up-to-date voter to take over. Return its name, or None if there is none.
 
         Call it only while nothing is being proposed, because the target needs the complete log.
+        Voters that have all dead-letter payloads are preferred.
         """
         if not self.is_leader:
             return None
-        for peer, progress in self._voting_followers().items():
+        voters = self._voting_followers().items()
+        for peer, progress in sorted(voters, key=lambda voter: not voter[1].has_all_payloads):
             if peer in self._replication.connected and progress.acked == self._log.last_index:
                 self._outbox.send(peer, TimeoutNow(term=self.term))
                 return peer

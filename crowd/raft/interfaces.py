@@ -113,6 +113,12 @@ class RaftNodeCallbacks(Protocol):
         If not, the commit index goes out with the next entries or heartbeat.
         """
 
+    def snapshot_index(self) -> int:
+        """Return the index of the snapshot for lagging followers, or 0 if there is none.
+
+        Entries up to it are never replicated, even if the log still has them: they may be blanked.
+        """
+
     def on_follower_needs_snapshot(self, peer: str) -> None:
         """Report that a follower needs entries that have been compacted. Called repeatedly."""
 

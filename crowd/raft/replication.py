@@ -179,12 +179,13 @@ class Replication:
         if peer not in self.connected:
             return
         sent_us = int(self._now() * 1e6) if heartbeat else 0
-        if progress.next <= self._log.first_index:
-            # The next entry has been compacted. Heartbeats continue from the start of the log, and
-            # the follower rejects them until it has installed the snapshot.
+        start_index = max(self._log.first_index, self._host.snapshot_index())
+        if progress.next <= start_index:
+            # The next entry is compacted, or about to be. Heartbeats continue from the snapshot's
+            # index, and the follower rejects them until it has installed the snapshot.
             self._host.on_follower_needs_snapshot(peer)
             if heartbeat:
-                self._send_append_entries(peer, self._log.first_index, sent_us)
+                self._send_append_entries(peer, start_index, sent_us)
             return
         if progress.probing:
             if heartbeat or not progress.probe_sent:

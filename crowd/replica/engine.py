@@ -46,9 +46,10 @@ from crowd.replica.reconfiguration import MembershipManager
 from crowd.replica.relocation import CompactionCopier
 from crowd.replica.scheduler import TICK_S, TickScheduler
 from crowd.replica.snapshot_installer import SnapshotInstaller
+from crowd.replica.state_hash import MissingHashDetector
 from crowd.storage.compaction import LogCompactor
 from crowd.storage.dead_letters import DeadLetterPayloadManager
-from crowd.storage.erasure import LogEraser
+from crowd.storage.erasure import LogEraser, blanks_live_dead_letter
 from crowd.storage.repair.peer_repair import CorruptEntryFetcher
 from crowd.storage.repair.scrubbing import ScrubScheduler
 from crowd.storage.snapshots import SnapshotTransferManager
@@ -126,8 +127,9 @@ class RaftEngine(Service):
         self.installer = SnapshotInstaller(self)
         self.peers = PeerDispatcher(self, self.installer)
         self.housekeeper = PeriodicMaintenance(
-            self, self.installer, CompactionCopier(self, self.reader), rng
-        )
+            self, self.installer, CompactionCopier(self, self.reader),
+            MissingHashDetector(self, self._start_leadership_transfer), rng,
+        )  # fmt: skip
         self.applier = EntryApplier(self, self.reader, self.housekeeper, self.peers)
         self.scheduler = TickScheduler(
             clock, self._tick, self.housekeeper.poll, dependencies.on_fatal
@@ -194,6 +196,7 @@ class RaftEngine(Service):
         self.repairs = CorruptEntryFetcher(
             clock, journal, peers.send, peers.connected_peers,
             self._on_entry_repaired, self._on_all_corrupt_entries_repaired,
+            partial(blanks_live_dead_letter, ledger),
         )  # fmt: skip
         self.eraser: LogEraser = LogEraser(
             self.scheduler,
@@ -510,7 +513,7 @@ class RaftEngine(Service):
         return self.backpressure.is_disk_keeping_up and not self.membership.is_switching
 
     def has_all_dead_letter_payloads(self) -> bool:
-        return self.letters.has_all_payloads
+        return self.letters.has_all_payloads and not self.ledger.dead_letters.lost_payload_count
 
     def can_campaign(self) -> bool:
         """Return whether this node may start an election: its log is intact and its disk writable.
@@ -537,6 +540,10 @@ class RaftEngine(Service):
         """
         forwarded_index = self._last_forwarded.get(peer, 0)
         return max(forwarded_index, self.ledger.last_membership_change_index) > peer_commit_index
+
+    def snapshot_index(self) -> int:
+        base = self.store.base
+        return 0 if base is None else base.index
 
     def on_follower_needs_snapshot(self, peer: str) -> None:
         """Send a lagging follower a snapshot; without one to send, hand leadership to a peer."""

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from crowd.replica.components import RaftEngineInterface
     from crowd.replica.relocation import CompactionCopier
     from crowd.replica.snapshot_installer import SnapshotInstaller
+    from crowd.replica.state_hash import MissingHashDetector
 
 STALLED_CHECKS_MAX: Final = 2
 """Consecutive checks without disk progress before a leader steps down: one second in total."""
@@ -54,6 +55,7 @@ class PeriodicMaintenance:
     _replica: RaftEngineInterface
     _installer: SnapshotInstaller
     relocator: CompactionCopier
+    missing_hash: MissingHashDetector
     _rng: random.Random
 
     def __post_init__(self) -> None:
@@ -90,6 +92,7 @@ class PeriodicMaintenance:
         if self._slow_disk.should_step_down(replica.journal.durable_index, quorum_index):
             _log.warn("stepping down as leader: the local disk is stalled and delays commits")
             replica.raft.step_down()
+        self.missing_hash.poll()
         self.run_all_tasks()
 
     def run_all_tasks(self) -> None:

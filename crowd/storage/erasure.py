@@ -39,8 +39,8 @@ from crowd.model.command import (
     encode_entry_timestamp,
     split_timestamp_and_command,
 )
-from crowd.model.errors import CorruptEntryError
-from crowd.model.tombstone import erase_messages, erase_payloads_in_command
+from crowd.model.errors import CorruptEntryError, MalformedError
+from crowd.model.tombstone import erase_messages, erase_payloads_in_command, is_tombstone
 from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
@@ -61,7 +61,8 @@ RETRY_DELAY_S: Final = 0.5
 REPAIR_TIMEOUT_S: Final = 60.0
 """Time to wait for a corrupt entry to be repaired from a peer before skipping it."""
 _TAG_OFFSET: Final = len(REGULAR) + len(encode_entry_timestamp(0)) + 1
-_MESSAGE_COMMAND_TAGS: Final = (3, 13, 24)
+_DEAD_LETTERS_TAG: Final = 13
+_MESSAGE_COMMAND_TAGS: Final = (3, _DEAD_LETTERS_TAG, 24)
 """First CBOR tag byte of the commands that hold messages: accepted, dead-lettered or relocated.
 The last also matches any other tag above 23.
 """
@@ -69,6 +70,27 @@ _OPERATOR_REQUEST_TAG: Final = 20
 """Tag of an operator's request, which may define a replay."""
 
 _HasMoreWork = bool
+
+
+def blanks_live_dead_letter(ledger: Ledger, index: int, command: bytes) -> bool:
+    """Return whether an applied entry has a tombstone for a message that is a dead letter in `ledger`.
+
+    Such an entry must not stand in for the original. Either release 0.2 or 0.3 blanked it by
+    mistake, or `ledger` has yet to apply the erasure. An unapplied entry never counts, because the
+    node could not reach the erasure without it.
+    """
+    tag = command[_TAG_OFFSET] if len(command) > _TAG_OFFSET else None
+    if index > ledger.applied_index or tag != _DEAD_LETTERS_TAG:
+        return False
+    try:
+        value = decode_logged_command(split_timestamp_and_command(command, len(REGULAR))[1])
+    except MalformedError:
+        return False
+    return isinstance(value, CreateDeadLetters) and any(
+        is_tombstone(each.message)
+        and ledger.dead_letters.has_message(value.consumer, each.position)
+        for each in value.letters
+    )
 
 
 class _LogErasurePass:

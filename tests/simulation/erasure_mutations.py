@@ -25,8 +25,8 @@ ERASED = (
     Mutation(
         "checkpoint with unexplained tombstones",
         "no checkpoint is taken between a tombstone and its EraseMessages entry",
-        "crowd/ledger/erasures.py",
-        "        return not (\n            self.has_hashed_tombstones\n            or self._erased_dead_letters\n            or self._replays_with_erased_text\n        )\n",
+        "crowd/ledger/queries.py",
+        "        return self.erasures.is_state_same_as_on_other_nodes and not self.dead_letters.blank_count\n",
         "        return True\n",
         profile="erased", seeds=200,
     ),
@@ -64,6 +64,20 @@ ERASED = (
         profile="erased", seeds=100,
         test="tests/unit/delivery/test_dispatcher.py"
         "::test_messages_erased_after_they_were_loaded_are_not_attempted",
+    ),
+    Mutation(
+        "blank and replicate other dead letters",
+        "an erasure spares other dead letters, and released entries are not replicated",
+        "crowd/storage/erasure.py",
+        "            value = erase_payloads_in_command(value, self._positions)\n",
+        "            value = erase_payloads_in_command(\n"
+        "                value, range(1 << 62) if index < self._erase_all_below_index else self._positions\n"
+        "            )\n",
+        profile="combined", seeds=60,
+        also=((
+            "crowd/raft/replication.py",
+            "max(self._log.first_index, self._host.snapshot_index())", "self._log.first_index",
+        ),),
     ),
     Mutation(
         "keep a replay's search text", "the search text is erased when its replay ends",

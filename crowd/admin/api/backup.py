@@ -135,7 +135,7 @@ class BackupFrameGenerator:
         taken_us: int,
         is_current: bool,
     ) -> None:
-        """Start an incremental backup if the log has entry `after_index`, or else a full one.
+        """Start an incremental backup after entry `after_index`, or a full one if it is compacted.
 
         The header records the start time `taken_us`, and `is_current`: whether the node has
         confirmed that it has every acknowledged write. Raises BackupUnavailableError if this node
@@ -150,11 +150,18 @@ class BackupFrameGenerator:
             raise BackupUnavailableError(
                 "this node is still loading the log; use another node, or try again"
             )
+        if engine.ledger.dead_letters.blank_count:
+            raise BackupUnavailableError(
+                "this node has blank dead letters; use another node. If this lasts, `crowd status` gives the remedy"
+            )
         self._taken_us, self._is_current = taken_us, is_current
         self._engine = engine
         journal, base_checkpoint = engine.journal, engine.store.base
+        # Entries up to the base checkpoint may be blanked, even if the log still has them.
         is_incremental = (
-            journal.first_index <= after_index <= engine.raft.applied_index
+            max(journal.first_index, engine.snapshot_index())
+            <= after_index
+            <= engine.raft.applied_index
             and journal.term_at(after_index) == after_term
         )
         if not is_incremental and base_checkpoint is None and journal.first_index > 1:

@@ -104,11 +104,13 @@ class DeadLetterPayloadManager:
     def get_or_load_payload(self, number: DeadLetterNumber) -> bytes | None:
         """Return a dead letter's verified payload if it is in memory, otherwise start loading it.
 
-        After None, call again once `on_changed` fires. An unknown number also returns None.
+        After None, call again once `on_changed` fires. An unknown number also returns None, and so
+        does a blank dead letter, unless it replaced an intact one.
         """
-        record = self._ledger.dead_letters.get(number)
+        record = self._ledger.dead_letters.intact_record(number)
         if record is None:
             return None
+        number = record.number
         payload = self._store.cached_payload(number)
         if payload is not None:
             return payload
@@ -129,7 +131,7 @@ class DeadLetterPayloadManager:
         self._reading.pop(number, None)
         if (
             payload is None
-            and number in self._ledger.dead_letters
+            and self._ledger.dead_letters.needs_payload(number)
             and not self._store.is_write_pending(number)
         ):
             self._start_fetching([number])
@@ -301,7 +303,7 @@ class DeadLetterPayloadManager:
     def on_fetch_request(self, peer: str, message: FetchDeadLetter) -> None:
         """Respond to a peer's request with the payload, or with empty bytes if it is missing."""
         number = message.number
-        record = self._ledger.dead_letters.get(number)
+        record = self._ledger.dead_letters.intact_record(number)
         if record is None or record.sha256 != message.sha256 or number in self._missing:
             self._send(peer, DeadLetterFetched(number=number, message=b""))
             return

@@ -89,10 +89,15 @@ class PayloadConsistencyChecker:
             for number in expected_numbers
             # The ledger may have changed since `restart`; new payloads are stored when applied.
             if number in letters
+            and not letters.is_blank(number)  # a peer could supply only the tombstone
             and not store.is_write_pending(number)
             and stored_sha256s.get(number) != letters[number].sha256
         ]
-        orphaned = [n for n in stored_sha256s if n not in letters and not store.is_write_pending(n)]
+        orphaned = [
+            number
+            for number in stored_sha256s
+            if not letters.needs_payload(number) and not store.is_write_pending(number)
+        ]
         if missing:
             self._on_missing(missing)
         if orphaned:

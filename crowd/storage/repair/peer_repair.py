@@ -38,7 +38,11 @@ CORRUPT_ENTRIES_MAX: Final = 100_000
 
 @dataclass(eq=False)
 class CorruptEntryFetcher:
-    """Client that replaces this node's corrupt log entries with copies from the connected peers."""
+    """Client that replaces this node's corrupt log entries with copies from the connected peers.
+
+    `_is_wrongly_blanked(index, command)` returns whether an entry lacks content that is still
+    needed. Such a copy is neither served nor accepted.
+    """
 
     _clock: Clock
     _journal: Journal
@@ -46,6 +50,7 @@ class CorruptEntryFetcher:
     _peers: Callable[[], Sequence[str]]
     _on_entry_repaired: Callable[[int], object]
     _on_log_intact: Callable[[], object]
+    _is_wrongly_blanked: Callable[[int, bytes], bool] = lambda _index, _command: False
 
     _log = Logger()
 
@@ -108,7 +113,8 @@ class CorruptEntryFetcher:
         except CorruptEntryError as error:
             self.on_corrupt_entry(error)
             return
-        self._send(peer, EntryFetched(command=command, index=index, term=term))
+        if not self._is_wrongly_blanked(index, command):
+            self._send(peer, EntryFetched(command=command, index=index, term=term))
 
     def on_fetch_response(self, message: EntryFetched) -> None:
         """Write a peer's copy of a requested entry. Unrequested entries are ignored."""
@@ -120,6 +126,8 @@ class CorruptEntryFetcher:
                 f"the peer sent log entry {index} with term {message.term}; expected term "
                 f"{journal.term_at(index)}"
             )
+        if self._is_wrongly_blanked(index, message.command):
+            return  # the request times out, and goes to the next peer
         journal.repair_entry(
             (message.command, index, message.term),
             partial(self._on_corrupt_entry_overwritten, index),

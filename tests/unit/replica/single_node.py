@@ -166,6 +166,9 @@ class Member:
     def needs_commit_index_now(self, name, after):
         return name in self.waiting
 
+    def snapshot_index(self):
+        return 0
+
     def on_follower_needs_snapshot(self, name):
         self.wanted.append(name)
 

@@ -237,7 +237,7 @@ def test_i7_applying_pauses_while_letter_write_backlog_is_full(cluster):
     engine = cluster.engines[slow]
     engine.letter_store._pending_bytes_max = 1000
     cluster.slow_letters.add(slow)
-    cluster.make_new_letters(9, bytes(300))
+    cluster.make_new_letters(9, b"x" * 300)
     assert engine.letters.is_write_buffer_full
     held = engine.raft.applied_index
     cluster.fill(20).run(1)
@@ -252,7 +252,7 @@ def test_leader_without_space_for_letters_steps_down_and_loses_none(cluster):
     engine.letter_store._pending_bytes_max = 1000
     cluster.disks[leader].full = True
     first = cluster.engines[leader].ledger.last_position + 1
-    cluster.fill(5, bytes(300)).make_letters(*range(first, first + 5))
+    cluster.fill(5, b"x" * 300).make_letters(*range(first, first + 5))
     cluster.run(4)
     assert engine.letters.is_log_apply_blocked_by_disk
     assert cluster.leader not in {None, leader}

@@ -66,18 +66,29 @@ class FakeLetter:
 
     sha256: bytes
     size: int
+    number: int
 
 
-def letter_of(message):
-    return FakeLetter(hashlib.sha256(message).digest(), len(message))
+def letter_of(message, number=0):
+    return FakeLetter(hashlib.sha256(message).digest(), len(message), number)
+
+
+class FakeLetters(dict):
+    """Letters by number, of which none is blank."""
+
+    intact_record = dict.get
+    needs_payload = dict.__contains__
+
+    def is_blank(self, number):
+        return False
 
 
 class FakeLedger:
     """A ledger that holds only letters, added by the test."""
 
     def __init__(self, **letters):
-        self.dead_letters = {}
+        self.dead_letters = FakeLetters()
 
     def put(self, number, message):
-        self.dead_letters[number] = letter_of(message)
+        self.dead_letters[number] = letter_of(message, number)
         return number, message

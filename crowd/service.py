@@ -267,7 +267,7 @@ class Node(Service):
         self.ingress.listening.addCallback(self._readiness_reporter.on_ports_open)
         self.ingress.startService()
         if self._notifier is not None:
-            self._notifier.start()
+            self._notifier.start(self._admin.overview.poll_storage_alerts)
         self._history.start()
         sys.setswitchinterval(reactor_patch.SWITCH_INTERVAL_S)
         gc_tuning.tune_gc_after_startup()

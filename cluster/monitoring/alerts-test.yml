@@ -273,3 +273,41 @@ tests:
               runbook_url: docs/operate.md#crowdconsumerorphaned
       - {alertname: CrowdConsumerDuplicate, eval_time: 22m, exp_alerts: []}
       - {alertname: CrowdConsumerOrphaned, eval_time: 22m, exp_alerts: []}
+
+  - name: state hashes and compaction
+    interval: 1m
+    input_series:
+      # b lags with an older hash, then has a different hash at the same index, and is then replaced.
+      - {series: 'crowd_state_hash_index{job="crowd", instance="a"}', values: "8192x30"}
+      - {series: 'crowd_state_hash{job="crowd", instance="a"}', values: "281474976710655x30"}
+      - {series: 'crowd_state_hash_index{job="crowd", instance="b"}', values: "4096x4 8192x25"}
+      - {series: 'crowd_state_hash{job="crowd", instance="b"}', values: "7x4 281474976710654x4 281474976710655x20"}
+      - {series: 'crowd_state_hash_missing{job="crowd", instance="b"}', values: "0x19 1x4 0x5"}
+      - {series: 'crowd_relocation_blocked{job="crowd", instance="a"}', values: "1x9 0x20"}
+    alert_rule_test:
+      - {alertname: CrowdStateDiverged, eval_time: 4m, exp_alerts: []}
+      - alertname: CrowdStateDiverged
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: crowd, severity: ticket}
+            exp_annotations:
+              summary: "A node of crowd has a different state hash, or none: run crowd status"
+              runbook_url: docs/operate.md#crowdstatediverged
+      - {alertname: CrowdStateDiverged, eval_time: 17m, exp_alerts: []}
+      - alertname: CrowdStateDiverged
+        eval_time: 23m
+        exp_alerts:
+          - exp_labels: {job: crowd, instance: b, severity: ticket}
+            exp_annotations:
+              summary: "A node of crowd has a different state hash, or none: run crowd status"
+              runbook_url: docs/operate.md#crowdstatediverged
+      - {alertname: CrowdStateDiverged, eval_time: 27m, exp_alerts: []}
+      - {alertname: CrowdLogPinned, eval_time: 4m, exp_alerts: []}
+      - alertname: CrowdLogPinned
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: crowd, severity: ticket}
+            exp_annotations:
+              summary: Old pending messages prevent crowd from compacting its log
+              runbook_url: docs/operate.md#crowdlogpinned
+      - {alertname: CrowdLogPinned, eval_time: 12m, exp_alerts: []}

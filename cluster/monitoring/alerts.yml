@@ -128,6 +128,28 @@ groups:
           summary: "{{ $labels.instance }} found corrupt data on its disk"
           runbook_url: docs/operate.md#crowddiskdamaged
 
+      # Nodes at the same index have the same hash, so there cannot be more hashes than indexes.
+      - alert: CrowdStateDiverged
+        expr: |
+          crowd_state_hash_missing == 1
+            or max_over_time((
+              count by (job) (count_values by (job) ("hash", crowd_state_hash))
+                - count by (job) (count_values by (job) ("index", crowd_state_hash_index))
+            )[5m:15s]) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A node of {{ $labels.job }} has a different state hash, or none: run crowd status"
+          runbook_url: docs/operate.md#crowdstatediverged
+
+      - alert: CrowdLogPinned
+        expr: max by (job) (crowd_relocation_blocked) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Old pending messages prevent {{ $labels.job }} from compacting its log"
+          runbook_url: docs/operate.md#crowdlogpinned
+
       - alert: CrowdCertificateEnds
         expr: |
           crowd_http_certificate_end_seconds - time() < 14 * 86400

@@ -38,6 +38,7 @@ def node_metrics(
     votes = [member.is_voter for member in ledger.members.values()]
     keys, space = ledger.idempotency.counters, engine.backpressure.disk_space
     backlog = cluster_backlog(ledger)
+    hash_index, state_hash = max(ledger.digests.items(), default=(0, b""))
     values: dict[str, float | LatencyHistogram] = {
         f'crowd_build_info{{version="{__version__}"}}': 1,
         "crowd_log_format": ledger.format,
@@ -72,6 +73,10 @@ def node_metrics(
         "crowd_snapshot_sent_bytes_total": engine.snapshots.sent_bytes,
         "crowd_released_index": ledger.released_index,
         "crowd_relocated_messages": len(ledger.relocations),
+        "crowd_relocation_blocked": engine.housekeeper.relocator.obstacle is not None,
+        "crowd_state_hash": int.from_bytes(state_hash[:6]),  # a float holds 48 bits exactly
+        "crowd_state_hash_index": hash_index,
+        "crowd_state_hash_missing": engine.housekeeper.missing_hash.is_missing,
         'crowd_members{role="voter"}': votes.count(True),
         'crowd_members{role="learner"}': votes.count(False),
         "crowd_accepted_messages_total": ledger.last_position,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.defer import gatherResults
@@ -25,6 +25,7 @@ from crowd.node.alerts import (
     sort_by_severity,
     unreachable_node_alert,
 )
+from crowd.node.storage_alerts import StorageReport, local_storage_report, storage_alerts
 from crowd.raft.membership import MembershipState
 
 if TYPE_CHECKING:
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
     from crowd.node.history import ThroughputHistory
     from crowd.node.readiness import ReadinessCheckResult
     from crowd.replica.engine import RaftEngine
+
+STORAGE_POLL_INTERVAL_S: Final = 10.0
+"""Interval at which a leader with `notify.url` queries its peers' state hashes."""
 
 
 class NodeStatusReport(msgspec.Struct, frozen=True):
@@ -57,6 +61,8 @@ class NodeStatusReport(msgspec.Struct, frozen=True):
     """Whether erased messages are still in the node's files. None from release 0.2."""
     unerased_entries: int = 0
     """Corrupt log entries that an erasure had to skip."""
+    storage: StorageReport | None = None
+    """None from release 0.3 and earlier."""
 
 
 @dataclass(eq=False)
@@ -77,27 +83,49 @@ class ClusterOverview:
 
     def __post_init__(self) -> None:
         self._peer_reports: dict[str, tuple[float, NodeStatusReport]] = {}  # with arrival times
+        # Kept after a timeout, so that a slow reply does not end an alert.
+        self._storage_reports: dict[str, StorageReport] = {}
         self._peers_queried_s = float("-inf")
         self._backlog_ages = BacklogAgeCalculator(self.engine)
         self._reasons = DeadLetterReasonCache(self.engine.ledger)
 
     def refresh(self) -> Deferred[None]:
         """Fetch the leader's progress and the peers' reports, at most once a second."""
-        replies = [self.queries.refresh_delivery_progress()]
-        membership, now_s = self.engine.membership, self.clock.seconds()
-        if now_s >= self._peers_queried_s + REFRESH_INTERVAL_S:
-            self._peers_queried_s = now_s
-            replies += [
-                self.queries.fetch_node_report_json(peer).addCallback(self._store_peer_report, peer)
-                for peer in membership.member_names
-                if peer != self.engine.member.node and membership.is_connected(peer)
-            ]
+        replies = [self.queries.refresh_delivery_progress(), *self._query_peers(REFRESH_INTERVAL_S)]
         return gatherResults(replies).addCallback(lambda _: None)
+
+    def _query_peers(self, interval_s: float) -> list[Deferred[None]]:
+        """Request the connected peers' reports, unless that was done within `interval_s`."""
+        membership, now_s = self.engine.membership, self.clock.seconds()
+        if now_s < self._peers_queried_s + interval_s:
+            return []
+        self._peers_queried_s = now_s
+        return [
+            self.queries.fetch_node_report_json(peer).addCallback(self._store_peer_report, peer)
+            for peer in membership.member_names
+            if peer != self.engine.member.node and membership.is_connected(peer)
+        ]
+
+    def poll_storage_alerts(self) -> list[Alert]:
+        """Return the storage alerts, and refresh the peers' reports in the background if due."""
+        self._query_peers(STORAGE_POLL_INTERVAL_S)
+        return self._storage_alerts()
+
+    def _storage_alerts(self) -> list[Alert]:
+        engine = self.engine
+        members = engine.membership.member_names
+        self._storage_reports = {
+            name: report for name, report in self._storage_reports.items() if name in members
+        }
+        reports = self._storage_reports | {engine.member.node: local_storage_report(engine)}
+        return storage_alerts(reports, engine.raft.leader)
 
     def _store_peer_report(self, document: bytes, peer: str) -> None:
         try:
             report = msgspec.json.decode(document, type=NodeStatusReport)
             self._peer_reports[peer] = self.clock.seconds(), report
+            if report.storage is not None:
+                self._storage_reports[peer] = report.storage
         except msgspec.MsgspecError:
             # The peer timed out or is too old for this query. Its previous report is stale.
             self._peer_reports.pop(peer, None)
@@ -116,6 +144,7 @@ class ClusterOverview:
             *config_alerts(self.config_warnings()),
             *alerts_for_consumers,
             *alerts_for_nodes,
+            *self._storage_alerts(),
         ]
         return {
             "node": engine.member.node,
@@ -225,4 +254,5 @@ class ClusterOverview:
             disk_floor_bytes=engine.backpressure.reserved_disk_bytes(space),
             erasing=has_pending_erasure(engine),
             unerased_entries=engine.eraser.skipped_corrupt_entry_count,
+            storage=local_storage_report(engine),
         )

@@ -93,7 +93,7 @@ class AdminServer:
         self.status = NodeStatusReporter(
             engine, node.dispatcher, node.ingress, timeout_s, node.waits, sources
         )
-        overview = ClusterOverview(
+        self.overview = overview = ClusterOverview(
             reactor,
             engine,
             queries,

@@ -172,6 +172,8 @@ METRICS: Final = (
     Metric("crowd_released_index", _GAUGE, "Log index up to which every node is allowed to compact its log."),
     Metric("crowd_relocated_messages", _GAUGE,
         "Old pending messages that were copied to the end of the log so that it could be compacted."),
+    Metric("crowd_relocation_blocked", _GAUGE,
+        "1 on the leader while old pending messages prevent log compaction and cannot be copied to the end of the log."),
     Metric("crowd_replication_seconds", _HISTOGRAM, "Latency from appending a log entry to its commit by a quorum. Leader only."),
     Metric("crowd_retry_after_seconds", _GAUGE,
         "Shortest Retry-After currently sent with rejected requests, or 0. If routes have different minimums, this is the largest of those "
@@ -183,6 +185,11 @@ METRICS: Final = (
     Metric("crowd_scrub_read_bytes_total", _COUNTER, "Bytes read by the checksum scrub."),
     Metric("crowd_snapshot_sent_bytes_total", _COUNTER,
         "Checkpoint bytes sent to nodes that are too far behind to catch up from the log."),
+    Metric("crowd_state_hash", _GAUGE,
+        "First 48 bits of the hash of the replicated state at crowd_state_hash_index. It must be equal on nodes with the same index."),
+    Metric("crowd_state_hash_index", _GAUGE, "Log index of the newest state hash, a multiple of 4,096, or 0."),
+    Metric("crowd_state_hash_missing", _GAUGE,
+        "1 if this node has caught up, but has no state hash because it applied blanked log entries."),
     Metric("crowd_waits_in_flight", _GAUGE, "Producer requests waiting for a consumer's response, at most 1,024."),
     Metric("crowd_waits_total", _COUNTER,
         "Finished waits for a consumer's response, by result: delivered, rejected, dead, filtered, settled, late (timed out), gone "

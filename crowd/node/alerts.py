@@ -32,9 +32,12 @@ URGENT: Final = (
 )  # fmt: skip
 """Alerts that should page an operator, most severe first."""
 
+STATE_DIVERGED: Final = "CrowdStateDiverged"
+LOG_PINNED: Final = "CrowdLogPinned"
+
 NON_URGENT: Final = (
-    "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdConsumerDuplicate", "CrowdMessagesWait",
-    "CrowdDeadLetters", "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
+    STATE_DIVERGED, "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdConsumerDuplicate", "CrowdMessagesWait",
+    LOG_PINNED, "CrowdDeadLetters", "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
 )  # fmt: skip
 """Alerts that can wait for working hours, most severe first."""
 

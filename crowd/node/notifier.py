@@ -1,4 +1,4 @@
-"""Webhook notifications to `notify.url` about open circuit breakers and rejected requests.
+"""Webhook notifications to `notify.url` about open breakers, rejected requests and storage.
 
 One notification is sent when a condition begins and one when it ends. They use the same sender as a
 consumer, including its egress filter and credentials. The leader reports cluster-wide conditions.
@@ -26,7 +26,12 @@ from crowd.delivery.scheduling.outcome import Outcome, describe_result, outcome_
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.backoff import exponential_delay_s
 from crowd.model.message import Message, Position
-from crowd.node.alerts import why_cluster_rejects_messages, why_node_rejects_messages
+from crowd.node.alerts import (
+    LOG_PINNED,
+    STATE_DIVERGED,
+    why_cluster_rejects_messages,
+    why_node_rejects_messages,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -37,6 +42,7 @@ if TYPE_CHECKING:
     from crowd.delivery.interfaces import MessageSender
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.clock import Timer
+    from crowd.node.alerts import Alert
     from crowd.replica.engine import RaftEngine
 
 POLL_INTERVAL_S: Final = 1.0
@@ -53,6 +59,9 @@ QUEUE_MAX: Final = 64
 
 BREAKER_OPEN: Final = "consumer_held"
 REFUSED: Final = "producers_refused"
+DIVERGED: Final = "state_diverged"
+PINNED: Final = "log_pinned"
+_KIND_BY_STORAGE_ALERT: Final = {STATE_DIVERGED: DIVERGED, LOG_PINNED: PINNED}
 
 
 class AlertCondition(NamedTuple):
@@ -133,6 +142,7 @@ class WebhookNotifier:
         self._poll_loop.clock = self._clock
         self._cluster_conditions = AlertConditionDebouncer()
         self._node_conditions = AlertConditionDebouncer()
+        self._poll_storage_alerts: Callable[[], list[Alert]] = list
         self._is_leader = False
         self._queue: deque[_Notification] = deque()
         self._attempts = 0
@@ -140,7 +150,9 @@ class WebhookNotifier:
         self._retry_timer: Timer | None = None
         self._engine.leading_hooks.append(self._on_leadership_changed)
 
-    def start(self) -> None:
+    def start(self, poll_storage_alerts: Callable[[], list[Alert]]) -> None:
+        """Start polling. `poll_storage_alerts` is called only while this node is leader."""
+        self._poll_storage_alerts = poll_storage_alerts
         self._poll_loop.start(POLL_INTERVAL_S, now=False).addErrback(self._log_failure)
 
     def _log_failure(self, failure: Failure) -> None:
@@ -174,6 +186,7 @@ class WebhookNotifier:
         self._enqueue_notifications(transitions, own)
         if self._is_leader:
             active = self._cluster_backpressure_alerts() | self._open_breaker_alerts(now_s)
+            active |= self._storage_alerts()
             transitions = self._cluster_conditions.detect_alert_transitions(
                 now_s, active, self._is_alert_resolved
             )
@@ -182,6 +195,14 @@ class WebhookNotifier:
     def _cluster_backpressure_alerts(self) -> dict[AlertCondition, str]:
         reason = why_cluster_rejects_messages(self._engine)
         return {AlertCondition(REFUSED, ""): reason} if reason else {}
+
+    def _storage_alerts(self) -> dict[AlertCondition, str]:
+        return {
+            AlertCondition(
+                _KIND_BY_STORAGE_ALERT[each.name], each.who
+            ): f"{each.title}. {each.why}. {each.do}"
+            for each in self._poll_storage_alerts()
+        }
 
     def _open_breaker_alerts(self, now_s: float) -> dict[AlertCondition, str]:
         return {
@@ -208,7 +229,7 @@ class WebhookNotifier:
 
     def _is_alert_resolved(self, condition: AlertCondition) -> bool:
         """Return whether an alert has really ended, and is not merely undetected by a new leader."""
-        if condition.kind == REFUSED:
+        if condition.kind != BREAKER_OPEN:
             return True
         ledger = self._engine.ledger
         for pipeline in self._dispatcher.pipelines():
@@ -287,4 +308,6 @@ class WebhookNotifier:
 _RESOLVED_TEXTS: Final = {
     BREAKER_OPEN: "circuit breaker closed, delivery has resumed",
     REFUSED: "accepting messages again",
+    DIVERGED: "its state hash is no longer different or missing",
+    PINNED: "pending messages no longer prevent log compaction",
 }

@@ -27,7 +27,13 @@ from tests.integration.door import Authority, Single
 MONITORING = Path(__file__).parents[2] / "cluster" / "monitoring"
 RULES = (MONITORING / "alerts.yml").read_text()
 ALERTS = set(re.findall(r"alert: (\w+)", RULES))
-ONLY_WITH_PROMTOOL = {"CrowdTargetsAbsent", "CrowdConsumerDuplicate", "CrowdConsumerOrphaned"}
+ONLY_WITH_PROMTOOL = {
+    "CrowdTargetsAbsent",
+    "CrowdConsumerDuplicate",
+    "CrowdConsumerOrphaned",
+    "CrowdStateDiverged",
+    "CrowdLogPinned",
+}
 LOW_BYTES = 450 << 20
 WITHIN_S = 150.0
 

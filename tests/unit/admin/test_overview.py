@@ -127,3 +127,17 @@ def test_route_without_consumer_raises_an_alert_with_advice(cluster):
     (alert,) = overview_on(cluster, cluster.followers[0])["alerts"]
     assert (alert["title"], alert["why"]) == ("Nobody gets them", "no consumer takes /a")
     assert alert["do"] == "add a [[consumer]]"
+
+
+def test_every_node_reports_the_member_whose_state_hash_differs(cluster):
+    odd = cluster.followers[0]
+    for name, engine in cluster.engines.items():
+        engine.ledger.digests[4096] = bytes([name == odd]) * 32
+    leader = cluster.overviews[cluster.leader]
+    leader.poll_storage_alerts()
+    cluster.run(0.2)
+    assert [each.who for each in leader.poll_storage_alerts()] == [odd], "without a dashboard"
+    for name in cluster.names:
+        found = overview_on(cluster, name)
+        assert alerts(found) == [("CrowdStateDiverged", odd)]
+        assert not any(each["said"]["alerts"] for each in found["nodes"]), "0.3 would fail on it"

@@ -13,6 +13,7 @@ from crowd.config.loader import from_text
 from crowd.delivery.health import ConsumerHealth
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.errors import BacklogFullError, ConfigurationError
+from crowd.node.alerts import LOG_PINNED, STATE_DIVERGED, Alert
 from crowd.node.notifier import (
     BREAKER_OPEN,
     DEBOUNCE_S,
@@ -65,7 +66,8 @@ class Node:
         )  # fmt: skip
         dispatcher = SimpleNamespace(pipelines=lambda: (self.pipeline,), failures={})
         self.notifier = WebhookNotifier(self.clock, self.wall_us, self.engine, dispatcher, self)
-        self.notifier.start()
+        self.storage_alerts = []
+        self.notifier.start(lambda: self.storage_alerts)
         self.leads(True)
 
     def leads(self, leads):
@@ -102,6 +104,23 @@ def test_lasting_condition_is_notified_once_and_again_when_it_ends():
     assert tracker.detect_alert_transitions(3 * DEBOUNCE_S, [], lambda _: False) == []
     assert tracker.detect_alert_transitions(3 * DEBOUNCE_S, [], lambda _: True) == [(API, False)]
     assert tracker.detect_alert_transitions(4 * DEBOUNCE_S, [], lambda _: True) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "who", "what"),
+    [(STATE_DIVERGED, "b", "state_diverged"), (LOG_PINNED, "", "log_pinned")],
+)
+def test_storage_alert_is_notified_with_its_remedy(name, who, what):
+    node = Node()
+    node.storage_alerts = [Alert(name, who, "Title", "Cause", "Remedy")]
+    node.pass_s(DEBOUNCE_S + 2)
+    began, _ = node.answer()
+    assert (began["what"], began["state"]) == (what, "began")
+    assert began["text"].endswith("Title. Cause. Remedy")
+    node.storage_alerts = []
+    node.pass_s(2)
+    over, _ = node.answer()
+    assert (over["what"], over["state"]) == (what, "over")
 
 
 def test_breaker_opening_and_closing_are_notified():

@@ -12,6 +12,7 @@ affects performance and not correctness.
 from __future__ import annotations
 
 from tests.simulation.bug_mutations import BUGS
+from tests.simulation.definition_mutations import DEFINITIONS
 from tests.simulation.delivery_mutations import DELIVERY
 from tests.simulation.destination_mutations import DESTINATIONS
 from tests.simulation.disaster_mutations import DISASTERS
@@ -686,6 +687,7 @@ MUTATIONS = (
     *FILTERS,
     *RELOCATIONS,
     *DESTINATIONS,
+    *DEFINITIONS,
     *BUGS,
     *DISASTERS,
 )  # fmt: skip

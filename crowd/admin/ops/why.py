@@ -265,6 +265,9 @@ class MessageDeliveryExplainer:
             unavailable = self.queries.leader_unavailable_reason
             return WaitReason(unavailable.kind, unavailable.why, unavailable.do)
         pipeline = self.dispatcher.pipeline(consumer)
+        if pipeline is None and (failure := self.dispatcher.failures.get(consumer)) is not None:
+            why = f"the circuit breaker of {known.definition.name} is open ({failure.reason})"
+            return WaitReason("held", why, failure.advice)
         if pipeline is None or not engine.lease.is_valid():
             detail = f"{engine.member.node} is the leader, but cannot confirm that it has a quorum, so delivery is suspended"
             do = "Retry in a few seconds. If this persists, run `crowd status` to find the unreachable nodes"

@@ -4,12 +4,23 @@ from __future__ import annotations
 
 import pytest
 from twisted.internet.defer import Deferred, fail
+from twisted.internet.testing import MemoryReactorClock
 from twisted.logger import capturedLogs
 
 from crowd.config import options
-from crowd.model.command import ApplyConfig, PauseOrResumeConsumer, RemoveConsumer
+from crowd.config.loader import from_text
+from crowd.delivery.sender_factory import create_sender
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.command import (
+    ApplyConfig,
+    PauseOrResumeConsumer,
+    RemoveConsumer,
+    ReplayDeadLetters,
+)
 from crowd.model.definition import BatchLimits, RouteDefinition
 from crowd.model.errors import MessageProcessingError, StorageFailedError
+from crowd.model.message import Message
+from crowd.node.alerts import consumer_alerts
 from tests.unit.delivery.rig import OK, Cluster, FakeSender, Node, consumer, stored
 
 ALONE_OR_BATCHED = pytest.mark.parametrize(
@@ -66,6 +77,8 @@ class FaultyNode(Node):
         assert (progress.cause, list(progress.troubles)) == ("internal", ["held"])
         assert progress.breaker != "closed"
         assert "a bug in crowd" in progress.troubles["held"]
+        (alert,) = consumer_alerts(progress, dead_letter_count=0, backlog_age_s=0.0)
+        assert (alert.name, "internal error" in alert.title) == ("CrowdConsumerHeld", True)
         assert "private" not in repr(progress)
         assert (self.bodies("other"), self.letters, self.fatal) == (other_bodies, [], [])
 
@@ -115,6 +128,35 @@ def test_only_the_unencodable_message_becomes_a_dead_letter(fault, batch):
     assert sorted(node.bodies("c")) == [b"1", b"2", b"4", b"5", b"7"]
     assert (node.progress.breaker, node.progress.backlog, node.fatal) == ("closed", 0, [])
     assert sum("log_failure" in event for event in events) == 1
+
+
+def test_replayed_dead_letter_that_cannot_be_encoded_stays_a_dead_letter():
+    node = FaultyNode(fail_to_encode)
+    node.cluster.accept(b"bad")
+    node.pass_s(1)
+    node.cluster.append(ReplayDeadLetters(node.id, (1,)))
+    node.pass_s(1)
+    (letter,) = node.cluster.ledger.dead_letters.values()
+    assert (letter.number, letter.state, letter.reason) == (2, "dead", "undeliverable")
+
+
+@pytest.mark.parametrize(
+    "destination",
+    [
+        'url = "http://127.0.0.1:1"\ngzip = true',
+        'url = "http://127.0.0.1:1"\nbatch.form = "json"',
+        'url = "kafka://127.0.0.1:1"\nkafka.topic = "t"',
+        'url = "amqp://127.0.0.1:1"\namqp.queue = "q"',
+        'url = "sqs://eu-central-1/123456789012/q"\nauth = { user = "a", password = "env:A" }',
+        'url = "postgresql://127.0.0.1:1/d"\npostgresql.table = "t"',
+    ],
+)
+def test_every_sender_blames_an_encoding_error_on_the_message(destination):
+    (definition,) = from_text(f'[[consumer]]\nname = "c"\n{destination}', "file").consumers
+    sender = create_sender(MemoryReactorClock(), definition, lambda: True, lambda _: None)
+    item = Message(None, b"/", (), None, 1, b"", b"http"), DeliveryMetadata("id", 1, 1)
+    with pytest.raises(MessageProcessingError, match="cannot encode"):
+        sender.attempt_batch([item]) if definition.batch else sender.attempt(*item)
 
 
 def test_message_whose_ordering_key_raises_is_not_sent_out_of_order():

@@ -18,7 +18,7 @@ from crowd.model.command import (
     UpgradeLogFormat,
 )
 from crowd.model.definition import BatchLimits
-from crowd.model.errors import CorruptEntryError
+from crowd.model.errors import CorruptEntryError, MessageProcessingError
 from crowd.model.message import RouteId
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
@@ -262,3 +262,16 @@ def test_scan_does_not_delay_live_messages():
     assert stage.node.bodies("crm") == [b"new"] * 20
     stage.node.pass_s(5)
     assert (stage.backlog, stage.positions()) == (0, [])
+
+
+def test_message_whose_search_raises_is_queued_and_fails_its_attempt():
+    class Unsearchable(bytes):
+        def lower(self):
+            raise OverflowError
+
+    messages = {1: stored(b"anna"), 2: Unsearchable(stored(b"bert")), 3: stored(b"bert")}
+    text_filter = ReplayTextFilter("anna", messages.get)
+    assert text_filter.search_bodies([1, 2, 3]) == ([1, 2, 3], [3])
+    text_filter.raise_if_unsearchable(1, messages[1])
+    with pytest.raises(MessageProcessingError, match="cannot search the message: OverflowError"):
+        text_filter.raise_if_unsearchable(2, messages[2])

@@ -35,7 +35,7 @@ from crowd.delivery.message_reader import LogEntryMessageCache, ParsedMessageCac
 from crowd.delivery.pipeline import DeliveryPipeline, PipelineDependencies
 from crowd.delivery.response_waiters import ClientsAwaitingDelivery
 from crowd.delivery.scheduling.attempt_history import AttemptHistory
-from crowd.delivery.scheduling.outcome import describe_result
+from crowd.delivery.scheduling.outcome import describe_result, describe_result_in_full
 from crowd.delivery.stats import DeliveryCounters
 from crowd.model.command import PurgeDeadLetters
 from crowd.model.errors import FatalError
@@ -89,6 +89,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
     - ``troubles``: for each health condition, its description, duration and advice.
     - ``last_answer``: the result of the last attempt, ``last_answer_s`` ago.
     - ``answers``: recent results with their ages in seconds, oldest first.
+    - ``last_error``: the full text of the latest failure among them. Only this field is private.
     - ``next_s``: the time until the next attempt, or None if none is scheduled.
     - ``per_s``: deliveries per second.
     - ``leader``: the node that reported this status, ``age_s`` ago.
@@ -125,6 +126,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
     answers: tuple[tuple[str, float], ...] = ()
     cause: str = ""
     do: str = ""
+    last_error: str = ""
 
 
 class Dispatcher(Service):
@@ -656,6 +658,7 @@ def _add_pipeline_stats_to_progress(
     reason, until_s = scheduler.suspension_reason_and_end_s(now_s)
     next_s = scheduler.next_due_s()
     recent = tuple((describe_result(each.result), now_s - each.at_s) for each in activity.attempts)
+    failures = [each.result for each in activity.attempts if not each.is_delivered]
     cause, advice = (
         pipeline.health.open_breaker_cause_and_advice() if scheduler.breaker.is_open else ("", "")
     )
@@ -680,5 +683,6 @@ def _add_pipeline_stats_to_progress(
         answers=recent,
         cause=cause,
         do=advice,
+        last_error=describe_result_in_full(failures[-1]) if failures else "",
         **asdict(stats.counts),
     )

@@ -41,7 +41,9 @@ class Accounting(Check):
     def entry_applied(self, ledger):
         if self._format_4_after is None and ledger.format >= FILTER_HISTORY_SINCE:
             consumers = self.truth.story.consumers
-            self._format_4_after = {number: len(each.replaced) for number, each in consumers.items()}
+            self._format_4_after = {
+                number: len(each.replaced) for number, each in consumers.items()
+            }
 
     def restored(self, process, checkpoint):
         self._restored_position = max(self._restored_position, checkpoint.last_position)

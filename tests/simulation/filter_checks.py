@@ -52,11 +52,19 @@ class FiltersAreExact(Check):
 
 
 class FilteredLeaveTheBacklog(Check):
-    """A leader soon finds every excluded message, even if the consumer is paused or down."""
+    """A leader soon finds every excluded message, even if the consumer is paused or down.
+
+    A message that an earlier filter did not exclude stays pending until it is due.
+    """
 
     def __init__(self, checks):
         super().__init__(checks)
         self._since_s = {}
+
+    def _passed_earlier_filter(self, consumer, position, message):
+        replaced = self.truth.story.consumers[consumer].replaced
+        earlier = (definition for through, definition in replaced if through >= position)
+        return any(verdict(each, message) != "excluded" for each in earlier)
 
     def polled(self, process):
         before, now_s = self._since_s.pop(process, {}), self.world.now
@@ -71,6 +79,8 @@ class FilteredLeaveTheBacklog(Check):
                 message = decode_message(self.truth.positions[position][1])
                 is_proposed = any(position in each for each in scanner._proposed)
                 if is_proposed or verdict(pipeline.definition, message) != "excluded":
+                    continue
+                if self._passed_earlier_filter(pipeline.consumer, position, message):
                     continue
                 since_s = current[pipeline, position] = before.get((pipeline, position), now_s)
                 if now_s - since_s > EXAMINED_WITHIN_S and not scanner._proposed:

@@ -17,7 +17,7 @@ from crowd.admin.ops.replays import ReplayRequest
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, EraseMessages
 from crowd.model.errors import ChangeRefusedError
 from tests.simulation import filters, manners
-from tests.simulation.plans import FAULTS_S
+from tests.simulation.plans import COMBINED, FAULTS_S
 from tests.simulation.world import START_S
 
 LATE_MAX = 3
@@ -263,7 +263,7 @@ class Operators:
         is_held = definition.on_dead == "hold" or ledger.dead_letters.stored_bytes(known.id) > (
             definition.dead.bytes_max // 2
         )
-        if ending == "replay" and self._cluster.plan.profile in {"bugs", "filters"}:
+        if ending == "replay" and self._cluster.plan.profile in {"bugs", "filters", COMBINED}:
             ending = "leave"  # an unreadable or unencodable message would fail again every time
         if ending == "leave" and is_held:
             ending = "purge"

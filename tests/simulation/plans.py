@@ -153,7 +153,7 @@ FAMILIES = {
     "combined": (
         "messages-erase", "messages-erase", "consumer-poison", "consumer-refusing", "consumer-gone",
         "consumer-pause", "consumer-add", "letters-replay", "replace-disk", "add-member", "kill",
-        "restart", "cut-off", "bit-rot",
+        "restart", "cut-off", "bit-rot", "consumer-filter", "consumer-order", "consumer-target",
     ),
     "replays": (
         "consumer-poison", "consumer-failing", "consumer-gone", "consumer-pause",
@@ -231,7 +231,7 @@ PROFILES = (
 )  # fmt: skip
 WEIGHTS = (1, 4, 5, 8, 4, 5, 6, 4, 4, 5)
 COMBINED = "combined"
-"""The profile in which erasure, dead letters, relocation, snapshots and replaced disks interact."""
+"""The profile in which erasure, relocation, snapshots, replaced disks and changed consumers interact."""
 COMBINED_SHARE = 0.15
 """Share of the ordinary seeds that run `COMBINED` instead of the profile that they drew."""
 BIASED_PROFILES = ("letters", "orders", "trials", "straggling")

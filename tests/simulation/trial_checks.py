@@ -150,10 +150,15 @@ class TrialsBounded(Check):
             )
 
     def _is_blocked(self, consumer, letter, older):
-        """Return whether a past filter could not read the message, or excluded its dead letter."""
+        """Return whether a filter could not read the message, or excluded what it had to keep.
+
+        That is a dead letter, or a message that passed an earlier filter.
+        """
         message = decode_message(self.truth.positions[letter.position][1])
         found = {verdict(definition, message) for _, definition in consumer.defined}
-        return "unreadable" in found or (older is not None and "excluded" in found)
+        return "unreadable" in found or (
+            "excluded" in found and (older is not None or "passes" in found)
+        )
 
     def _check_others_delivered(self, letter, trial, consumer):
         """Check that a response which every message gets does not dead-letter one.

@@ -73,12 +73,16 @@ def consumers_in_force(ledger: Ledger) -> dict[str, ConsumerDefinition]:
 
 
 def build_command(
-    config: Configuration, ledger: Ledger, edited: Container[str], *, has_baseline: bool
-) -> ApplyConfig:
+    config: Configuration, ledger: Ledger, edited: Container[str], *, has_baseline: bool,
+    is_ledger_final: bool = False,
+) -> ApplyConfig:  # fmt: skip
     """Return the command that applies the `edited` tables of `config`, and the new ones.
 
     With a baseline, new tables are among the edited ones. Without, they are those that the ledger
     does not know, so it must have caught up with the cluster.
+
+    If `is_ledger_final`, no other change can precede the command. It then also repeats the tables
+    that are in force, so that the log has the complete file wherever that is safe.
     """
     node, in_force = config.node.name, consumers_in_force(ledger)
     known = in_force.keys() | {each.name for each in ledger.removed_consumers.values()}
@@ -86,6 +90,8 @@ def build_command(
 
     def is_proposed(consumer: ConsumerDefinition) -> bool:
         if f"consumer {consumer.name}" in edited:
+            return True
+        if is_ledger_final and consumer == in_force.get(consumer.name):
             return True
         legacy = with_legacy_key_quoting(consumer)
         if is_upgrade_from_0_2 and consumer != legacy == in_force.get(consumer.name):

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 CONFIG_SYNC_TIMEOUT_S: Final = 2.0
 """How long a new leader delays delivery until its configuration, proposed twice a second, commits."""
 
+_PROPOSAL: Final = "configuration"
+
 _RELOAD_FAILED: Final = (
     "the configuration file is invalid or was refused, so the node keeps its previous configuration "
     "and may fail to restart: the node's log has the reason"
@@ -147,7 +149,7 @@ class ConfigFileProposer:
             self._may_be_upgrade = False
             self._record_file_of_older_release()
         self._engine.housekeeper.propose_until(
-            "configuration",
+            _PROPOSAL,
             lambda ledger: not self._should_propose(ledger),
             lambda: self._build_command(self.configuration),
         )
@@ -175,8 +177,9 @@ class ConfigFileProposer:
             since_hash = self._startup_hash
         versions = *self._record.files_since(since_hash), digest_tables(configuration)
         return build_command(
-            configuration, ledger, edited_tables(versions), has_baseline=has_baseline
-        )
+            configuration, ledger, edited_tables(versions), has_baseline=has_baseline,
+            is_ledger_final=self._engine.housekeeper.is_only_unapplied_change(_PROPOSAL),
+        )  # fmt: skip
 
     def _on_entries_applied(self) -> None:
         """Propose this node's configuration again if it is not committed; otherwise allow delivery.

@@ -78,6 +78,15 @@ class PeriodicMaintenance:
             self.is_due = True
         self._retried[replacement_key] = (is_applied, build_command)
 
+    def is_only_unapplied_change(self, replacement_key: str) -> bool:
+        """Return whether this request, if proposed now, applies to exactly the current ledger."""
+        replica = self._replica
+        return (
+            replica.is_leading
+            and replica.last_proposed_log_index() == replica.ledger.applied_index
+            and self._retried.keys() == {replacement_key}
+        )
+
     def stop_retrying_applied_commands(self) -> None:
         for name, (is_done, _) in list(self._retried.items()):
             if is_done(self._replica.ledger):

@@ -20,6 +20,11 @@ DEFINITIONS = (
         test=TESTS + "only_edited_tables_are_applied",
     ),
     Mutation(
+        "file repeats a table that is being changed", "only an idle leader repeats unedited tables",
+        EDITS, "if is_ledger_final and consumer ==", "if consumer ==",
+        test=TESTS + "reload_does_not_undo_a_concurrent_command",
+    ),
+    Mutation(
         "file proposes unedited routes", "an unedited route is named with the cluster's definition",
         EDITS, "> ledger.format else replicated.definition", "> ledger.format else route",
         test=TESTS + "outdated_file_does_not_undo_another_nodes_edits",

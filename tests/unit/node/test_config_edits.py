@@ -9,7 +9,7 @@ import pytest
 from twisted.logger import capturedLogs, formatEvent
 
 from crowd.config.key_format import unquotes_json_ordering_keys
-from crowd.model.command import ApplyConfig, UpgradeLogFormat
+from crowd.model.command import NO_FILE_HASH, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_edits import build_command, consumers_in_force
 from crowd.node.config_record import FILE_NAME, FILES_MAX, ConfigRecord
@@ -44,6 +44,19 @@ def test_only_edited_tables_are_applied(cluster, load):
     assert cluster.in_force() == {"crm": 9, "audit": 2, "new": 7}
     load(cluster, "b", file(crm=3, audit=2)).sync()
     assert cluster.in_force() == {"crm": 3, "audit": 2, "new": 7}
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.0005, 0.002, 0.005, 0.02])
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_reload_does_not_undo_a_concurrent_command(delay_s, is_leader):
+    cluster = ConfiguredCluster().start().sync()
+    leader = cluster.engines[cluster.leader]
+    cluster.reload(cluster.leader if is_leader else cluster.followers[0], file(reply=204))
+    cluster.run(delay_s)
+    changed = parse(file(crm=9, audit=None)).consumers
+    assert leader.try_propose(ApplyConfig(cluster.leader, NO_FILE_HASH, (), changed))
+    cluster.run(2)
+    assert cluster.sync().in_force() == {"crm": 9, "audit": 1}
 
 
 def test_outdated_file_does_not_undo_another_nodes_edits(cluster):

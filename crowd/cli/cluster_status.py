@@ -205,4 +205,37 @@ def _merge_peer_status_reports(status: JsonObject, overview: JsonObject) -> Json
         for name, node in nodes.items()
         if name not in queried and (node["connected"] or not any_unreachable)
     ]
-    return status | {"others": others, "alerts": overview.get("alerts", [])}
+    alerts = overview.get("alerts", [])
+    return status | {"others": others, "alerts": [*alerts, *_compare_state_hashes(status, alerts)]}
+
+
+def _compare_state_hashes(status: JsonObject, alerts: Sequence[JsonObject]) -> list[JsonObject]:
+    """Return alerts for the queried members whose state hashes differ, and that `alerts` omits.
+
+    Releases up to 0.3 do not report their hashes to their peers, so only this client can compare
+    them.
+    """
+    reported = {each["who"] for each in alerts if each.get("name") == "CrowdStateDiverged"}
+    nodes = [node for node in status["nodes"] if "error" not in node]
+    leader = next((node for node in nodes if node["name"] == status["leader"]), None)
+    if leader is None:
+        return []
+    hashes_by_member = {}
+    for node in nodes:
+        if node["name"] in leader.get("members", ()) and node["name"] not in reported:
+            hashes = {int(index): each for index, each in node.get("digests", {}).items()}
+            # A node that is behind the leader may differ until it applies an erasure.
+            if (now := node.get("now")) and now["index"] == leader["applied_index"]:
+                hashes[now["index"]] = now["sha256"]
+            hashes_by_member[node["name"]] = hashes
+    pairs = {pair for hashes in hashes_by_member.values() for pair in hashes.items()}
+    if len(pairs) == len(dict(pairs)):
+        return []  # one hash per index
+    # Imported late, since it loads most of the server.
+    from crowd.node.storage_alerts import StorageReport, storage_alerts  # noqa: PLC0415
+
+    reports = {name: StorageReport(hashes) for name, hashes in hashes_by_member.items()}
+    return [
+        msgspec.to_builtins(each) | {"urgent": each.is_urgent}
+        for each in storage_alerts(reports, None)
+    ]

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import pytest
 
 from crowd.cli.admin_client import AdminEndpoint, endpoints_from_config_directory
-from crowd.cli.cluster_status import fetch_node_status, fetch_statuses_concurrently
+from crowd.cli.cluster_status import (
+    fetch_cluster_status,
+    fetch_node_status,
+    fetch_statuses_concurrently,
+)
 from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.commands.status import format_status
 from crowd.config.value_types import admin_url
 from crowd.model.errors import ConfigurationError
+from tests.unit.cli import fake_admin
 
 
 def node(name, role="follower", term=3, **more):
@@ -208,6 +215,32 @@ def test_status_from_one_node_covers_the_whole_cluster():
         "e: connected, but not reporting its status (busy, or an older version)",
     ]
     assert lines[7].startswith("versions: b 0.2.0, a 0.2.0, c 0.2.0, d 0.2.0; ")
+
+
+@pytest.mark.parametrize(
+    ("fields", "named"),
+    [
+        ({}, []),
+        ({"digests": {"4096": "ff"}, "now": {"index": 4_998, "sha256": "ff"}}, ["c"]),
+        ({"digests": {}, "now": {"index": 4_999, "sha256": "ff"}}, ["c"]),
+        ({"now": {"index": 4_998, "sha256": "ff"}}, []),
+    ],
+    ids=["equal", "different", "missing", "behind"],
+)
+def test_state_hashes_of_older_releases_are_compared_by_the_client(fields, named):
+    same = {"digests": {"4096": "ab"}, "now": {"index": 4_999, "sha256": "cd"}}
+    with ExitStack() as stack:
+        endpoints = []
+        for name in "abc":
+            own = same | fields if name == "c" else same
+            document = fake_admin.status(name, members="abc", applied=4_999, **own)
+            admin = fake_admin.FakeAdmin({"/api/status": document, "/api/cluster": {"alerts": []}})
+            stack.callback(admin.close)
+            endpoints.append(AdminEndpoint(admin.admin, token_file=None))
+        alerts = fetch_cluster_status(endpoints)["alerts"]
+    assert [(each["name"], each["who"]) for each in alerts] == [
+        ("CrowdStateDiverged", name) for name in named
+    ]
 
 
 def test_alerts_are_printed_last_with_advice():

@@ -29,6 +29,7 @@ from crowd.model.definition import (
     ResponseStatusRules,
     RetryPolicy,
 )
+from crowd.model.disclosure import own_text
 from tests.unit.delivery.rig import Cluster, Node, consumer, stored
 
 
@@ -145,7 +146,7 @@ class Scenario:
         answer = (
             ConsumerResponse(int(said), float(asked) if asked else None, b"error text")
             if said.isdigit()
-            else AttemptFailure(FailureKind(said), "error text")
+            else AttemptFailure(FailureKind(said), own_text("error text"))
         )
         open_here = [each for each in self.node.open if each[2] == name]
         chosen = [each for each in open_here if which in ("all", str(each[0].position))]

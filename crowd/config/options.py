@@ -202,7 +202,7 @@ LIMITS.add_field("backlog_messages", value_types.MESSAGE_COUNT, 50_000_000, """
     Maximum number of pending messages across all consumers.""")
 LIMITS.add_field("retention", duration_us_type("0 s", "365 d"),
                  lambda context: "24 h" if context["has_retain"] else "0 s", """
-    How long a message is [retained after delivery to all consumers](../guarantees.md#retention), for
+    How long a message is [retained](../guarantees.md#retention), counted from its acceptance, for
     `crowd find`, [`crowd replay`](../how-to/replay.md) and `from = "beginning"`. Retained messages use disk space in
     addition to `limits.backlog`. The default is `"0 s"`, or `"24 h"` if [`node.retain`](#noderetain) is
     set.""", "retention_us")

@@ -8,6 +8,9 @@ LEDGER = "crowd/ledger/ledger.py"
 PIPELINE = "crowd/delivery/pipeline.py"
 PLAN = "crowd/delivery/scheduling/scheduler.py"
 BYPASS = "crowd/delivery/scheduling/breaker_bypass.py"
+ENGINE = "crowd/replica/engine.py"
+PROPOSER = "crowd/replica/proposer.py"
+STALE = "tests/unit/replica/test_recent_rejections.py::"
 FAILOVER = "tests/unit/delivery/test_scenarios.py::test_scenario[oldest-first-after-a-failover]"
 
 FRONT = (
@@ -32,6 +35,38 @@ FRONT = (
     Mutation(
         "a rejected key stays", "a retry after a rejection is stored", LEDGER,
         "            self.idempotency.delete_idempotency_key_of(position)\n", "", profile="front",
+    ),
+    Mutation(
+        "append a stale attempt", "the leader drops a proposal that was sent before a rejection", ENGINE,
+        "return not self.rejections.may_append(command.keys, sender_index)", "return False",
+        profile="rejections",
+    ),
+    Mutation(
+        "resend a stale attempt", "a proposer stops a proposal when it applies a rejection", PROPOSER,
+        "if any(map(self._is_stale, batch.requests)):", "if False:", profile="rejections",
+    ),
+    Mutation(
+        "propose a stale attempt", "a queued request is checked against rejections", PROPOSER,
+        "if self._rejections.last_index and self._is_stale(request):", "if False:", profile="rejections",
+    ),
+    Mutation(
+        "append a stale attempt before catching up", "a new leader first applies earlier rejections", ENGINE,
+        "        if not self.raft.is_caught_up_leader:\n", "        if False:\n",
+        test=STALE + "test_new_leader_drops_the_attempt_before_it_has_applied_the_rejection",
+    ),
+    Mutation(
+        "a checkpoint hides a stale attempt", "any key may have been rejected before a checkpoint",
+        "crowd/replica/snapshot_installer.py", "        replica.rejections.on_ledger_restored()\n", "",
+        test=STALE + "test_leader_that_restarted_from_a_checkpoint_drops_the_attempt",
+    ),
+    Mutation(
+        "reject what others received", "a write that another consumer may have is a dead letter", PIPELINE,
+        "not deps.may_have_reached_others(self.consumer, position)", "True", profile="rejections",
+    ),
+    Mutation(
+        "release during a rejection", "other consumers wait until a rejection is committed",
+        "crowd/delivery/response_passthrough.py", "if position in being_rejected:", "if False:",
+        test="tests/unit/delivery/test_rejections.py::test_other_consumers_wait_for_a_rejection_that_commits_after_the_wait_ends",
     ),
     Mutation(
         "a rejected write is replayed", "replays and new consumers skip rejected writes", LEDGER,

@@ -206,6 +206,9 @@ FAMILIES = {
         "consumer-failing", "consumer-gone", "consumer-gone", "consumer-mute", "consumer-alike",
         "consumer-replay", "consumer-add", "letters-replay", "cut-off", "kill", "restart", "slow-disk",
     ),
+    "rejections": (
+        "consumer-halved", "consumer-refusing", "slow-link", "slow-disk", "pause", "cut-off", "kill",
+    ),
     "versions": (
         "restart", "restart", "restart-all", "kill", "power", "kill-all", "cut-off", "partition",
         "half-open", "replace-disk", "add-member", "slow-disk",
@@ -243,6 +246,7 @@ TARGETED_PROFILES = (
     "destinations",
     "filters",
     "front",
+    "rejections",
     "torn", "rotten", "deposed", "relapse", "backlog", "birth", "room", "woken", "snapshots",
     "reconfiguration", "stretches", "keys", "ids", "erased", "replays", "waiting", "versions", "ill", "thin", "filled", *BIASED_PROFILES,
 )  # fmt: skip
@@ -252,6 +256,8 @@ THIN = {
     "patience_s": 12.0, "latency_s": 0.005,
 }  # fmt: skip
 """Low bandwidth: a message takes up to 1.5 s per hop, longer than an election."""
+IMPATIENT = {"patience_s": 0.7, "messages": 300, "body_bytes": 40, "consumers": 3, "mannerly": 0.0}
+"""Many producers that soon retry on another node, and several consumers without restrictions."""
 BOOTSTRAP_S = 1.5
 DAY_US = 86_400 * 10**6
 
@@ -291,6 +297,8 @@ def make_plan(seed, *, profile=None, size=None):
     if profile == "replays":
         moments = _moments(chance, chance.randrange(3, 9))
         faults += [_draw(chance, "consumer-replay", names, at_s) for at_s in moments]
+    if profile == "rejections":
+        faults = [*faults[:3], *_rejections_during_faults(chance, names)]
     if profile == "filters":
         faults += _filter_changes_during_failovers(chance, names)
     if profile == COMBINED:
@@ -325,7 +333,8 @@ def make_plan(seed, *, profile=None, size=None):
     )
     if profile == COMBINED:
         return _with_frequent_compaction(plan, chance)
-    return msgspec.structs.replace(plan, **THIN) if profile == "thin" else plan
+    overrides = {"thin": THIN, "rejections": IMPATIENT}.get(profile, {})
+    return msgspec.structs.replace(plan, **overrides)
 
 
 def _with_frequent_compaction(plan, chance):
@@ -370,8 +379,30 @@ def _filter_changes_during_failovers(chance, names):
     return faults
 
 
+def _rejections_during_faults(chance, names):
+    """Return periods in which consumers reject writes while a node is cut off, or the leader dies.
+
+    Producers give up on that node and retry with their keys on another, before the first attempts
+    arrive at the leader.
+    """
+    if len(names) == 1:
+        return []
+    faults = []
+    for at_s, kind in ((2.0, "one-way"), (5.0, "partition"), (8.0, "kill"), (9.5, "kill")):
+        node = "leader" if kind == "kill" else chance.choice(names)
+        fault = msgspec.structs.replace(_draw(chance, kind, names, at_s), node=node, for_s=2.5)
+        faults += [msgspec.structs.replace(fault, for_s=0.3) if kind == "kill" else fault]
+        faults += [  # `chance` selects each of up to three consumers
+            msgspec.structs.replace(fault, kind="consumer-halved", chance=share)
+            for share in (0.0, 0.5, 0.9)
+        ]
+    return faults
+
+
 def _keys(seed, profile):
     """Return key settings for half of the seeds, and for profiles that target keys."""
+    if profile == "rejections":  # nearly every request has a key, and no key expires
+        return {"keys": KeyPlan(share=0.9, groups=0.1, bounds=(DAY_US, 100_000), later=None)}
     chance = random.Random(f"{seed} keys")
     is_targeted = profile in {"keys", "ids", "front"}
     is_other = profile in TARGETED_PROFILES and profile != "erased"
@@ -400,7 +431,7 @@ def _waits(seed, profile):
 def _front(seed, profile):
     """Return whether crowd fronts an API: in a sixth of the seeds, and in ``front``."""
     if profile in TARGETED_PROFILES:
-        return profile == "front"
+        return profile in {"front", "rejections"}
     return random.Random(f"{seed} front").random() < 1 / 6
 
 

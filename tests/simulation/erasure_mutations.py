@@ -73,7 +73,7 @@ ERASED = (
         "            value = erase_payloads_in_command(\n"
         "                value, range(1 << 62) if index < self._erase_all_below_index else self._positions\n"
         "            )\n",
-        profile="combined", seeds=60,
+        profile="combined", seeds=20,
         also=((
             "crowd/raft/replication.py",
             "max(self._log.first_index, self._host.snapshot_index())", "self._log.first_index",

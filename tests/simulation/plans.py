@@ -340,11 +340,12 @@ def make_plan(seed, *, profile=None, size=None):
 def _with_frequent_compaction(plan, chance):
     """Return the plan with many dead letters, and a log that is released every few entries.
 
-    A large segment keeps released entries on disk, as in production.
+    A large segment and small bodies keep released entries on disk, as in production.
     """
     return msgspec.structs.replace(
         plan, checkpoint_entries=20, retention_us=0, chunk_rows=chance.choice((2, 8)),
         segment_bytes=chance.choice((4096, 1 << 18, 1 << 18)), mannerly=1.0, bent="letters",
+        body_bytes=40,
     )  # fmt: skip
 
 
@@ -352,10 +353,12 @@ def _erasures_before_catching_up(chance, names):
     """Return early dead letters, and a late erasure after which a node needs old entries."""
     at_s = chance.uniform(FAULTS_S / 2, FAULTS_S - 1.5)
     erasure = msgspec.structs.replace(_draw(chance, "messages-erase", names, at_s), power=False)
-    faults = [_draw(chance, "consumer-poison", names, chance.uniform(1.0, 3.0)), erasure]
-    if len(names) > 1:
-        kind = chance.choice(("replace-disk", "add-member"))
-        faults.append(_draw(chance, kind, names, at_s + chance.uniform(0.2, 1.5)))
+    faults = [erasure]
+    for kind in ("consumer-poison", "consumer-refusing", "consumer-refusing"):
+        early = _draw(chance, kind, names, chance.uniform(1.0, 2.0))
+        faults.append(msgspec.structs.replace(early, for_s=2.0))
+    for kind in ("replace-disk", "add-member") if len(names) > 1 else ():
+        faults.append(_draw(chance, kind, names, at_s + chance.uniform(0.6, 1.5)))
     return faults
 
 

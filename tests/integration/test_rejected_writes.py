@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 
 import pytest
 from werkzeug.wrappers import Request, Response
@@ -32,7 +33,7 @@ def test_attempt_that_waited_in_a_worker_is_not_performed_after_the_rejection(tm
     bank = Bank()
     settings = {
         "node": {"workers": 1},
-        "limits": {"acknowledge_within": "2 s"},
+        "limits": {"acknowledge_within": "1 s"},
         "route": [{"path": "/pay", "answer": "upstream"}],
     }
     with serving(bank) as address:
@@ -49,6 +50,8 @@ def test_attempt_that_waited_in_a_worker_is_not_performed_after_the_rejection(tm
             )
             os.kill(nodes.nodes[follower].pid, signal.SIGSTOP)  # its worker keeps running
             try:
+                # With a heartbeat pending, the node reads the leader's socket first when it resumes.
+                time.sleep(0.2)
                 assert b"outcome-unknown" in pay(follower, "first")[2]
                 status, headers, _ = pay(leader, "retry")
                 assert (status, headers["Crowd-State"]) == (402, "rejected")

@@ -20,7 +20,7 @@ from tests.simulation.filter_checks import FiltersAreExact
 from tests.simulation.front_checks import RejectionsAreFinal, UnrepeatableSentOnce
 from tests.simulation.mutate import ROOT, is_tested, main, try_one
 from tests.simulation.mutations import MUTATIONS
-from tests.simulation.plans import ADDED, COMBINED, KINDS, PROFILES, make_plan
+from tests.simulation.plans import ADDED, COMBINED, FAMILIES, KINDS, PROFILES, make_plan
 from tests.simulation.postings import TRY, Postings
 from tests.simulation.run import run_plan, run_seeds, summary
 from tests.simulation.wait_checks import WaitsAreTrue
@@ -87,7 +87,7 @@ def test_plan_is_serializable_and_runs_without_its_faults():
 
 def test_generator_draws_every_fault_kind_and_profile():
     drawn = {fault.kind for seed in range(300) for fault in make_plan(seed).faults}
-    assert drawn == {*KINDS, *ADDED}
+    assert drawn == {*KINDS, *ADDED, *FAMILIES[COMBINED]}
     assert {make_plan(seed).profile for seed in range(300)} == {*PROFILES, COMBINED}
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import math
 
 from crowd.delivery.scheduling import pending_queue
@@ -99,8 +101,10 @@ class FailedSyncIsTheEnd(Check):
         elif isinstance(error, UnsupportedFormatError) and process.is_old:
             if not self.cluster.versions.is_raised:
                 self.fail(f"{node.name} is an old node and got an unsupported format: {error}")
-        elif not isinstance(error, StorageFailedError) and Garbled.__name__ not in str(error):
-            self.fail(f"{node.name} exits: {error}")
+        elif not isinstance(error, StorageFailedError):
+            # A fatal error withholds the text of its cause, which is still being handled.
+            if Garbled.__name__ not in f"{error} {sys.exception()}":
+                self.fail(f"{node.name} exits: {error}")
 
 
 class EveryRequestGetsResponse(Check):

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
-
 import math
+import sys
 
 from crowd.delivery.scheduling import pending_queue
 from crowd.model.errors import (
@@ -103,7 +102,8 @@ class FailedSyncIsTheEnd(Check):
                 self.fail(f"{node.name} is an old node and got an unsupported format: {error}")
         elif not isinstance(error, StorageFailedError):
             # A fatal error withholds the text of its cause, which is still being handled.
-            if Garbled.__name__ not in f"{error} {sys.exception()}":
+            is_planted = Garbled.__name__ in f"{error} {sys.exception()}"
+            if not is_planted:
                 self.fail(f"{node.name} exits: {error}")
 
 

@@ -357,9 +357,8 @@ def _erasures_before_catching_up(chance, names):
     for kind in ("consumer-poison", "consumer-refusing", "consumer-refusing"):
         early = _draw(chance, kind, names, chance.uniform(1.0, 2.0))
         faults.append(msgspec.structs.replace(early, for_s=2.0))
-    for kind in ("replace-disk", "add-member") if len(names) > 1 else ():
-        faults.append(_draw(chance, kind, names, at_s + chance.uniform(0.6, 1.5)))
-    return faults
+    kinds = ("replace-disk", "add-member") if len(names) > 1 else ()
+    return faults + [_draw(chance, kind, names, at_s + chance.uniform(0.6, 1.5)) for kind in kinds]
 
 
 def _added(seed, profile, names):

@@ -349,7 +349,7 @@ class Node(Service):
         activate = await self._run_in_thread(self.ingress.prepare_reload, configuration)
         self._config.require_log_format_supports_config(configuration)
         activate()
-        self._waits.preferred_consumers = [each.name for each in configuration.consumers]
+        self._waits.configure(configuration)
         self._config.replace_configuration(configuration)
 
     def _reload_credentials(self) -> None:
@@ -487,7 +487,7 @@ class Node(Service):
         # Identifies this node in the Crowd-Through header of proxied reads. It may change on
         # restart.
         name = b"%016x" % self._rng.getrandbits(64)
-        self._waits.preferred_consumers = [each.name for each in configuration.consumers]
+        self._waits.configure(configuration)
         log = LocalMessageLog(engine)
         if not configuration.node.workers:
             backend = RequestHandlerDependencies(log, log, self._waits)

@@ -14,7 +14,12 @@ import msgspec
 from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, describe_result, outcome_of
 from crowd.http.client.header_templates import HeaderTemplateCache
-from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, problem_reply
+from crowd.http.server.problems import (
+    NO_RESPONSE,
+    OUTCOME_UNKNOWN,
+    RESPONSE_UNAVAILABLE,
+    problem_reply,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -150,3 +155,14 @@ def build_504_response_timed_out(
     detail = f"the request was sent ({cause}). Check whether it was processed before you repeat it"
     reply = problem_reply(NO_RESPONSE, detail)
     return WaitingClientResult(state, reply.status, reply.headers, reply.body)
+
+
+_UNKNOWN: Final = problem_reply(
+    OUTCOME_UNKNOWN,
+    "the write was stored, but this node cannot find out whether the API rejected it",
+    retry_after_s=5,
+)
+REJECTION_UNKNOWN: Final = WaitingClientResult(
+    "unknown", _UNKNOWN.status, _UNKNOWN.headers, _UNKNOWN.body
+)
+"""The 503 for a stored write that the API may have rejected, which would drop it."""

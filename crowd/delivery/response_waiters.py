@@ -235,6 +235,14 @@ class ClientsAwaitingDelivery:
             if not waiters:
                 del table.waiters[position]
 
+    def release_waiter(self, consumer: ConsumerId, position: Position, client_node: str) -> None:
+        """Report ``unknown`` to a waiter whose time is up, unless a rejection awaits commit."""
+        table = self._by_consumer.get(consumer)
+        waiter = None if table is None else table.waiters.get(position, {}).get(client_node)
+        if table is not None and waiter is not None and position not in table.rejected:
+            self.remove_waiter(consumer, position, client_node)
+            waiter.callback(UNKNOWN)
+
     # --- Calls from pipelines ---
 
     def notify_waiters_without_commit(

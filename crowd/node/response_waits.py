@@ -8,6 +8,11 @@ response. A wait does not affect its message, which is already accepted.
 A wait continues across a leader change. The old leader may have logged a rejection, and the client
 must not get 200 for that write. If the outcome is known but the response is lost, the client gets
 502.
+
+Invariant: a write that the API may reject gets crowd's own 200 only if the leader has *released*
+its wait, and will therefore log no rejection. When such a wait runs out, the node subscribes once
+more with no time left. The leader responds at once, or after it has committed a rejection. Without
+a response the client gets 503.
 """
 
 from __future__ import annotations
@@ -21,6 +26,7 @@ from twisted.internet.defer import Deferred, succeed
 from crowd.delivery.client_response import (
     LOST,
     NO_MEMORY,
+    REJECTION_UNKNOWN,
     build_502_response_unavailable,
     consumer_gets_unmodified_request,
 )
@@ -41,8 +47,9 @@ from crowd.peers.wire import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
+    from crowd.config.loader import Configuration
     from crowd.delivery.response_waiters import ClientsAwaitingDelivery, FinalDeliveryState
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
@@ -54,6 +61,17 @@ WAITS_MAX: Final = 1_024
 
 DRAIN_S: Final = 2.0
 """How long a stopping node still waits for responses: less than it gives its requests in flight."""
+
+RELEASE_TIMEOUT_S: Final = 2.0
+"""How long an expired wait awaits its release: enough for an election."""
+
+RELEASE_RETRY_S: Final = 0.25
+
+RELEASE_SINCE: Final = 4
+"""The oldest supported log format of a leader that responds to a request for a release."""
+
+_NO_TIME_LEFT_S: Final = 0.001
+"""The shortest wait on the wire, which requests a release. A wait of 0 is a cancellation."""
 
 _WaitKey = tuple[Position, ConsumerId]
 """Key of a wait. A retry with the same idempotency key may wait for a different consumer."""
@@ -85,6 +103,8 @@ class WaitingClientRegistry:
     def __init__(self, clock: Clock, engine: RaftEngine, waiters: ClientsAwaitingDelivery) -> None:
         self.preferred_consumers: Sequence[str] = ()
         """The configuration file's consumer names, in order, to choose whose response is returned."""
+        self.upstream_routes: Container[str] = ()
+        """Paths of the routes with ``answer = "upstream"``, where a rejection drops the write."""
         self.counters = ResponseWaitCounters()
         self._clock = clock
         self._engine = engine
@@ -93,6 +113,7 @@ class WaitingClientRegistry:
             _WaitKey, dict[Deferred[WaitingClientResult | None], tuple[Timer, float]]
         ] = {}
         self._resent: set[_WaitKey] = set()  # waits re-sent after a leader change
+        self._releasing: dict[_WaitKey, Timer] = {}  # expired waits, with their next request
         self._sender = ConsumerResponseChunker(clock, engine.peers.send)
         self._receiver = ConsumerResponseReassembler()
         self.in_flight = 0
@@ -100,6 +121,12 @@ class WaitingClientRegistry:
         self._closed = False
         engine.peers.await_hooks.append(self._on_peer_message)
         engine.leader_hooks.append(self._on_leader_changed)
+
+    def configure(self, configuration: Configuration) -> None:
+        self.preferred_consumers = [each.name for each in configuration.consumers]
+        self.upstream_routes = {
+            each.path for each in configuration.policies if each.answer == "upstream"
+        }
 
     def consumer_to_wait_for(self, route: RouteId) -> ConsumerId | None:
         """Return the consumer whose response goes back to the clients of `route`, or None.
@@ -116,7 +143,7 @@ class WaitingClientRegistry:
     def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float
     ) -> Deferred[WaitingClientResult | None]:
-        """Fire with the message's outcome for `consumer`, or None if it is not known in time."""
+        """Fire with the message's outcome for `consumer`, or None if a plain 200 is due."""
         leader = self._engine.raft.leader
         if self._closed or self.in_flight >= WAITS_MAX or leader is None:
             self.counters.unknown += 1
@@ -126,7 +153,11 @@ class WaitingClientRegistry:
         timer = self._clock.callLater(within_s, self._on_wait_timeout, key, pending)
         self._waiting.setdefault(key, {})[pending] = timer, self._clock.seconds() + within_s
         self.in_flight += 1
-        if not self._try_subscribe_to_delivery(key, within_s):
+        if key in self._releasing or self._try_subscribe_to_delivery(key, within_s):
+            return pending
+        if len(self._waiting[key]) > 1:  # the leader may have received an earlier subscription
+            self._end_wait(key)
+        else:
             self._respond_to_clients(key, UNKNOWN)
         return pending
 
@@ -135,7 +166,7 @@ class WaitingClientRegistry:
         raft = self._engine.raft
         if raft.is_leader:
             self._subscribe_to_delivery_as_leader(
-                *key, within_s, _LOCAL_NODE, partial(self._respond_to_clients, key)
+                *key, within_s, _LOCAL_NODE, partial(self._on_leader_result, key)
             )
             return True
         query = SubscribeToDelivery(*key, max(1, int(within_s * 1000)))
@@ -152,7 +183,7 @@ class WaitingClientRegistry:
         wait = self._waiting.get(key, {}).pop(pending, None)
         if wait is None:
             return
-        wait[0].cancel()
+        _cancel_if_active(wait[0])
         self.in_flight -= 1
         self.counters.gone += 1
         self._unsubscribe_from_unawaited_delivery(key)
@@ -164,6 +195,7 @@ class WaitingClientRegistry:
         position, consumer = key
         del self._waiting[key]
         self._resent.discard(key)
+        _cancel_if_active(self._releasing.pop(key, None))
         leader = self._engine.raft.leader
         if self._engine.raft.is_leader:
             self._waiters.remove_waiter(consumer, position, _LOCAL_NODE)
@@ -171,15 +203,16 @@ class WaitingClientRegistry:
             self._engine.peers.send(leader, SubscribeToDelivery(position, consumer, 0))
 
     def start_graceful_shutdown(self) -> None:
-        """Let no more clients wait, and respond to the waiting ones within `DRAIN_S`."""
+        """Let no more clients wait, and end the active waits after `DRAIN_S`."""
         self._closed = True
         if self._waiting:
-            self._clock.callLater(DRAIN_S, self._respond_to_all_waiting_clients)
+            self._clock.callLater(DRAIN_S, self._end_all_waits)
 
     def close(self) -> None:
         """Reject new waits and end the active ones immediately."""
         self._closed = True
-        self._respond_to_all_waiting_clients()
+        for key in list(self._waiting):
+            self._end_wait_without_release(key)
 
     def _subscribe_to_delivery_as_leader(
         self, position: Position, consumer: ConsumerId, within_s: float, subscriber_node: str,
@@ -197,6 +230,9 @@ class WaitingClientRegistry:
         self._waiters.add_waiter(
             consumer, position, subscriber_node, on_result, now_s, now_s + within_s, outcome
         )
+        # A new leader must first apply its predecessor's entries, which may have a rejection.
+        if within_s <= _NO_TIME_LEFT_S and self._engine.is_leading:
+            self._waiters.release_waiter(consumer, position, subscriber_node)
 
     def _on_peer_message(self, peer: str, message: DeliveryWaitMessage) -> None:
         position, consumer = Position(message.position), ConsumerId(message.consumer)
@@ -205,14 +241,15 @@ class WaitingClientRegistry:
         elif isinstance(message, ResponseBodyChunk):
             self._engine.peers.send(peer, ResponseBodyChunkAck(position, consumer, 0))
             if (result := self._receiver.reassemble(peer, message)) is not None:
-                self._respond_to_clients((position, consumer), result)
+                self._on_leader_result((position, consumer), result)
         elif isinstance(message, DeliveryResultNotice):
             result = WaitingClientResult(
                 message.state, message.status, message.headers, message.body
             )
-            self._respond_to_clients((position, consumer), result)
+            self._on_leader_result((position, consumer), result)
         elif not self._engine.raft.is_leader:
-            self._send_response_to_peer(peer, position, consumer, UNKNOWN)
+            if message.within_ms / 1000 > _NO_TIME_LEFT_S:  # only a leader can release a wait
+                self._send_response_to_peer(peer, position, consumer, UNKNOWN)
         elif message.within_ms:
             on_result = partial(self._send_response_to_peer, peer, position, consumer)
             self._subscribe_to_delivery_as_leader(
@@ -239,24 +276,66 @@ class WaitingClientRegistry:
         )
         self._engine.peers.send(peer, notice)
 
+    def _on_leader_result(self, key: _WaitKey, result: WaitingClientResult) -> None:
+        if key in self._resent and key not in self._releasing and result == UNKNOWN:
+            self._end_wait(key)  # the sender may not know what an earlier leader logged
+        elif key in self._resent and result.state == "delivered" and not result.status:
+            self._respond_to_clients(key, self._error_if_consumer_response_lost(key) or result)
+        else:
+            self._respond_to_clients(key, result)
+
     def _respond_to_clients(self, key: _WaitKey, result: WaitingClientResult) -> None:
         """Complete all waits for a message. A late or unsolicited outcome is ignored."""
-        if key in self._resent and result.state == "delivered" and not result.status:
-            result = self._error_if_consumer_response_lost(key) or result
         self._resent.discard(key)
+        _cancel_if_active(self._releasing.pop(key, None))
         waiting = self._waiting.pop(key, {})
         self.in_flight -= len(waiting)
         for pending, (timer, _) in waiting.items():
-            timer.cancel()
-            setattr(self.counters, result.state, getattr(self.counters, result.state) + 1)
+            counter = result.state if timer.active() else "late"
+            _cancel_if_active(timer)
+            setattr(self.counters, counter, getattr(self.counters, counter) + 1)
             pending.callback(None if result == UNKNOWN else result)
 
     def _on_wait_timeout(self, key: _WaitKey, result: Deferred[WaitingClientResult | None]) -> None:
+        is_last = not any(timer.active() for timer, _ in self._waiting[key].values())
+        if key in self._releasing or (is_last and self._may_be_rejected(key)):
+            self._end_wait(key)
+            return
         del self._waiting[key][result]
         self._unsubscribe_from_unawaited_delivery(key)
         self.in_flight -= 1
         self.counters.late += 1
         result.callback(self._locally_known_outcome(key))
+
+    def _may_be_rejected(self, key: _WaitKey) -> bool:
+        """Return whether a rejection that this node does not know of could drop the message."""
+        (position, consumer), ledger = key, self._engine.ledger
+        if position > ledger.last_position or consumer not in ledger.consumers:
+            return False
+        if ledger.is_done_with_message(consumer, position):
+            return False
+        return ledger.route_path(ledger.log_span_containing(position).route) in self.upstream_routes
+
+    def _end_wait(self, key: _WaitKey) -> None:
+        """Respond to a message's clients now, or once the leader has released their wait."""
+        if key in self._waiting and key not in self._releasing:
+            self._request_release(key, self._clock.seconds() + RELEASE_TIMEOUT_S)
+
+    def _request_release(self, key: _WaitKey, until_s: float) -> None:
+        leader = self._engine.raft.leader
+        version = self._engine.formats.supported_formats().get(leader or "")
+        if version is not None and version < RELEASE_SINCE:
+            self._respond_to_clients(key, self._locally_known_outcome(key) or UNKNOWN)
+        elif self._clock.seconds() >= until_s or not self._may_be_rejected(key):
+            self._end_wait_without_release(key)
+        else:
+            retry = self._clock.callLater(RELEASE_RETRY_S, self._request_release, key, until_s)
+            self._releasing[key] = retry
+            self._try_subscribe_to_delivery(key, _NO_TIME_LEFT_S)
+
+    def _end_wait_without_release(self, key: _WaitKey) -> None:
+        result = REJECTION_UNKNOWN if self._may_be_rejected(key) else UNKNOWN
+        self._respond_to_clients(key, self._locally_known_outcome(key) or result)
 
     def _locally_known_outcome(self, key: _WaitKey) -> WaitingClientResult | None:
         """Return a message's outcome from this node's ledger, when the leader has not reported it."""
@@ -290,9 +369,14 @@ class WaitingClientRegistry:
         for key, waits in list(self._waiting.items()):
             self._resent.add(key)
             until_s = max((until_s for _, until_s in waits.values()), default=0.0)
-            if until_s > self._clock.seconds():
+            if until_s > self._clock.seconds() and key not in self._releasing:
                 self._try_subscribe_to_delivery(key, until_s - self._clock.seconds())
 
-    def _respond_to_all_waiting_clients(self) -> None:
+    def _end_all_waits(self) -> None:
         for key in list(self._waiting):
-            self._respond_to_clients(key, self._locally_known_outcome(key) or UNKNOWN)
+            self._end_wait(key)
+
+
+def _cancel_if_active(timer: Timer | None) -> None:
+    if timer is not None and timer.active():
+        timer.cancel()

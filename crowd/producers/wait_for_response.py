@@ -18,7 +18,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from crowd.delivery.client_response import LOST, NO_MEMORY, build_502_response_unavailable
+from crowd.delivery.client_response import (
+    LOST,
+    NO_MEMORY,
+    REJECTION_UNKNOWN,
+    build_502_response_unavailable,
+)
 from crowd.http.server.problems import DEAD_LETTER, problem_reply
 from crowd.http.server.response import make_reply
 from crowd.model.message import RESPONSE_MARK, ConsumerId, make_waiting_client_header
@@ -211,7 +216,7 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         ``Location``, the message's status URL, is omitted unless the client asked to wait or sent a
         conditional write. Other clients might mistake it for a header of the consumer.
         """
-        state = (_STATE, b"accepted" if result is None else result.state.encode("ascii"))
+        state = (_STATE, b"accepted" if result is None else _state_header_value(result))
         if not (self.preference_applied or self.is_conditional):
             return (state,)
         location = (b"Location", STATUS_PATH_PREFIX.encode("ascii") + message_id)
@@ -226,7 +231,8 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
             return True
         if not result.status and result.state == "rejected":
             result = build_502_response_unavailable("rejected", LOST)
-        if not result.status:
+        # On other routes a rejection is kept as a dead letter, so a 200 is true.
+        if not result.status or (result == REJECTION_UNKNOWN and not self.is_upstream_route):
             return False
         reply = self._build_relayed_reply(result)
         if len(reply.body) > CHUNK_BYTES:
@@ -242,11 +248,13 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         if self.has_cors:
             headers = [header for header in headers if not header[0].lower().startswith(_CORS)]
         headers += self.preference_applied
-        headers.append(
-            (_STATE, b"accepted" if result.state == "unknown" else result.state.encode())
-        )
+        headers.append((_STATE, _state_header_value(result)))
         body = b"" if result.status == _RESET else result.body
         return make_reply(result.status, tuple(headers), body)
+
+
+def _state_header_value(result: WaitingClientResult) -> bytes:
+    return b"accepted" if result.state == "unknown" else result.state.encode("ascii")
 
 
 def extract_wait_preference(headers: Sequence[Header]) -> tuple[int | None, list[Header]]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, fail, succeed
 
+from crowd.delivery.client_response import REJECTION_UNKNOWN
 from crowd.delivery.response_waiters import UNKNOWN, WaitingClientResult
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
@@ -146,4 +147,4 @@ class DeliveryQueryClient:
         for _, found in lookups.values():
             found.errback(self._exit_error)
         for waiter in waits.values():
-            waiter.callback(None)
+            waiter.callback(REJECTION_UNKNOWN)

@@ -25,6 +25,9 @@ class Accounting(Check):
         self._acknowledged = set()
         self._received = set()
         """(consumer name, position) of each success response."""
+        self._last_wait = {}
+        """How the last wait for a message ended, by position. Its client may have disconnected."""
+        self._saw_rejection = set()
         self._format_4_after = None
         """By consumer id: how often it had been redefined when the log reached format 4."""
         self._restored_position = 0
@@ -37,6 +40,14 @@ class Accounting(Check):
         for (_, metadata), answer in zip(request.items, answers, strict=True):
             if is_success(request, metadata, answer):
                 self._received.add((request.service.name, metadata.position))
+
+    def acknowledged_after_wait(self, consumer, position):
+        self._last_wait[position] = "200"
+
+    def waited(self, process, consumer, position, ending):
+        if ending.state == "rejected":
+            self._saw_rejection.add(position)
+        self._last_wait[position] = ending.state
 
     def entry_applied(self, ledger):
         if self._format_4_after is None and ledger.format >= FILTER_HISTORY_SINCE:
@@ -81,6 +92,8 @@ class Accounting(Check):
         self.counts[fate] += 1
         if fate == "delivered":
             is_right = (consumer.name, position) in self._received
+        elif fate == "rejected":
+            is_right = position in self._saw_rejection or self._last_wait.get(position) != "200"
         elif fate == "full":
             is_right = any(each.when_full == "skip" for _, each in consumer.defined)
         else:  # the reference model derives the others from commands that name the message

@@ -65,7 +65,7 @@ EVENTS = (
     "refused", "accepted", "attempted", "arrived", "answering", "response_handled", "polled",
     "disk_failed", "ended", "taken", "answered", "restored", "run_finished", "not_healed",
     "entry_applied", "took", "settled", "letter_created", "letter_removed", "released", "promoted",
-    "reached", "covered", "waited", "stamped", "rejected", "filtered",
+    "reached", "covered", "waited", "acknowledged_after_wait", "stamped", "rejected", "filtered",
 )  # fmt: skip
 """The events that a check can handle, including those emitted by the reference model."""
 

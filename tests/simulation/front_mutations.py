@@ -151,4 +151,14 @@ FRONT = (
         "crowd/delivery/pipeline.py", "if not count and queue.cursor < ledger.last_position:", "if False:",
         test="tests/unit/delivery/test_properties.py::test_end_of_a_burst_does_not_wait_for_the_progress_timer",
     ),
+    Mutation(
+        "acknowledge an expired wait unasked", "a client never gets 200 for a rejected write",
+        "crowd/node/response_waits.py", ".route) in self.upstream_routes", ".route) in ()",
+        profile="front", seeds=150,
+    ),
+    Mutation(
+        "release a wait during its rejection", "a wait outlasts the commit of its rejection",
+        "crowd/delivery/response_waiters.py", " and position not in table.rejected:", ":",
+        test="tests/unit/node/test_response_waits.py::test_wait_that_expires_during_a_slow_commit_gets_the_rejection",
+    ),
 )  # fmt: skip

@@ -27,6 +27,7 @@ class Waits:
         self._process = process
         self._ledger = engine.ledger
         self._waits = WaitingClientRegistry(process.clock, engine, dispatcher.awaited)
+        self._waits.upstream_routes = (front.ROUTE,) if process.node.cluster.plan.front else ()
 
     def marking(self):
         """Return the marker for messages whose clients get the API's response."""
@@ -61,8 +62,11 @@ class Waits:
         process.node.world.at(process.clock.look() + delay_s, call, *args, owner=process)
 
     def _on_result(self, ending, consumer, position):
-        if ending is not None:
-            self._process.node.cluster.checks.waited(self._process, consumer, position, ending)
+        checks = self._process.node.cluster.checks
+        if ending is None:
+            checks.acknowledged_after_wait(consumer, position)
+        else:
+            checks.waited(self._process, consumer, position, ending)
 
     def close(self):
         """End all waits, because the node is stopping."""

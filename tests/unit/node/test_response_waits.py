@@ -281,3 +281,68 @@ def test_responding_consumer_is_the_first_in_the_file_for_the_route(cluster):
     assert waits.consumer_to_wait_for(1) == FIRST
     waits.preferred_consumers = ["nobody", "rest-api"]
     assert waits.consumer_to_wait_for(1) == FIRST
+
+
+@pytest.fixture
+def upstream(cluster):
+    """The cluster with one pending write, on a route whose API can reject it."""
+    cluster.engines[cluster.leader].try_propose(UpgradeLogFormat(3))
+    cluster.fill(1)
+    for waits in cluster.waits.values():
+        waits.upstream_routes = (LEADS.path,)
+    return cluster
+
+
+REJECTED = WaitingClientResult("rejected", 402, (), b"no funds")
+
+
+def start_rejecting(cluster):
+    cluster.awaited[cluster.leader].notify_waiters_after_commit(
+        FIRST, Position(1), REJECTED, cluster.clock.seconds()
+    )
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_expired_wait_gets_200_once_the_leader_can_no_longer_reject(upstream, leads):
+    name = upstream.leader if leads else upstream.followers[0]
+    results = wait(upstream, name, 1, within_s=1.0)
+    upstream.run(1.1)
+    assert results == [None]
+    assert not upstream.awaited[upstream.leader].is_waiting(FIRST, Position(1))
+    assert (upstream.waits[name].counters.late, upstream.waits[name].in_flight) == (1, 0)
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_wait_that_expires_during_a_slow_commit_gets_the_rejection(upstream, leads):
+    results = wait(upstream, upstream.leader if leads else upstream.followers[0], 1, within_s=1.0)
+    upstream.run(0.5)
+    start_rejecting(upstream)
+    upstream.run(1.5)
+    assert results == []
+    end(upstream, 1, REJECTED)
+    upstream.run(0.1)
+    assert results == [REJECTED]
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_node_that_cannot_reach_a_leader_does_not_acknowledge_a_rejectable_write(upstream, stops):
+    name, other = upstream.followers
+    results = wait(upstream, name, 1, within_s=60.0 if stops else 1.0)
+    upstream.run(0.1)
+    upstream.crash(upstream.leader)
+    upstream.crash(other)
+    if stops:
+        upstream.waits[name].start_graceful_shutdown()
+    upstream.run(5)
+    assert [(each.state, each.status) for each in results] == [("unknown", 503)]
+    assert upstream.waits[name].in_flight == 0
+
+
+def test_older_leader_is_not_asked_for_a_release(upstream):
+    name = upstream.followers[0]
+    upstream.engines[name].formats.record_peer_format(upstream.leader, 3)
+    results = wait(upstream, name, 1, within_s=1.0)
+    upstream.run(0.5)
+    start_rejecting(upstream)
+    upstream.run(0.6)
+    assert results == [None]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.delivery.client_response import REJECTION_UNKNOWN
 from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
@@ -113,7 +114,7 @@ def test_engine_loss_fails_lookups_and_ends_waits(client):
     )
     client.on_main_process_exit("the node's engine is gone")
     assert isinstance(found[0], DrainingError)
-    assert waits == [None]
+    assert waits == [REJECTION_UNKNOWN]
     assert isinstance(results_of(client.find_status(5))[0], DrainingError)
     assert results_of(client.wait_for_delivery_result(5, 7, 1.0)) == [None]
     assert len(client._link.asked) == 2

@@ -61,6 +61,7 @@ class PeriodicMaintenance:
     def __post_init__(self) -> None:
         self._slow_disk = SlowDiskDetector()
         self._retried: dict[str, tuple[Callable[[Ledger], bool], Callable[[], Command]]] = {}
+        self._appended: dict[str, tuple[int, int]] = {}  # term and index of unapplied proposals
         self.is_due = False
         """Set to have housekeeping run at the end of the next tick, ahead of its schedule."""
 
@@ -192,14 +193,20 @@ class PeriodicMaintenance:
     def _retry_proposals(self) -> None:
         replica = self._replica
         self.stop_retrying_applied_commands()
-        commands = []
+        # A leader's own entries are not lost, so a retry would only duplicate them.
+        applied = replica.raft.term, replica.ledger.applied_index
+        self._appended = {name: at for name, at in self._appended.items() if at > applied}
+        commands = {}
         for name, (_, make) in list(self._retried.items()):
             if name == _BOOTSTRAP:
                 replica.try_propose(make())  # leader only: a deposed leader must not forward it
-            elif replica.ledger.tag is not None:
-                commands.append(make())
-        for command in replica.formats.filter_by_supported_log_format(commands):
+            elif replica.ledger.tag is not None and name not in self._appended:
+                commands[name] = make()
+        for command in replica.formats.filter_by_supported_log_format(commands.values()):
             replica.try_append_or_forward(command, encode_command(command))
+            if replica.is_leading:
+                last = replica.raft.term, replica.last_proposed_log_index()
+                self._appended |= {name: last for name, each in commands.items() if each is command}
 
 
 def commands_to_end_replays(ledger: Ledger, *, is_disk_nearly_full: bool) -> list[RemoveConsumer]:

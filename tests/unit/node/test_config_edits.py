@@ -59,6 +59,18 @@ def test_reload_does_not_undo_a_concurrent_command(delay_s, is_leader):
     assert cluster.sync().in_force() == {"crm": 9, "audit": 1}
 
 
+def test_leader_logs_a_reloaded_file_once_and_completely():
+    cluster = ConfiguredCluster().start().sync().run(2)
+    engine, logged = cluster.engines[cluster.leader], []
+    engine.applier.define_hooks.append(logged.append)
+    cluster.reload(cluster.leader, file(reply=204))
+    for _ in range(100):
+        engine.housekeeper.run_all_tasks()
+        engine.housekeeper.run_all_tasks()  # again before the commit
+        cluster.run(0.01)
+    assert [len(each.consumers) for each in logged] == [2]
+
+
 def test_outdated_file_does_not_undo_another_nodes_edits(cluster):
     cluster.reload("a", file(audit=2, keys=2000, method="PUT")).sync()
     cluster.reload("b", file(reply=204)).sync()

@@ -23,13 +23,12 @@ from twisted.internet import endpoints
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
-from twisted.python.usage import Options as UsageOptions
-from twisted.python.usage import UsageError
 
 from crowd.admin.server import AdminServer, RunningNodeServices
 from crowd.admin.token import load_or_create_token
 from crowd.config import options
-from crowd.config.loader import load_file, single_node_config
+from crowd.config.loader import load_file
+from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.config.value_types import admin_url, is_shareable_by_workers, parse_listener
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import HTTPSender
@@ -47,9 +46,12 @@ from crowd.node import gc_tuning, reactor_patch
 from crowd.node.config_record import ConfigRecord
 from crowd.node.config_sync import ConfigFileProposer, describe_overridden_consumers
 from crowd.node.engine_adapters import LocalMessageLog
+from crowd.node.file_warnings import startup_warnings
 from crowd.node.history import ThroughputHistory
 from crowd.node.notifier import WebhookNotifier
+from crowd.node.notify_url import with_resolved_url
 from crowd.node.peer_certificates import PeerCertificates
+from crowd.node.plugin_options import PluginOptions
 from crowd.node.readiness import ReadinessReporter
 from crowd.node.reload import ConfigReloader
 from crowd.node.response_waits import WaitingClientRegistry
@@ -91,35 +93,8 @@ LISTEN_BACKLOG: Final = 4096
 """Linux's default maximum (net.core.somaxconn). Beyond it, a client's connect stalls for a second."""
 
 
-class Options(UsageOptions):
-    synopsis = "--config FILE | --upstream URL [--store PATH]... [--directory DIR]"
-    optParameters = [  # noqa: RUF012  Twisted reads a list
-        ["config", "c", None, "Configuration file (TOML). Validate it with `crowd check FILE`."],
-        ["upstream", "u", None, "Run a single node without a configuration file: deliver writes to this URL, and proxy reads to it."],
-        ["directory", "d", "crowd-data", "With --upstream: the data directory."],
-    ]  # fmt: skip
-    parent: Any = None
-    pid_file: PidFile | None = None
-    store: tuple[str, ...] = ()
-
-    def opt_store(self, path: str) -> None:
-        """With --upstream: store writes to this path only, and pass the rest through. Repeatable."""
-        self.store += (path,)
-
-    def postOptions(self) -> None:  # noqa: N802  Twisted's name
-        """Require exactly one of --config and --upstream; manage the default PID file here."""
-        if (self["config"] is None) == (self["upstream"] is None):
-            raise UsageError("specify either --config FILE or --upstream URL")
-        if self.store and self["upstream"] is None:
-            raise UsageError(
-                "--store requires --upstream; in a configuration file, add a [[route]] for each path"
-            )
-        twistd = self.parent
-        # Compare by identity, so that an explicit --pidfile is respected even if it equals the
-        # default.
-        if twistd is not None and twistd["pidfile"] is twistd.defaults["pidfile"]:
-            self.pid_file = PidFile(Path(twistd["pidfile"]).absolute())
-            twistd["pidfile"] = ""  # twistd would mistake a reused PID for a running node
+Options: Final = PluginOptions
+"""The name under which twistd looks for the option parser."""
 
 
 def _dashboard_url(endpoint: str) -> str:
@@ -130,7 +105,7 @@ def _dashboard_url(endpoint: str) -> str:
         return endpoint
 
 
-def makeService(options: Options) -> Service:  # noqa: N802  Twisted's name
+def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's name
     """Build the node from the options; exit the process if the configuration is invalid."""
     from twisted.internet import reactor  # noqa: PLC0415  installed by now, and not before
 
@@ -140,11 +115,8 @@ def makeService(options: Options) -> Service:  # noqa: N802  Twisted's name
             # SIGHUP would kill the process until the reload handler is installed.
             signal.signal(signal.SIGHUP, signal.SIG_IGN)
             path = Path(options["config"]).absolute()
-            configuration = load_file(options["config"])
-        else:
-            configuration = single_node_config(
-                options["upstream"], directory=options["directory"], stored_paths=options.store
-            )
+        checked = options.load_configuration()
+        configuration = checked.configuration
         cluster, name = configuration.cluster, configuration.node.name
         peer_certificates = (
             None if cluster is None else PeerCertificates(cluster, name, reactor, utc_now)
@@ -152,7 +124,16 @@ def makeService(options: Options) -> Service:  # noqa: N802  Twisted's name
         _validate_route_secrets(configuration, time.monotonic)
         tls = configuration.node.tls
         producer_tls = None if tls is None else ProducerTLS(tls, utc_now)
-        return Node(reactor, configuration, peer_certificates, path, producer_tls, options.pid_file)
+        return Node(
+            reactor,
+            configuration,
+            peer_certificates,
+            path,
+            producer_tls,
+            options.pid_file,
+            selection=options.selection(),
+            warnings=tuple(startup_warnings(checked)),
+        )
     except ConfigurationError as error:
         sys.stderr.write("".join(f"{problem}\n" for problem in error.problems))
         sys.exit(1)
@@ -198,16 +179,21 @@ class Node(Service):
         path: Path | None = None,
         tls: ProducerTLS | None = None,
         pid_file: PidFile | None = None,
+        *,
+        selection: NodeSelection = NO_SELECTION,
+        warnings: tuple[str, ...] = (),
     ) -> None:
         """Assemble the node; nothing runs before `startService`.
 
-        `path` is the configuration file, which is reloaded on SIGHUP. Raises ConfigurationError if
-        a route is invalid, or the configuration is too large to send to workers.
+        `path` is the configuration file, which is reloaded on SIGHUP with the same `selection`.
+        Its `warnings` are logged at startup. Raises ConfigurationError if a route is invalid, or the
+        configuration is too large to send to workers.
         """
         self._reactor = reactor
         self._configuration = configuration  # as at startup; `_config` has the reloaded one
         self._peer_certificates = peer_certificates
         self._pid_file = pid_file
+        self._selection, self._warnings = selection, warnings
         self._rng = random.Random()  # noqa: S311  not for secrets: jitter, timeouts, ids
         # By default callLater follows the wall clock, so a backward step would delay every
         # heartbeat.
@@ -247,6 +233,8 @@ class Node(Service):
             self._reload.start()
         node = self._configuration.node
         install_log_filter(options.LOG_LEVEL.value_or_default(node))
+        for warning in self._warnings:
+            self._log.warn("configuration warning: {warning}", warning=warning)
         raise_open_file_soft_limit()
         try:
             consensus.install_clock_and_rng(time.monotonic, self._rng)
@@ -423,6 +411,7 @@ class Node(Service):
             self._reactor, path, self._configuration, self._apply_configuration,
             self._reload_credentials, self._run_in_thread,
             lambda: describe_overridden_consumers(self._config.configuration, self.engine.ledger),
+            load=partial(load_file, selection=self._selection),
         )  # fmt: skip
 
     def _peer_transport_factory(
@@ -475,7 +464,7 @@ class Node(Service):
         notify, reactor = self._configuration.notify, self._reactor
         if notify is None:
             return None
-        sender = HTTPSender(reactor, notify, lambda: True, lambda _: None)
+        sender = HTTPSender(reactor, with_resolved_url(notify), lambda: True, lambda _: None)
         return WebhookNotifier(reactor, wall_us, self.engine, self.dispatcher, sender)
 
     def _make_ingress(self) -> Ingress:

@@ -4,7 +4,8 @@
 
 Each `[table]` heading on the page is followed by that table's keys. Text before the first heading,
 and before the first key of a table, is handwritten and preserved.
-`tests/unit/config/test_reference.py` checks that the page is current.
+`tests/unit/config/test_reference.py` checks that the page is current. The tables of keys and values
+in renamed.md come from `crowd.config.aliases`.
 """
 
 from __future__ import annotations
@@ -14,14 +15,16 @@ from inspect import cleandoc
 from itertools import groupby
 from pathlib import Path
 
-from crowd.config import destinations, options, value_types  # noqa: F401 - destinations add keys
+from crowd.config import aliases, destinations, options, value_types  # noqa: F401 - destinations add keys
 from crowd.config.schema import SubtableSchema
 from crowd.config.table_reader import REQUIRED, format_toml
 
 PAGE = Path(__file__).parents[1] / "docs/reference/configuration.md"
+RENAMED_PAGE = PAGE.with_name("renamed.md")
 
 TABLES = {
     "node": [options.NODE],
+    "nodes": [options.MEMBER],
     "cluster": [options.CLUSTER],
     "limits": [options.LIMITS, options.IDEMPOTENCY_LIMITS],
     "notify": [options.NOTIFY],
@@ -37,20 +40,28 @@ def walk(prefix, table):
             if entry.description:
                 yield f"{prefix}.{name}", entry
             yield from walk(f"{prefix}.{name}", entry)
-        elif not name.startswith("replay."):  # internal
+        elif entry.is_settable and not entry.is_superseded:
             yield f"{prefix}.{name}", entry
 
 
 def read_keys():
     """Return the declaration of every key by its dotted name, in the order of the page."""
     return dict(
-        pair for name, tables in TABLES.items() for table in tables for pair in walk(name, table)
+        pair
+        for name, tables in TABLES.items()
+        for table in tables
+        for pair in walk(name.replace("nodes", "nodes.NAME"), table)
     )
 
 
 def describe_values(option):
     """Describe a key's valid values, omitting what the page's introduction or the default shows."""
-    if option.type in (value_types.FLAG, value_types.NAME, value_types.LOCAL_PATH):
+    if option.type in (
+        value_types.FLAG,
+        value_types.NAME,
+        value_types.CONSUMER_NAME,
+        value_types.LOCAL_PATH,
+    ):
         return ""
     if option.default and option.type in (value_types.SIZE, value_types.DELAY):
         return ""
@@ -113,5 +124,19 @@ def regenerate(page):
     return "".join(parts).rstrip() + "\n"
 
 
+def regenerate_renamed(page):
+    """Return renamed.md with its tables of keys and values regenerated."""
+    for head, renamed in (("in table", aliases.RENAMED_KEYS), ("of key", aliases.RENAMED_VALUES)):
+        quote = '"' if renamed is aliases.RENAMED_VALUES else ""
+        rows = "".join(
+            f"| `{where}` | `{quote}{old}{quote}` | `{quote}{new}{quote}` |\n"
+            for where, names in renamed.items()
+            for old, new in names.items()
+        )
+        page = re.sub(rf"(\| {head} .*\n.*\n)(\|.*\n)*", rf"\g<1>{rows}", page)
+    return page
+
+
 if __name__ == "__main__":
+    RENAMED_PAGE.write_text(regenerate_renamed(RENAMED_PAGE.read_text("utf-8")), "utf-8")
     PAGE.write_text(regenerate(PAGE.read_text("utf-8")), "utf-8")

@@ -1,5 +1,5 @@
 # docker build --file cluster/containers/Dockerfile --tag crowd .
-# docker run --publish 2104:2104 --volume crowd:/var/lib/crowd crowd --upstream http://api:8080
+# docker run --publish 2104:2104 --volume crowd:/var/lib/crowd crowd --upstream http://api:8080 --store /leads
 FROM python:3.13-slim AS build
 COPY . /src
 RUN /src/cluster/install /opt/crowd

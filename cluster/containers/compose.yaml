@@ -47,7 +47,7 @@ services:
 
   certificates: # generates the nodes' certificates once
     <<: *image
-    entrypoint: [sh, -c, "test -e authority.pem || crowd init . --upstream http://api:8080"]
+    entrypoint: [sh, -c, "test -e authority.pem || crowd init . --upstream http://api:8080 --store /leads"]
     command: []
     healthcheck: { disable: true }
     volumes: ["certificates:/var/lib/crowd"]

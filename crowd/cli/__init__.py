@@ -1,8 +1,7 @@
 """Entry point of the `crowd` command.
 
 Exit status: 0 on success, 1 on failure, 2 for invalid arguments, 130 after Ctrl-C. Each command is
-one module in ``commands`` or ``dev``; the other modules here are shared between commands. A node
-itself is started with ``twistd crowd``.
+one module in ``commands`` or ``dev``; the other modules here are shared between commands.
 """
 
 from __future__ import annotations
@@ -23,6 +22,8 @@ if TYPE_CHECKING:
 COMMANDS: Final = {
     "init": "generate configuration files and certificates",
     "check": "validate configuration files",
+    "run": "run a node in the foreground",
+    "schema": "print the JSON Schema of configuration files",
     "key": "generate an API key for a producer",
     "status": "show the status of the cluster",
     "member": "list, add or remove cluster members",
@@ -32,7 +33,7 @@ COMMANDS: Final = {
     "find": "search messages by content and delivery state",
     "erase": "permanently erase the content of messages",
     "replay": "redeliver the messages of a time range",
-    "dead": "list, replay or purge dead letters",
+    "dlq": "list, replay or purge dead letters",
     "backup": "take a full or incremental backup",
     "restore": "create a new cluster from a backup",
     "recover": "recover from a permanent loss of quorum",
@@ -46,6 +47,13 @@ COMMANDS: Final = {
 
 _DEV_COMMANDS: Final = frozenset({"sink", "load"})
 
+RENAMED_COMMANDS: Final = {
+    "dead": "dlq",
+    "dlq orders": "dlq jobs",
+    "consumer waiting": "consumer pending",
+}
+"""Old commands, which keep working, and their names in `--help`. Applied in this order."""
+
 EXIT_INTERRUPTED: Final = 130
 """The shell's conventional exit status after SIGINT."""
 
@@ -54,7 +62,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command; return the exit status."""
     if arguments is None and "_ARGCOMPLETE" in os.environ:
         _handle_shell_completion()
-    argv = sys.argv[1:] if arguments is None else arguments
+    argv = _with_new_command_names(sys.argv[1:] if arguments is None else arguments)
     options = build_parser(_first_positional_argument(argv)).parse_args(argv)
     try:
         status: int = options.run(options)
@@ -81,7 +89,7 @@ def build_parser(only_command: str | None = None) -> CommandParser:
     """Return the argument parser. With `only_command`, no other command's module is imported."""
     parser = CommandParser(
         prog="crowd",
-        description="Set up and operate a crowd cluster. To start a node, run `twistd crowd`.",
+        description="Set up, run and operate a crowd cluster.",
         epilog="Run `crowd COMMAND --help` for options and examples.",
     )
     parser.add_argument("--version", action="version", version=f"crowd {__version__}")
@@ -90,8 +98,18 @@ def build_parser(only_command: str | None = None) -> CommandParser:
         command = commands.add_parser(name, help=summary)
         if only_command in {None, name}:
             package = "dev" if name in _DEV_COMMANDS else "commands"
-            import_module(f"crowd.cli.{package}.{name}").add_arguments(command)
+            module = "dead" if name == "dlq" else name
+            import_module(f"crowd.cli.{package}.{module}").add_arguments(command)
     return parser
+
+
+def _with_new_command_names(arguments: Sequence[str]) -> list[str]:
+    words = list(arguments)
+    for old, new in RENAMED_COMMANDS.items():
+        length = len(old.split())
+        if words[:length] == old.split():
+            words[:length] = new.split()
+    return words
 
 
 def _first_positional_argument(arguments: Sequence[str]) -> str:
@@ -99,5 +117,10 @@ def _first_positional_argument(arguments: Sequence[str]) -> str:
 
 
 def _handle_shell_completion() -> None:
-    command = _first_positional_argument(os.environ.get("COMP_LINE", "").split()[1:])
+    line = os.environ.get("COMP_LINE", "")
+    program, *words = line.split(" ")
+    if len(words) > 1 and os.environ.get("COMP_POINT") == str(len(line)):
+        line = " ".join([program, *_with_new_command_names(words[:-1]), words[-1]])
+        os.environ.update(COMP_LINE=line, COMP_POINT=str(len(line)))
+    command = _first_positional_argument(line.split()[1:])
     import_module("crowd.cli.commands.completion").print_shell_completions(build_parser(command))

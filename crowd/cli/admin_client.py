@@ -176,7 +176,12 @@ def endpoints_from_config_directory(directory: Path) -> list[AdminEndpoint]:
         sibling = Path(f"{directory}.toml")  # the layout that `crowd init` creates
         if sibling.is_file():
             return _endpoints_from_config_files([sibling])
-        return [AdminEndpoint(DEFAULT_ADMIN_URL, directory / TOKEN_FILE)]
+        token = (directory / TOKEN_FILE).absolute()
+        shared = _endpoints_from_config_files(
+            [directory.parent / "cluster.toml"], ignore_invalid=True
+        )
+        own = [each for each in shared if each.token_file == token]
+        return own or [AdminEndpoint(DEFAULT_ADMIN_URL, directory / TOKEN_FILE)]
     if not files:
         raise ConfigurationError(
             (f"{directory}: found no *.toml file; expected a configuration file for each node",)

@@ -27,8 +27,8 @@ WATCH_INTERVAL_S: Final = 2.0
 LIMIT_DEFAULT: Final = 100
 """Default number of results in a text listing. JSON output is unlimited by default."""
 
-STATES: Final = ("waiting", "delivered", "rejected", "dead", "parked", "replay", "filtered")
-"""The values of `--state` (`crowd.admin.ops.search_filter.State`)."""
+STATES: Final = ("pending", "delivered", "rejected", "dead", "parked", "replay", "filtered")
+"""The values of `--state` (`crowd.admin.ops.search_filter.State`, where "pending" is "waiting")."""
 
 _MESSAGE_ID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{16}")
 
@@ -101,6 +101,17 @@ class CommandParser(argparse.ArgumentParser):
             help="verify https with this CA bundle (PEM) instead of the system's (default: $CROWD_CACERT)",
         )
 
+    def add_state_option(self, help_text: str) -> None:
+        """Add `--state`, whose value is parsed to the admin API's name for the state."""
+        argument: Any = self.add_argument(
+            "--state", type=_parse_state, metavar=f"{{{','.join(STATES)}}}", help=help_text
+        )
+        argument.completer = lambda **_: STATES
+
+    def add_node_option(self) -> None:
+        """Add `--node` to a command that reads one node's configuration."""
+        self.add_argument("--node", metavar="NAME", help="the node, if FILE describes several")
+
     def add_json_option(self, output: str = "a JSON object") -> None:
         self.add_argument("--json", action="store_true", help=f"print {output}")
 
@@ -167,6 +178,12 @@ def _fetch_names(names_of: str, parsed_args: argparse.Namespace, **_: Any) -> li
         if names_of in status:
             return [item if isinstance(item, str) else item["name"] for item in status[names_of]]
     return []
+
+
+def _parse_state(text: str) -> str:
+    if text not in {*STATES, "waiting"}:
+        raise argparse.ArgumentTypeError(f"found {text!r}; expected one of {', '.join(STATES)}")
+    return "waiting" if text == "pending" else text
 
 
 def parse_duration_s(text: str) -> float:

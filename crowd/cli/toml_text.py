@@ -14,13 +14,15 @@ _BARE = re.compile(r"[A-Za-z0-9_-]+\Z")
 
 
 def format_toml(content: dict[str, Any]) -> str:
-    """Serialize `content` as TOML. Top-level tables get headers; nested ones are inline.
+    """Serialize `content` as TOML. Top-level tables and ``[nodes.NAME]`` get headers; others are inline.
 
     Supports strings, integers, floats, booleans, and lists and dicts of these.
     """
     scalars, tables = {}, []
     for key, value in content.items():
-        if isinstance(value, dict):
+        if key == "nodes":
+            tables += [(f"[nodes.{_format_key(name)}]", table) for name, table in value.items()]
+        elif isinstance(value, dict):
             tables.append((f"[{_format_key(key)}]", value))
         elif isinstance(value, list) and value and all(isinstance(item, dict) for item in value):
             tables += [(f"[[{_format_key(key)}]]", table) for table in value]

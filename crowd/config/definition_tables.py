@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import urlsplit
 
-from crowd.config import destinations, key_format, options, value_types
+from crowd.config import destinations, key_format, options, successors, value_types
 from crowd.config.policy import ANY_METHOD
 from crowd.config.table_reader import format_for_error, repeated_strings
 from crowd.model.definition import (
@@ -25,8 +27,10 @@ if TYPE_CHECKING:
 RESERVED_PATH_PREFIX: Final = "/.crowd"
 
 _UPSTREAM_KEYS: Final = (
-    "upstream", "timeout", "reach", "keep_host", "upstream_auth", "upstream_headers",
+    "upstream", "timeout", "egress", "keep_host", "upstream_auth", "upstream_headers",
 )  # fmt: skip
+
+_LOOPBACK_HOST: Final = re.compile(r"localhost|127(\.[0-9]+){3}|::1")
 
 
 class ParsedRoute(NamedTuple):
@@ -72,20 +76,14 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
         table, url_type=destinations.url_parser_with_suggestion(url), is_http=is_http
     )
     consumer = key_format.with_replicated_key_quoting(table, ConsumerDefinition(**fields))
-    if is_http and options.PASS_HEADERS.name not in dict(consumer.options):
-        # crowd 0.2.0 accepts this value and `crowd check` prints it, so it must stay without effect.
-        table.warn_no_effect(
-            "pass_headers",
-            "it has its default value, with which an HTTP consumer receives all headers, including "
-            "Cookie and Authorization; to send only Content-Type, set pass_headers = []",
-        )
+    consumer = successors.with_successors_stored(table, consumer)
     if consumer.batch is not None and consumer.form == "cloudevents-binary":
         expected = '"request" or "cloudevents-structured", because a batch has no per-event headers'
-        table.add_problem("form", expected)
+        table.add_problem("format", expected)
     if consumer.batch is not None and options.KEEP_HOST.value_or_default(consumer):
         table.add_problem("keep_host", "false, because a batch can mix messages for several hosts")
     if consumer.order == "none":
-        table.warn_no_effect("on_dead", 'order is "none"')
+        table.warn_no_effect("on_dead_letter", 'order is "none"')
     if destinations.destination_of(consumer.url) and not options.IDEMPOTENT.value_or_default(
         consumer
     ):
@@ -96,7 +94,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
         table.add_problem("routes", "paths of existing routes: " + ", ".join(sorted(route_paths)))
     _check_consumer_selectors(table, consumer, consumer.routes or route_paths)
     _check_retry_delays(table, consumer)
-    _check_status_rules(table.subtable("answers"), consumer)
+    _check_status_rules(table.subtable("on_status"), consumer)
     token_url = options.OAUTH2.token_url.value_or_default(consumer) or ""
     tls_url = token_url if token_url.startswith("https://") else consumer.url
     _check_tls_and_egress_settings(table, "url", tls_url, consumer)
@@ -116,14 +114,14 @@ def warn_if_batching_loses_query_string(
     """
     if consumer.batch is None or destinations.destination_of(consumer.url):
         return
-    has_template = table.has("body") and not table.unvalidated_string("body")
+    has_template = table.has("transform") and not table.unvalidated_string("transform")
     if has_template or consumer.form != "request" or consumer.batch.form == "cloudevents":
         return
     for path in routes_storing_gets:
         if not consumer.routes or path in consumer.routes:
             table.report.warnings.append(
                 f"{table.qualified_key('batch')}: the GET requests of {path} arrive as empty "
-                'bodies, without their query; set batch.form = "cloudevents", or body = { x = "query:x" }'
+                'bodies, without their query; set batch.format = "cloudevents", or transform = { x = "query:x" }'
             )
 
 
@@ -131,6 +129,7 @@ def read_notify_table(root: TableReader) -> ConsumerDefinition | None:
     """Read ``[notify]``, the webhook to which alerts are posted; None if the file has none.
 
     It is returned as a consumer definition, so that it shares the consumers' client and limits.
+    Its ``url`` may be a secret reference, which `crowd.node.notify_url` resolves.
     """
     if not root.has("notify"):
         root.list_absent_key_in_report("notify")
@@ -138,7 +137,7 @@ def read_notify_table(root: TableReader) -> ConsumerDefinition | None:
     table = root.subtable("notify")
     fields = options.NOTIFY.parse_to_struct_kwargs(table)
     url = fields.pop("url")
-    origin = url_origin(url)
+    origin = url if value_types.is_secret_reference(url) else url_origin(url)
     notify = ConsumerDefinition(
         "notify", origin, url[len(origin) :], (), 1, None, 15_000_000, "none", "now",
         RetryPolicy(0, 1.0, 0, 0), 0, "refuse", **fields,
@@ -160,7 +159,7 @@ def _check_tls_and_egress_settings(
     if tls != TlsFiles() and url.startswith("http://"):
         table.add_problem(url_key, "an https:// URL, because tls is set")
     if definition.reach.allow:
-        table.subtable("reach").warn_no_effect("deny", "reach.allow is set")
+        table.subtable("egress").warn_no_effect("deny", "egress.allow is set")
 
 
 def _check_credentials(
@@ -203,6 +202,11 @@ def _check_oauth2(table: TableReader, consumer: ConsumerDefinition) -> None:
     for name, _ in options.LOGIN.headers.value_or_default(consumer):
         if name.lower() == "authorization":
             table.add_problem("headers", "no Authorization header, because auth.oauth2 is set")
+    token_url = urlsplit(options.OAUTH2.token_url.value_or_default(consumer) or "")
+    if token_url.scheme == "http" and not _LOOPBACK_HOST.fullmatch(token_url.hostname or ""):
+        auth.subtable("oauth2").warn(
+            "token_url", "uses plain HTTP, which exposes the client secret and tokens; use https://"
+        )
     if not consumer.url.startswith(("http", "kafka")) and consumer.url:
         auth.add_problem("oauth2", "no value, because it applies only to HTTP and Kafka consumers")
 
@@ -227,15 +231,15 @@ def _check_consumer_selectors(
         options.ONLY.value_or_default(consumer) or (),
         options.UNLESS.value_or_default(consumer) or (),
     )
-    for key, tables in (("only", only), ("unless", unless)):
+    for key, tables in (("filter", only), ("exclude", unless)):
         check_path_variables(key, (condition.selector for each in tables for condition in each))
     if consumer.order.startswith("path:"):
         check_path_variables("order", [MessageFieldSelector.parse(consumer.order)])
     if only and all(any(conditions_imply(wanted, each) for each in unless) for wanted in only):
-        expected = "conditions that do not exclude every message that matches only"
-        table.add_problem("unless", expected)
+        expected = "conditions that do not exclude every message that matches filter"
+        table.add_problem("exclude", expected)
     check_path_variables(
-        "body", _selectors_in_template(options.BODY_CONVERSION.value_or_default(consumer))
+        "transform", _selectors_in_template(options.BODY_CONVERSION.value_or_default(consumer))
     )
 
 
@@ -250,18 +254,16 @@ def _selectors_in_template(
 
 def _check_retry_delays(table: TableReader, consumer: ConsumerDefinition) -> None:
     if consumer.retry.schedule_us:
-        for name in ("first", "factor", "most"):
+        for name in ("initial_interval", "multiplier", "max_interval"):
             table.subtable("retry").warn_no_effect(name, "retry.schedule is set")
     for name, delays in (("retry", consumer.retry), ("breaker", consumer.breaker)):
         if 0 < delays.most_us < delays.first_us:
-            table.subtable(name).add_problem("most", f"at least {name}.first")
+            table.subtable(name).add_problem("max_interval", f"at least {name}.initial_interval")
 
 
 def _check_status_rules(table: TableReader, consumer: ConsumerDefinition) -> None:
     rules = consumer.answers
     statuses = [*rules.retry, *rules.hold, *rules.dead, *options.DONE.value_or_default(consumer)]
-    expected = (
-        "each status in only one of answers.retry, answers.hold, answers.dead and answers.done"
-    )
+    expected = "each status in only one of the lists in on_status"
     for status in repeated_strings(statuses):
         table.add_problem(status, expected, found=f"{format_for_error(status)} twice")

@@ -1,5 +1,8 @@
 """Loads a node's TOML configuration into frozen values, reporting all problems at once.
 
+Old names are replaced first (`crowd.config.aliases`), then a node is selected
+(`crowd.config.shared_file`). Variables are expanded as each key is read (`crowd.config.environment`).
+
 Keys are declared in `crowd.config.options`; this module validates consistency across tables. Routes
 and consumers use the log's own types (`crowd.model.definition`), because a node proposes them
 verbatim. The ledger resolves differences between nodes' files.
@@ -12,6 +15,7 @@ in the file, because its definition is identical on every node.
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import tomllib
 from pathlib import Path
@@ -20,22 +24,24 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from crowd.config import (
+    aliases,
     definition_tables,
     key_format,
     node_tables,
     options,
     policy_tables,
+    shared_file,
     value_types,
 )
 from crowd.config.destinations import destination_of
 from crowd.config.encoding import decode_text_file
 from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed to decode a Configuration
+from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.config.table_reader import (
     ConfigReport,
     EffectiveSetting,
     TableReader,
     format_for_error,
-    format_toml,
     format_url_redacted,
     repeated_strings,
 )
@@ -108,102 +114,144 @@ class CheckedConfiguration(NamedTuple):
     warnings: tuple[str, ...]
 
 
-def load_file(path: str | Path) -> Configuration:
+def load_file(path: str | Path, selection: NodeSelection = NO_SELECTION) -> Configuration:
     """Load the file at `path`, or raise ConfigurationError listing every problem."""
-    return load_with_defaults_and_warnings(path).configuration
+    return load_with_defaults_and_warnings(path, selection).configuration
 
 
-def load_with_defaults_and_warnings(path: str | Path) -> CheckedConfiguration:
-    """Load a file, and also return its effective settings (including defaults) and warnings."""
-    report = ConfigReport(str(path), Path(path).parent)
-    configuration = _parse_configuration(_read_config_file(Path(path)), report)
-    return CheckedConfiguration(configuration, tuple(report.settings), tuple(report.warnings))
+def load_with_defaults_and_warnings(
+    path: str | Path,
+    selection: NodeSelection = NO_SELECTION,
+    secret_warning: Callable[[str], str] = lambda _: "",
+) -> CheckedConfiguration:
+    """Load a file, and also return its effective settings (including defaults) and warnings.
+
+    `secret_warning` returns what is suspicious about the secret that a reference names, or "".
+    """
+    report = _new_report(str(path), Path(path).parent)
+    report.secret_warning = secret_warning
+    return _check(read_toml_file(path), selection, report)
 
 
-def from_text(text: str, source: str, directory: str | Path = ".") -> Configuration:
+def node_selections(path: str | Path) -> list[NodeSelection]:
+    """Return a selection for each node that may run from a file. Raises ConfigurationError."""
+    content = read_toml_file(path)
+    names = () if shared_file.names_its_node(content) else shared_file.node_names(content)
+    return [NodeSelection(name) for name in names] or [NO_SELECTION]
+
+
+def load_node_settings(path: str | Path) -> list[Configuration]:
+    """Load each node of a file for its addresses and directories. Raises ConfigurationError.
+
+    Routes, consumers and ``[notify]`` are omitted if they use variables, because an operator's
+    shell rarely has the node's environment.
+    """
+    content = {
+        name: value
+        for name, value in read_toml_file(path).items()
+        if name not in {"route", "consumer", "notify"} or "${" not in str(value)
+    }
+    if "route" not in content:
+        content.pop("consumer", None)  # may refer to the omitted routes
+    return [
+        _check(content, selection, _new_report(str(path), Path(path).parent)).configuration
+        for selection in node_selections(path)
+    ]
+
+
+def from_text(
+    text: str, source: str, directory: str | Path = ".", selection: NodeSelection = NO_SELECTION
+) -> Configuration:
     """Parse configuration text. `source` names it in error messages.
 
     Relative paths are resolved against `directory`. Raises ConfigurationError.
     """
-    return _parse_configuration(text, ConfigReport(source, Path(directory)))
+    report = _new_report(source, Path(directory))
+    return _check(_parse_toml(text, source), selection, report).configuration
 
 
-def single_node_config(
-    upstream: str, *, directory: str | Path = "crowd-data", stored_paths: Sequence[str] = ()
-) -> Configuration:
-    """Return a default single-node configuration in front of `upstream`.
+def upstream_tables(upstream: str, stored_paths: Sequence[str]) -> dict[str, Any]:
+    """Return the routes and the consumer that put crowd in front of the API at `upstream`.
 
     Writes to `stored_paths` are stored and delivered to `upstream`, every other request is passed
     through, and both keep their Host. Without `stored_paths`, writes to any path are stored and
-    reads are proxied. Raises ConfigurationError for an invalid URL or path.
+    reads are proxied.
+    """
+    catch_all = {"path": CATCH_ALL_PATH, "reads": "proxy", "upstream": upstream}
+    consumer = {"name": "upstream", "url": upstream}
+    if not stored_paths:
+        return {"route": [catch_all], "consumer": [consumer]}
+    stored = [{"path": path} for path in dict.fromkeys(stored_paths)]
+    rest = {"path": CATCH_ALL_PATH, "store": False, "upstream": upstream, "keep_host": True}
+    return {"route": [*stored, rest], "consumer": [consumer | {"keep_host": True}]}
+
+
+def single_node_config(
+    upstream: str, selection: NodeSelection = NO_SELECTION, *, stored_paths: Sequence[str] = ()
+) -> CheckedConfiguration:
+    """Return a default single-node configuration with `upstream_tables`.
+
+    Raises ConfigurationError for an invalid URL, path or flag.
     """
     try:
         value_types.URL.parse(upstream)
     except ValueError:
         problem = f"--upstream: found {format_url_redacted(upstream)}; expected {value_types.URL.expected}"
         raise ConfigurationError((problem,)) from None
-    url = format_toml(upstream)
-    stored = "".join(
-        f"[[route]]\npath = {format_toml(path)}\n" for path in dict.fromkeys(stored_paths)
-    )
-    text = f"""
-        [node]
-        directory = {format_toml(str(directory))}
-        {stored}
-        [[route]]
-        path = "{CATCH_ALL_PATH}"
-        store = {format_toml(not stored_paths)}
-        reads = "proxy"
-        upstream = {url}
-        keep_host = {format_toml(bool(stored_paths))}
-        [[consumer]]
-        name = "upstream"
-        url = {url}
-        keep_host = {format_toml(bool(stored_paths))}
-    """
-    return from_text(text, "--store" if stored_paths else "--upstream")
+    # No variables: the shell has already expanded the arguments.
+    report = ConfigReport("--store" if stored_paths else "--upstream")
+    return _check(upstream_tables(upstream, stored_paths), selection, report)
 
 
 def read_consumer(
-    content: dict[str, Any],
-    source: str,
-    routes: Iterable[str] | None,
-    on_warning: Callable[[str], None] = lambda _: None,
+    content: dict[str, Any], source: str, routes: Iterable[str] | None
 ) -> ConsumerDefinition:
     """Parse a standalone ``[[consumer]]`` table that is not part of a configuration file.
 
     `source` names it in error messages. Its routes must be in `routes`, unless that is None. Raises
-    ConfigurationError listing every problem.
+    ConfigurationError listing every problem. Variables are not expanded, because a client of the
+    admin API could otherwise read the node's environment.
     """
-    report = ConfigReport(source)
-    (table,) = TableReader({"consumer": [content]}, "", report).table_array("consumer")
+    report = ConfigReport(source, renamed_keys=aliases.RENAMED_KEYS)
+    root = TableReader(aliases.with_new_names({"consumer": [content]}), "", report)
+    (table,) = root.table_array("consumer")
     paths = None if routes is None else frozenset(routes)
     consumer = definition_tables.read_consumer(table, paths)
     report.raise_if_invalid()
-    for warning in report.warnings:
-        on_warning(f"{source}: {warning}")
     return consumer
 
 
-def load_consumer_tables(path: str | Path) -> list[dict[str, Any]]:
-    """Validate and return the raw ``[[consumer]]`` tables of the file at `path`.
+def load_consumer_tables(
+    path: str | Path, on_warning: Callable[[str], None] = lambda _: None
+) -> list[dict[str, Any]]:
+    """Validate the ``[[consumer]]`` tables of a file, and return them for the admin API.
 
-    The file may be a full node configuration or contain only consumers. Raises ConfigurationError
-    if it has no consumer or any is invalid.
+    Their variables are expanded, and they have the old names, which nodes of every release accept.
+    The file may be a full configuration or contain only consumers. Raises ConfigurationError if it
+    has no consumer or any is invalid.
     """
     source = str(path)
-    tables = _parse_toml(_read_config_file(Path(path)), source).get("consumer")
-    if not isinstance(tables, list) or not tables or not all(isinstance(t, dict) for t in tables):
+    contents = read_toml_file(path).get("consumer")
+    if not (isinstance(contents, list) and contents and all(isinstance(t, dict) for t in contents)):
         raise ConfigurationError((f"{source}: found no [[consumer]]; expected at least one",))
-    report, names = ConfigReport(source), []
-    for table in tables:
-        try:
-            names.append(read_consumer(table, source, None).name)
-        except ConfigurationError as error:
-            report.problems += error.problems
+    report = _new_report(source, Path())
+    root = TableReader(aliases.with_new_names({"consumer": contents}), "", report)
+    tables = root.table_array("consumer")
+    names = [definition_tables.read_consumer(table, None).name for table in tables]
     _report_duplicate_definitions(report, "consumer", "name", names)
     report.raise_if_invalid()
-    return tables
+    for warning in report.warnings:
+        on_warning(f"{source}: {warning}")
+    return [aliases.with_old_keys(table.canonical_content(), "consumer") for table in tables]
+
+
+def read_toml_file(path: str | Path) -> dict[str, Any]:
+    """Return a file's content as written. Raises ConfigurationError unless it is valid TOML."""
+    return _parse_toml(_read_config_file(Path(path)), str(path))
+
+
+def _new_report(source: str, directory: Path) -> ConfigReport:
+    return ConfigReport(source, directory, os.getenv, renamed_keys=aliases.RENAMED_KEYS)
 
 
 def _read_config_file(path: Path) -> str:
@@ -222,8 +270,17 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
         raise ConfigurationError((problem,)) from None
 
 
-def _parse_configuration(text: str, report: ConfigReport) -> Configuration:
-    root = TableReader(_parse_toml(text, report.source), "", report)
+def _check(
+    written: dict[str, Any], selection: NodeSelection, report: ConfigReport
+) -> CheckedConfiguration:
+    content = aliases.with_new_names(written)
+    shared_file.select_node(content, selection, report)
+    configuration = _parse_configuration(TableReader(content, "", report))
+    return CheckedConfiguration(configuration, tuple(report.settings), tuple(report.warnings))
+
+
+def _parse_configuration(root: TableReader) -> Configuration:
+    report = root.report
     in_cluster = root.has("cluster")
     node = node_tables.read_node(root.subtable("node"), in_cluster=in_cluster)
     table = root.subtable("cluster")
@@ -285,13 +342,8 @@ def _read_routes(
         else:
             pass_through.append(route)
             policy = policy_tables.drop_settings_that_need_storage(table, policy)
-        if policy.answer == "upstream" and _CATCH_ALL.fullmatch(route.path):
-            table.warn(
-                "answer",
-                '= "upstream" on a catch-all route stores every write, '
-                "including login requests and their passwords, and responds 200 while the API is down. "
-                "Set store = false and upstream on this route, and add a [[route]] for each path to store",
-            )
+        if stores and _CATCH_ALL.fullmatch(route.path):
+            _warn_if_logins_are_stored(table, route, policy)
         responds = policy.wait_s or policy.reply or policy.handshake
         if not policy.admits_every_request or responds or policy.options:
             policies.append(policy)
@@ -300,6 +352,27 @@ def _read_routes(
         root.report, "route", "path", [route.path for route in stored + pass_through]
     )
     return _ParsedRouteTables(tuple(stored), tuple(pass_through), tuple(policies))
+
+
+def _warn_if_logins_are_stored(
+    table: TableReader, catch_all: RouteDefinition, policy: AdmissionPolicy
+) -> None:
+    """Warn if a stored catch-all route stands in front of a whole API."""
+    advice = (
+        "Set store = false and upstream on this route, and add a [[route]] for each path to store"
+    )
+    if policy.answer == "upstream":
+        table.warn(
+            "response_from",
+            '= "upstream" on a catch-all route stores every write, including login requests and '
+            f"their passwords, and responds 200 while the API is down. {advice}",
+        )
+    elif catch_all.reads == "proxy" and catch_all.methods:
+        table.warn(
+            "path",
+            "stores every write to the API, including login requests: a wrong password gets 200 and "
+            f"is written to disk. {advice}. With --upstream, add --store PATH for each",
+        )
 
 
 def _read_consumers(
@@ -342,7 +415,7 @@ def _check_routes_that_relay_responses(
     policies: tuple[AdmissionPolicy, ...],
     consumers: tuple[ConsumerDefinition, ...],
 ) -> None:
-    """Check routes whose clients get the first consumer's response (``answer = "upstream"``).
+    """Check routes whose clients get the first consumer's response (``response_from = "upstream"``).
 
     That consumer must receive the original request. A file without consumers is accepted, since
     they may all be defined with ``crowd consumer``.
@@ -351,18 +424,18 @@ def _check_routes_that_relay_responses(
     for path in (policy.path for policy in policies if policy.answer == "upstream"):
         candidates = [each for each in consumers if not each.routes or path in each.routes]
         upstream = [each.name for each in candidates if each.url == upstreams[path]]
-        key, route = f"route[{path}].answer", format_for_error(path)
+        key, route = f"route[{path}].response_from", format_for_error(path)
         if not candidates:
             if consumers:
                 report.add_problem(
-                    key, f"no consumer for {route}", 'one, because answer = "upstream"'
+                    key, f"no consumer for {route}", 'one, because response_from = "upstream"'
                 )
             continue
         first = candidates[0]
         found = f"consumer {format_for_error(first.name)}"
         if first.batch is not None or first.form != "request" or destination_of(first.url):
             found += ", which does not receive the original request"
-            expected = f'the first consumer of {route} to use HTTP, form = "request" and no batch'
+            expected = f'the first consumer of {route} to use HTTP, format = "request" and no batch'
             report.add_problem(key, found, expected)
         elif upstream and first.name not in upstream:
             found += f" before {format_for_error(upstream[0])}, whose url is the route's upstream"

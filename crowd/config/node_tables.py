@@ -80,17 +80,19 @@ def read_node(table: TableReader, *, in_cluster: bool) -> NodeSettings:
     listeners = [value_types.parse_listener(text) for text in node.http]
     has_tls_listener = any(each.is_tls for each in listeners)
     if node.tls is None and has_tls_listener:
-        expected = "certificate and private_key, because node.http has a tls: listener"
+        expected = "certificate and private_key, because node.listen has a tls: listener"
         table.add_problem("tls", expected)
     if node.tls is not None and not has_tls_listener:
-        table.add_problem("http", 'a listener such as "tls:tcp:2443", because node.tls is set')
+        table.add_problem(
+            "listen", 'a listener such as "tls:0.0.0.0:2443", because node.tls is set'
+        )
     if bool(node.balancers) != any(each.is_proxied for each in listeners):
-        expected = "a list of networks if node.http has a haproxy: listener, otherwise no value"
+        expected = "a list of networks if node.listen has a haproxy: listener, otherwise no value"
         table.add_problem("balancers", expected)
     if node.workers and not all(value_types.is_shareable_by_workers(e.endpoint) for e in listeners):
-        table.add_problem("http", "only tcp: and unix: listeners, because node.workers is set")
+        table.add_problem("listen", "only tcp: and unix: listeners, because node.workers is set")
     if not node.trusted_proxies:
-        table.warn_no_effect("proxy_field", "node.trusted_proxies is empty")
+        table.warn_no_effect("client_ip_header", "node.trusted_proxies is empty")
     if node.peer is not None and not in_cluster:
         table.add_problem("peer", "no value, because there is no [cluster] table")
     table.check_unknown_keys()
@@ -118,6 +120,8 @@ def read_limits(
     if not key_limits.count_max:
         table.warn_no_effect("idempotency_window", "limits.idempotency_keys is 0")
     if 0 < limits.in_flight_bytes < limits.body_bytes:
-        table.add_problem("in_flight", "at least limits.body, so that the largest body fits")
+        table.add_problem(
+            "in_flight", "at least limits.max_body_size, so that the largest body fits"
+        )
     table.check_unknown_keys()
     return limits, key_limits

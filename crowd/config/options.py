@@ -29,7 +29,7 @@ METHODS_DEFAULT: Final = ["POST", "PUT", "PATCH", "DELETE"]
 
 
 def _is_custom_signature_scheme(context: KeysReadSoFar) -> bool:
-    return bool(context["form"] == "hmac")
+    return bool(context["type"] == "hmac")
 
 
 # fmt: off
@@ -46,8 +46,9 @@ class OutboundAuthConfigKeys:
         self.bearer = table.add_option(f"{self.auth}.bearer", SECRET, None, """
             Reference to a token that is sent as `Authorization: Bearer`, instead of `user` and `password`.""", since_format=2)
         self.headers = table.add_option(prefix + "headers", value_types.CUSTOM_HEADERS, {}, """
-            Authentication headers to send, each with a [reference to its value](../deliver.md#authenticate-to-your-service).
-            Without TLS, these headers are sent in clear text.""", since_format=2)
+            Headers to send, each with a constant value or a [reference to a secret](../deliver.md#authenticate-to-your-service).
+            Constants are stored in the log and need log format 4. A header whose name contains `auth`, `cookie`, `credential`, `key`,
+            `passw`, `secret`, `signature` or `token` must have a reference. Without TLS, these headers are sent in clear text.""", since_format=2)
 
 
 class OAuth2Options:
@@ -56,7 +57,7 @@ class OAuth2Options:
     def __init__(self, table: TableSchema) -> None:
         self.token_url = table.add_option("auth.oauth2.token_url", value_types.WEBHOOK_URL, None, """
             Token endpoint for the [OAuth 2.0 client credentials grant](../deliver.md#oauth-20). The consumer's `tls` and
-            `reach` also apply to it.""", since_format=3)
+            `egress` also apply to it.""", since_format=3)
         self.client_id = table.add_option("auth.oauth2.client_id", value_types.TEXT, None, """
             Client identifier. Required with `token_url`.""", since_format=3)
         self.client_secret = table.add_option("auth.oauth2.client_secret", SECRET, None, """
@@ -77,19 +78,19 @@ class OAuth2Options:
 
 
 def _add_signing_secrets(table: TableSchema) -> None:
-    table.add_field("secrets", value_types.SECRETS, [], """
-        References to the secrets that [sign](forms.md#signatures) requests. Each secret adds one signature.""")
+    table.add_field("signing_secrets", value_types.SECRETS, [], """
+        References to the secrets that [sign](forms.md#signatures) requests. Each secret adds one signature.""", "secrets")
 
 
 def _add_tls_and_egress_keys(table: TableSchema) -> None:
     tls = table.add_table("tls", definition.TlsFiles, struct_field="proof")
-    tls.add_field("authority", value_types.SHARED_PATH, None, """
-        CA bundle (PEM) that verifies the server, [instead of the system's](../deliver.md#tls-and-mtls).""")
+    tls.add_field("ca_file", value_types.SHARED_PATH, None, """
+        CA bundle (PEM) that verifies the server, [instead of the system's](../deliver.md#tls-and-mtls).""", "authority")
     tls.add_field("certificate", value_types.SHARED_PATH, None, """
         Client certificate (PEM) that crowd presents for mutual TLS. Requires `tls.private_key`.""")
     tls.add_field("private_key", value_types.SHARED_PATH, None, """
         Private key (PEM, unencrypted) of the client certificate. Requires `tls.certificate`.""")
-    egress = table.add_table("reach", definition.EgressRules)
+    egress = table.add_table("egress", definition.EgressRules, struct_field="reach")
     egress.add_field("allow", value_types.NETWORKS, [], """
         [Egress allowlist](../deliver.md#restrict-outbound-connections): crowd connects only to these networks.
         `[]` allows every network that is not in `deny`.""")
@@ -101,27 +102,28 @@ def _add_tls_and_egress_keys(table: TableSchema) -> None:
 
 NODE: Final = TableSchema()
 NODE.add_field("name", NAME, lambda context: REQUIRED if context["in_cluster"] else "single", """
-    Name of this node. Required with `[cluster]`; otherwise the default is `"single"`. The data directory is
+    Name of this node. Required with `[cluster]`, unless `--node` is given; otherwise the default is `"single"`. The data directory is
     permanently tied to this name.""")
-NODE.add_field("directory", LOCAL_PATH, "crowd-data", """
+NODE.add_field("data_dir", LOCAL_PATH, "crowd-data", """
     Data directory, which holds the log, checkpoints and [admin token](http-api.md#admin-token). Only one process can
-    use it at a time.""")
-NODE.add_field("http", value_types.LISTENERS, ["tcp:2104"], """
+    use it at a time.""", "directory")
+NODE.add_field("listen", value_types.LISTENERS, ["tcp:2104"], """
     Addresses on which the node listens for producers.
 
     | Example | Meaning |
     |---|---|
-    | `"tcp:2104:interface=127.0.0.1"` | plain HTTP on loopback |
-    | `"tcp6:2104"` | IPv6 and IPv4 on one port |
-    | `"tls:tcp:2443"` | TLS, configured in [`node.tls`](#nodetls) |
-    | `"haproxy:tcp:2110"` | behind a [load balancer](../how-to/behind-a-balancer.md) that terminates TLS |
-    | `"haproxy:tls:tcp:2443"` | behind a load balancer with TLS passthrough |
+    | `":2104"` | plain HTTP on all IPv4 interfaces; the same as the endpoint string `"tcp:2104"` |
+    | `"127.0.0.1:2104"` | plain HTTP on loopback |
+    | `"[::]:2104"` | IPv6 and IPv4 on one port |
+    | `"tls:0.0.0.0:2443"` | TLS, configured in [`node.tls`](#nodetls) |
+    | `"haproxy:0.0.0.0:2110"` | behind a [load balancer](../how-to/behind-a-balancer.md) that terminates TLS |
+    | `"haproxy:tls:0.0.0.0:2443"` | behind a load balancer with TLS passthrough |
     | `"unix:/run/crowd/http:mode=660"` | a UNIX socket |
 
-    With `haproxy:`, every connection must start with a PROXY protocol header.""")
-NODE.add_field("hosts", value_types.HOSTS, [], """
+    With `haproxy:`, every connection must start with a PROXY protocol header.""", "http")
+NODE.add_field("allowed_hosts", value_types.HOSTS, [], """
     Allowed `Host` names, also for load balancer health checks; `[]` allows any. Requests with another `Host`
-    get 421, which protects against DNS rebinding.""")
+    get 421, which protects against DNS rebinding.""", "hosts")
 NODE.add_field("peer", value_types.ENDPOINT, None, """
     Address on which the node listens for other members. Defaults to this node's port in `cluster.peers`, on all interfaces.""")
 NODE.add_field("admin", value_types.ENDPOINT, "tcp:2106:interface=127.0.0.1", """
@@ -130,34 +132,34 @@ NODE.add_field("trusted_proxies", policy_types.TRUSTED_PROXIES, [], """
     Networks of reverse proxies that are trusted to report a producer's address, host and scheme. `"unix"` trusts all
     UNIX socket clients. Do not list a network from which producers connect directly: they could spoof any address.
 
-    - **The producer's address** is the last untrusted address in the `proxy_field` header. This address is used
+    - **The producer's address** is the last untrusted address in the `client_ip_header` header. This address is used
       for `route.rate`, and is the last entry of the `X-Forwarded-For` header that your service receives.
     - **A proxy that terminates TLS** must be listed here, or your service sees the scheme `http`. The proxy must set
       or remove every [header that only trusted proxies may send](http-api.md#removed-headers).""")
-NODE.add_field("proxy_field", enum_type("X-Forwarded-For", "Forwarded"), "X-Forwarded-For", """
+NODE.add_field("client_ip_header", enum_type("X-Forwarded-For", "Forwarded"), "X-Forwarded-For", """
     Header in which trusted proxies report the client's address. crowd ignores the
-    other header, because a client could forge it.""")
+    other header, because a client could forge it.""", "proxy_field")
 NODE.add_field("balancers", value_types.NETWORKS, [], """
     Networks that may connect to `haproxy:` listeners. Connections from other networks are silently closed.""")
 
 _LISTENER_TLS: Final = NODE.add_table("tls", dict, """
-    TLS settings (versions 1.2 and 1.3) for the `tls:` listeners in `node.http`.
+    TLS settings (versions 1.2 and 1.3) for the `tls:` listeners in `node.listen`.
     [SIGHUP](../operate.md#rotate-certificates-and-tokens) reloads certificates and keys.""", is_optional=True)
 _LISTENER_TLS.add_field("certificate", LOCAL_PATH, REQUIRED, """
     Server certificate (PEM), followed by any intermediate certificates.""")
 _LISTENER_TLS.add_field("private_key", LOCAL_PATH, REQUIRED, """
     Private key (PEM, unencrypted) of the server certificate.""")
-_LISTENER_TLS.add_field("client_authority", LOCAL_PATH, None, """
+_LISTENER_TLS.add_field("client_ca_file", LOCAL_PATH, None, """
     CA bundle (PEM) that verifies producers' client certificates (mTLS). If unset, no client certificate is requested.
-    Revocation lists are not supported: to revoke certificates, replace the CA.""")
+    Revocation lists are not supported: to revoke certificates, replace the CA.""", "client_authority")
 _LISTENER_TLS.add_field("client_certificate", enum_type("require", "ask"), "require", """
-    Whether a client certificate is mandatory or optional when `client_authority` is set. An invalid certificate is
+    Whether a client certificate is mandatory or optional when `client_ca_file` is set. An invalid certificate is
     always rejected.""")
 
 NODE.add_field("workers", value_types.WORKERS, 0, """
     Number of worker processes that serve producers. With `0`, the main process serves them. Workers
     [increase throughput](../internals/speed.md#more-cores) only with three or more cores.""")
-LOG_LEVEL: Final = NODE.add_option("log_level", enum_type("debug", "info", "warn", "error"), "info", """
+LOG_LEVEL: Final = NODE.add_option("log_level", value_types.LOG_LEVEL, "info", """
     Minimum level of log messages. Changing it requires a restart.""")
 RETAIN: Final = NODE.add_option("retain", SIZE, None, """
     Maximum size of delivered messages that this node retains, regardless of their age. Retained messages can use up to
@@ -181,14 +183,21 @@ CLUSTER.add_field("certificate", LOCAL_PATH, REQUIRED, """
     reloads the certificate, the private key and the cluster CA.""")
 CLUSTER.add_field("private_key", LOCAL_PATH, REQUIRED, """
     This node's private key (PEM, unencrypted). Other users must not have read access.""")
-CLUSTER.add_field("authority", LOCAL_PATH, REQUIRED, """
+CLUSTER.add_field("ca_file", LOCAL_PATH, REQUIRED, """
     Cluster CA (PEM) that signed every member's certificate. Use this CA only for the cluster. If the file contains
-    several CAs, all are trusted.""")
+    several CAs, all are trusted.""", "authority")
+
+# --- [nodes.NAME]: also has the keys of [node] (`crowd.config.shared_file`) ---
+
+MEMBER: Final = TableSchema()
+MEMBER.add_field("peer_address", value_types.PEER_ADDRESS, REQUIRED, """
+    Address at which the other members reach this node. The nodes' addresses replace
+    [`cluster.peers`](#clusterpeers); if the file has that key, omit this one.""")
 
 # --- [limits] ---
 
 LIMITS: Final = TableSchema()
-LIMITS.add_field("body", BODY, "1 MiB", """
+LIMITS.add_field("max_body_size", BODY, "1 MiB", """
     Maximum size of a request body. Larger requests get 413.""", "body_bytes")
 LIMITS.add_field("in_flight", SIZE, "64 MiB", """
     Maximum total body size of the producer requests that this node is processing at once. Above this
@@ -203,27 +212,27 @@ LIMITS.add_field("backlog_messages", value_types.MESSAGE_COUNT, 50_000_000, """
 LIMITS.add_field("retention", duration_us_type("0 s", "365 d"),
                  lambda context: "24 h" if context["has_retain"] else "0 s", """
     How long a message is [retained](../guarantees.md#retention), counted from its acceptance, for
-    `crowd find`, [`crowd replay`](../how-to/replay.md) and `from = "beginning"`. Retained messages use disk space in
+    `crowd find`, [`crowd replay`](../how-to/replay.md) and `from = "earliest"`. Retained messages use disk space in
     addition to `limits.backlog`. The default is `"0 s"`, or `"24 h"` if [`node.retain`](#noderetain) is
     set.""", "retention_us")
 # An election takes about a second, so under 100 ms every election would fail requests.
-LIMITS.add_field("acknowledge_within", duration_s_type("100 ms", "10 min"), "5 s", """
+LIMITS.add_field("ack_timeout", duration_s_type("100 ms", "10 min"), "5 s", """
     How long crowd waits for a quorum to store a request before responding
     [503](../guarantees.md#backpressure).""", "acknowledge_within_s")
-LIMITS.add_field("reads", value_types.CONCURRENCY, 256, """
+LIMITS.add_field("max_reads", value_types.CONCURRENCY, 256, """
     Maximum number of proxied reads in flight from this node to one upstream. Further reads get 503. Each read uses
-    one upstream connection and up to 200 KiB of memory.""")
-LIMITS.add_field("idle", duration_s_type("10 s", "24 h"), "75 s", """
+    one upstream connection and up to 200 KiB of memory.""", "reads")
+LIMITS.add_field("idle_timeout", duration_s_type("10 s", "24 h"), "75 s", """
     Idle timeout of producer connections. Set it above your load balancer's idle timeout, so the balancer closes
     connections first.""", "idle_s")
 DELIVERY_MEMORY: Final = LIMITS.add_option("delivery_memory", SIZE, "64 MiB", """
     Maximum total size of in-flight deliveries to all consumers. Further deliveries wait. Each
     consumer can always have one request in flight.""")
 # The two maxima leave at least 5,000 of a node's 20,000 connections to stored routes.
-PASS_THROUGH: Final = LIMITS.add_option("pass_through", integer_type(1, 5_000), 1_024, """
+PASS_THROUGH: Final = LIMITS.add_option("max_proxy_requests", integer_type(1, 5_000), 1_024, """
     Maximum number of requests in flight on this node's [pass-through routes](../how-to/reverse-proxy.md#limits).
-    Further requests get 503. WebSockets and event streams count against `limits.streams` instead.""")
-STREAMS: Final = LIMITS.add_option("streams", integer_type(1, 10_000), 1_024, """
+    Further requests get 503. WebSockets and event streams count against `limits.max_streams` instead.""")
+STREAMS: Final = LIMITS.add_option("max_streams", integer_type(1, 10_000), 1_024, """
     Maximum number of open WebSockets and event streams on this node's
     [pass-through routes](../how-to/reverse-proxy.md#limits). Further requests get 503.""")
 
@@ -241,8 +250,9 @@ IDEMPOTENCY_LIMITS.add_field("idempotency_keys", value_types.IDEMPOTENCY_KEY_COU
 # --- [notify]: modelled as a consumer, but never replicated ---
 
 NOTIFY: Final = TableSchema()
-NOTIFY.add_field("url", value_types.WEBHOOK_URL, REQUIRED, """
-    URL of the webhook, including path and query. Logs show only the host.""")
+NOTIFY.add_field("url", value_types.WEBHOOK_URL_OR_SECRET, REQUIRED, """
+    URL of the webhook, including path and query. Logs show only the host. If the URL contains a token, use a secret
+    reference, which the node reads at startup.""")
 NOTIFY_LOGIN: Final = OutboundAuthConfigKeys(NOTIFY)
 _add_signing_secrets(NOTIFY)
 _add_tls_and_egress_keys(NOTIFY)
@@ -280,14 +290,14 @@ _add_tls_and_egress_keys(ROUTE)
 # --- [[route]]: the node-local admission policy (`crowd.config.policy.AdmissionPolicy`) ---
 
 ADMISSION: Final = TableSchema()
-ADMISSION.add_field("answer", enum_type("crowd", "upstream"), "crowd", """
+ADMISSION.add_field("response_from", enum_type("crowd", "upstream"), "crowd", """
     Which response producers get: crowd's 200 once the message is stored, or
     [your API's response](../post.md#for-all-clients). Your API is the route's first `[[consumer]]`, which
-    cannot use `batch` or a CloudEvents `form`.""")
-ADMISSION.add_field("wait", policy_types.WAIT, lambda context: "10 s" if context["answer"] == "upstream" else "0 s", """
+    cannot use `batch` or a CloudEvents `format`.""", "answer")
+ADMISSION.add_field("wait", policy_types.WAIT, lambda context: "10 s" if context["response_from"] == "upstream" else "0 s", """
     How long producers may [wait for your API's response](../post.md#on-request-with-prefer-wait), rounded up to
-    whole seconds. The default is `"0 s"`, or `"10 s"` with `answer = "upstream"`.""", "wait_s",
-    type_for=lambda context: policy_types.UPSTREAM_WAIT if context["answer"] == "upstream" else policy_types.WAIT)
+    whole seconds. The default is `"0 s"`, or `"10 s"` with `response_from = "upstream"`.""", "wait_s",
+    type_for=lambda context: policy_types.UPSTREAM_WAIT if context["response_from"] == "upstream" else policy_types.WAIT)
 ADMISSION.add_field("require", enum_type("all", "any"), "all", """
     Whether a producer must pass all of the route's authentication methods (API key, signature, client certificate)
     or any one of them.""")
@@ -308,11 +318,11 @@ ADMISSION.add_field("key_from", policy_types.API_KEY_SOURCES, ["bearer"], """
 _SIGNATURE: Final = ADMISSION.add_table("signature", dict, """
     Requires a valid [webhook signature](../post.md#receive-webhooks) on every request.""",
     is_optional=True)
-_SIGNATURE.add_field("form", enum_type(*policy.SIGNATURE_SCHEMES, "hmac"), REQUIRED, """
+_SIGNATURE.add_field("type", enum_type(*policy.SIGNATURE_SCHEMES, "hmac"), REQUIRED, """
     Signature scheme: a [provider's preset](../post.md#receive-webhooks), or `"hmac"` for a custom
-    scheme defined by the keys below. See [the details of each scheme](../internals/options.md#signature-schemes).""")
-_SIGNATURE.add_field("name", NAME, lambda context: context["form"], """
-    Name of the producer that signs the requests. Defaults to the value of `signature.form`.""")
+    scheme defined by the keys below. See [the details of each scheme](../internals/options.md#signature-schemes).""", "form")
+_SIGNATURE.add_field("name", NAME, lambda context: context["type"], """
+    Name of the producer that signs the requests. Defaults to the value of `signature.type`.""")
 _SIGNATURE.add_field("secrets", value_types.SIGNATURE_SECRETS, REQUIRED, """
     References to the signing secrets, stored exactly as the provider displays them. Any listed secret is accepted.
     Changed secret files are reloaded within a minute, or immediately on SIGHUP. An unreadable secret prevents the
@@ -335,14 +345,14 @@ _SIGNATURE.add_field("content", policy_types.SIGNATURE_TEMPLATE, "{body}", """
 _SIGNATURE.add_field("timestamp", policy_types.TIMESTAMP_SOURCE, None, """
     Header that contains the timestamp. Required with `"hmac"` if `content` includes a timestamp; there, `"t="` reads it from
     a signature header such as `t=TIME,v1=HEX`. Overrides a preset's header name.""",
-    only_if=lambda context: _is_custom_signature_scheme(context) or policy.SIGNATURE_SCHEMES[context["form"]].has_timestamp_header,
+    only_if=lambda context: _is_custom_signature_scheme(context) or policy.SIGNATURE_SCHEMES[context["type"]].has_timestamp_header,
     type_for=lambda context: policy_types.TIMESTAMP_SOURCE if _is_custom_signature_scheme(context) else policy_types.HEADER_NAME)
 _SIGNATURE.add_field("base_url", value_types.URL, None, """
     Public URL at which the provider reaches crowd, without the route's path, such as `"https://hooks.example"`. Include any
     path prefix that a proxy removes. Required if the scheme signs the URL, as HubSpot, Square and Twilio do.""")
 _SIGNATURE.add_field("id", policy_types.HEADER_NAME, None, """
     Header that contains the webhook ID. Overrides a preset's header name.""",
-    only_if=lambda context: not _is_custom_signature_scheme(context) and policy.SIGNATURE_SCHEMES[context["form"]].id)
+    only_if=lambda context: not _is_custom_signature_scheme(context) and policy.SIGNATURE_SCHEMES[context["type"]].id)
 
 _CLIENT_CERTIFICATE: Final = ADMISSION.add_table("certificate", policy.CertificatePolicy, """
     One `[[route.certificate]]` table for each [producer with a client certificate](../post.md#client-certificates-mtls).""",
@@ -381,36 +391,36 @@ _CONTENT.add_field("depth", integer_type(1, policy_types.DEPTH_MAX), 64, """
     Maximum nesting depth of a JSON body.""")
 _CONTENT.add_field("unique", FLAG, True, """
     Whether to reject JSON objects with duplicate keys, which different parsers interpret differently.""")
-_CONTENT.add_field("body", BODY, "16 MiB", """
-    Maximum body size on this route. `limits.body` also applies.""", "body_bytes_max")
-_CONTENT.add_field("decoded", BODY, "1 MiB", """
+_CONTENT.add_field("max_body_size", BODY, "16 MiB", """
+    Maximum body size on this route. `limits.max_body_size` also applies.""", "body_bytes_max")
+_CONTENT.add_field("max_decoded_size", BODY, "1 MiB", """
     Maximum size of a gzip or deflate body once [decompressed for validation](../internals/http.md#body-validation). Larger
     requests get 413.""", "decoded_bytes_max")
-_CONTENT.add_field("head", size_bytes_type("256 B", "32 KiB"), "32 KiB", """
+_CONTENT.add_field("max_header_size", size_bytes_type("256 B", "32 KiB"), "32 KiB", """
     Maximum total size of a request's headers on this route.""", "head_bytes_max")
-_CONTENT.add_field("fields", integer_type(4, 128), 128, """
+_CONTENT.add_field("max_headers", integer_type(4, 128), 128, """
     Maximum number of request headers on this route.""", "fields_max")
 
-ADMISSION.add_field("many", FLAG, False, """
+ADMISSION.add_field("bulk", FLAG, False, """
     Whether one request may contain [multiple messages](../post.md#bulk-requests). Nodes without
-    this setting store the whole body as one message.""")
+    this setting store the whole body as one message.""", "many")
 ADMISSION.add_field("idempotency", policy_types.IDEMPOTENCY_SOURCE, "header", """
     Source of the deduplication key. `"header"` uses `Idempotency-Key`. `"event"` falls back to a
     [CloudEvent's `source` and `id`](../post.md#deduplicate-cloudevents) if that header is absent. A selector, such as
     `"json:/id"`, uses [the provider's own ID](../post.md#deduplicate-by-the-providers-id), and needs log format 3.""")
 PROVIDER_ID: Final = ROUTE.add_key_not_settable_in_file("idempotency", policy_types.IDEMPOTENCY_SOURCE, since_format=3)
 """A replicated copy of the ``idempotency`` selectors: an older member would store duplicates."""
-THANKS: Final = ADMISSION.add_option("thanks", value_types.PAGE, None, """
+THANKS: Final = ADMISSION.add_option("redirect", value_types.PAGE, None, """
     Page to which browsers are redirected (303) after [a form submission](../post.md#browsers-and-cors) is stored.
     Other clients get the usual response. If you give only a path, it must be proxied by a route with `reads`,
-    because crowd serves no pages.""")
-SORRY: Final = ADMISSION.add_option("sorry", value_types.PAGE, None, """
+    because crowd serves no pages.""", stored_as="thanks")
+SORRY: Final = ADMISSION.add_option("error_redirect", value_types.PAGE, None, """
     Error page to which browsers are redirected if [a form submission](../post.md#browsers-and-cors) is not
-    stored.""")
+    stored.""", stored_as="sorry")
 
-_REPLY: Final = ADMISSION.add_table("reply", dict, """
+_REPLY: Final = ADMISSION.add_table("response", dict, """
     Replaces `200 {"status": "OK"}` with [a custom response](../post.md#custom-responses), which is also sent only
-    after the message is stored.""", is_optional=True)
+    after the message is stored.""", "reply", is_optional=True)
 _REPLY.add_field("status", integer_type(200, 299), 200, """
     Status code of the response.""")
 _REPLY.add_field("headers", policy_types.REPLY_HEADERS, {}, """
@@ -423,17 +433,17 @@ _REPLY.add_field("file", LOCAL_PATH, None, """
 
 _HANDSHAKE: Final = ADMISSION.add_table("handshake", policy.WebhookHandshakePolicy, """
     Responds to a webhook provider's [verification handshake](../post.md#verification-handshakes).""", is_optional=True)
-_HANDSHAKE.add_field("form", enum_type("get", "meta", "linkedin", "slack", "microsoft-graph", "ebay"), REQUIRED, """
-    The provider, or `"get"` for a plain 200 to GET and HEAD.""")
+_HANDSHAKE.add_field("type", enum_type("get", "meta", "linkedin", "slack", "microsoft-graph", "ebay"), REQUIRED, """
+    The provider, or `"get"` for a plain 200 to GET and HEAD.""", "form")
 _HANDSHAKE.add_field("secret", SECRET, REQUIRED, """
     Only for Meta's verify token, LinkedIn's client secret or eBay's verification token: a reference to it.""",
-    only_if=lambda context: context["form"] in {"meta", "linkedin", "ebay"})
+    only_if=lambda context: context["type"] in {"meta", "linkedin", "ebay"})
 _HANDSHAKE.add_field("url", policy_types.REGISTERED_URL, REQUIRED, """
-    Only for `"ebay"`: the route's URL, exactly as registered with eBay.""", only_if=lambda context: context["form"] == "ebay")
+    Only for `"ebay"`: the route's URL, exactly as registered with eBay.""", only_if=lambda context: context["type"] == "ebay")
 
 _RATE_LIMIT: Final = ADMISSION.add_table("rate", policy.RateLimitPolicy, """
     Enables a [rate limit](../post.md#validation-and-rate-limits) per producer. Excess requests get 429. Each node and
-    worker process enforces the limit separately.""", is_optional=True)
+    worker process enforces the limit separately. `rate = "10/s"` is short for `rate.limit = "10/s"`.""", is_optional=True)
 _RATE_LIMIT.add_field("limit", value_types.RATE_PER_S, REQUIRED, """
     Average request rate allowed per producer.""", "per_s")
 _RATE_LIMIT.add_field("burst", integer_type(1, 100_000), lambda context: min(100_000, max(1, int(context["limit"]))), """
@@ -447,8 +457,8 @@ _RATE_LIMIT.add_field("by", enum_type("credential", "address", if_invalid="addre
 # --- [[consumer]] ---
 
 CONSUMER: Final = TableSchema()
-CONSUMER.add_field("name", NAME, REQUIRED, """
-    Unique name of the consumer.""")
+CONSUMER.add_field("name", value_types.CONSUMER_NAME, REQUIRED, """
+    Unique name of the consumer. A name with `_` needs log format 4.""")
 CONSUMER.add_field("url", value_types.URL, REQUIRED, """
     Destination: an HTTP service, or [a queue or database table](../deliver.md#queues-and-tables). crowd appends each
     message's path and query. Do not put secrets in the URL; use [`headers`](#consumerheaders).""",
@@ -458,12 +468,12 @@ CONSUMER.add_field("path", value_types.REQUEST_PATH, None, """
     message's query string is appended unless `path` includes one.""")
 CONSUMER.add_field("routes", value_types.ROUTE_PATTERNS, [], """
     Paths of the routes whose messages this consumer receives; `[]` means all routes.""")
-ONLY: Final = CONSUMER.add_option("only", value_types.FILTER, None, """
+ONLY: Final = CONSUMER.add_option("filter", value_types.FILTER, None, """
     [Filter](../deliver.md#filter-messages): the consumer receives only messages that meet all of these conditions. With an
-    array of tables, one table must match.""", since_format=3)
-UNLESS: Final = CONSUMER.add_option("unless", value_types.FILTER, None, """
+    array of tables, one table must match.""", since_format=3, stored_as="only")
+UNLESS: Final = CONSUMER.add_option("exclude", value_types.FILTER, None, """
     [Filter](../deliver.md#filter-messages): the consumer does not receive messages that meet all of these conditions, even
-    if they match `only`.""", since_format=3)
+    if they match `filter`.""", since_format=3, stored_as="unless")
 CONSUMER.add_field("concurrency", value_types.CONCURRENCY, 32, """
     Maximum number of concurrent delivery requests to this consumer.""")
 CONSUMER.add_field("rate", value_types.RATE, None, """
@@ -472,17 +482,20 @@ CONSUMER.add_field("timeout", value_types.TIMEOUT, "15 s", """
     Timeout of one delivery attempt, from connecting to the end of the response.""", "timeout_us")
 CONSUMER.add_field("order", value_types.ORDERING, "none", """
     [Ordering key](../deliver.md#ordering). Messages with the same key are delivered in order.""")
-CONSUMER.add_field("from", value_types.START_POSITION, "now", """
+CONSUMER.add_field("from", value_types.START_POSITION, "latest", """
     [Starting point](../deliver.md#start-position-of-a-new-consumer) in the log for a new consumer.""", "from_")
 LOGIN: Final = OutboundAuthConfigKeys(CONSUMER)
 OAUTH2: Final = OAuth2Options(CONSUMER)
 KEEP_HOST: Final = CONSUMER.add_option("keep_host", FLAG, False, _KEEP_HOST, since_format=2)
-PASS_HEADERS: Final = CONSUMER.add_option("pass_headers", value_types.HEADER_NAMES, ["Content-Type"], """
-    Request headers that are [forwarded](../deliver.md#withhold-request-headers). With the default value, queues and tables
-    receive only `Content-Type`, but HTTP consumers receive all headers: use `[]` to withhold them.""", since_format=2)
-BODY_CONVERSION: Final = CONSUMER.add_option("body", value_types.BODY_CONVERSION, "original", """
+FORWARD_HEADERS: Final = CONSUMER.add_option("forward_headers", value_types.HEADER_NAMES, None, """
+    Request headers that are [forwarded](../deliver.md#withhold-request-headers); others are withheld. By default, HTTP
+    consumers receive all headers, and queues and tables only `Content-Type`. HTTP consumers always receive the headers
+    that describe the body, the route or a precondition.""")
+PASS_HEADERS: Final = CONSUMER.add_superseded_key("pass_headers", value_types.HEADER_NAMES, ["Content-Type"], since_format=2)
+"""Also the stored form of ``forward_headers`` (`crowd.config.successors`)."""
+BODY_CONVERSION: Final = CONSUMER.add_option("transform", value_types.BODY_CONVERSION, "original", """
     [Body conversion](../deliver.md#convert-the-body-to-json). `"json"` converts forms, compressed bodies and other character
-    sets to plain JSON. A table builds a JSON object from the selected values.""", since_format=3)
+    sets to plain JSON. A table builds a JSON object from the selected values.""", since_format=3, stored_as="body")
 KEY_FORMAT: Final = CONSUMER.add_option("key_format", enum_type("text", "json"), "text", """
     How a string that `order = "json:..."` selects becomes the [key in a queue or table](../deliver.md#queues-and-tables).
     `"json"` keeps its quotes and escapes, as crowd 0.2.0 did.""", since_format=3)
@@ -492,23 +505,26 @@ IDEMPOTENT: Final = CONSUMER.add_option("idempotent", FLAG, True, """
     only.""", since_format=3)
 
 _RETRY: Final = CONSUMER.add_table("retry", definition.RetryPolicy)
-_RETRY.add_field("first", DELAY, "1 s", """
+_RETRY.add_field("initial_interval", DELAY, "1 s", """
     Delay before the first retry, excluding jitter.""", "first_us")
-_RETRY.add_field("factor", float_type(1, 1_000), 2.0, """
-    Factor by which the retry delay grows with each attempt.""")
-_RETRY.add_field("most", DELAY, "5 min", """
-    Maximum delay between retries. Must be at least `retry.first`.""", "most_us")
-_RETRY.add_field("for", DELAY, "24 h", """
+_RETRY.add_field("multiplier", float_type(1, 1_000), 2.0, """
+    Factor by which the retry delay grows with each attempt.""", "factor")
+_RETRY.add_field("max_interval", DELAY, "5 min", """
+    Maximum delay between retries. Must be at least `retry.initial_interval`.""", "most_us")
+_RETRY.add_field("max_elapsed_time", DELAY, "24 h", """
     How long a message is retried, [excluding consumer outages](../deliver.md#exponential-backoff).""", "for_us")
-_RETRY.add_field("attempts", integer_type(0, 1_000_000, "a whole number, or 0 for no limit"), 0, """
-    Maximum number of attempts per message. See [which attempts count](../deliver.md#exponential-backoff).""")
+_RETRY.add_superseded_key("attempts", integer_type(0, 1_000_000, "a whole number, or 0 for no limit"), 0, "attempts")
+MAX_ATTEMPTS: Final = CONSUMER.add_option("retry.max_attempts", integer_type(1, 1_000_000), None, """
+    Number of attempts after which a message becomes a dead letter; unlimited by default. Every response counts, except
+    to probes of an open circuit breaker. A timeout counts only if other messages are being delivered, and a failure to
+    connect never does. A failed batch is split until the message has failed alone. Needs log format 4.""", since_format=4)
 _RETRY.add_field("jitter", float_type(0, 1), 1.0, """
     Fraction of each delay that is randomized. `1` (full jitter) waits between zero and the whole delay.""")
 _RETRY.add_field("schedule", value_types.RETRY_SCHEDULE, [], """
-    Explicit retry delays, used instead of exponential backoff (`retry.first`, `retry.factor` and `retry.most`). The final
+    Explicit retry delays, used instead of exponential backoff (`retry.initial_interval`, `retry.multiplier` and `retry.max_interval`). The final
     attempt follows the last delay.
     `"patient"` is a preset of nine delays from 5 s to 24 h.""", "schedule_us")
-_RETRY.add_field("asked_most", DELAY, "1 h", """
+_RETRY.add_field("max_retry_after", DELAY, "1 h", """
     Longest `Retry-After` delay that crowd honors.""", "asked_most_us")
 
 CONSUMER.add_field("backlog", SIZE, "5 GiB", """
@@ -518,46 +534,48 @@ CONSUMER.add_field("backlog_messages", value_types.MESSAGE_COUNT, 20_000_000, ""
 CONSUMER.add_field("when_full", enum_type("refuse", "skip"), "refuse", """
     What happens when the backlog is full: `"refuse"` rejects new messages with
     [503](../guarantees.md#backpressure) and `"skip"` skips them for this consumer.""")
-CONSUMER.add_field("on_dead", enum_type("release", "hold"), "release", """
-    What happens to later messages with the same ordering key as a dead letter: `"release"` delivers them, and `"hold"`
-    blocks them until the dead letter is replayed or purged.""")
+CONSUMER.add_field("on_dead_letter", value_types.ON_DEAD_LETTER, "continue", """
+    What happens to later messages with the same ordering key as a dead letter: `"continue"` delivers them, and `"block"`
+    blocks them until the dead letter is replayed or purged.""", "on_dead")
 CONSUMER.add_field("adaptive", FLAG, True, """
     Whether to reduce concurrency automatically [while the consumer is slow](../deliver.md#rate-limits-and-concurrency).""")
 
-_STATUS_RULES: Final = CONSUMER.add_table("answers", definition.ResponseStatusRules)
+_STATUS_RULES: Final = CONSUMER.add_table("on_status", definition.ResponseStatusRules, struct_field="answers")
 _STATUS_RULES.add_field("retry", STATUSES, [], """
-    Response statuses that are retried until `retry.for` has elapsed. See the
+    Response statuses that are retried until `retry.max_elapsed_time` has elapsed. See the
     [examples](../deliver.md#override-the-meaning-of-a-status-code).""")
-_STATUS_RULES.add_field("hold", STATUSES, [], """
-    Response statuses that open the circuit breaker immediately.""")
-_STATUS_RULES.add_field("dead", STATUSES, [], """
-    Response statuses that move the message to the dead-letter queue immediately.""")
-DONE: Final = CONSUMER.add_option("answers.done", STATUSES, [], """
-    Response statuses that count as delivered, in addition to 2xx. In [bulk](forms.md#batches) responses, each item's
-    status is checked. Listing 404 is risky: a 404 from an intermediate proxy would lose the message.""", since_format=2)
+_STATUS_RULES.add_field("open_breaker", STATUSES, [], """
+    Response statuses that open the circuit breaker immediately.""", "hold")
+_STATUS_RULES.add_field("dead_letter", STATUSES, [], """
+    Response statuses that move the message to the dead-letter queue immediately.""", "dead")
+DONE: Final = CONSUMER.add_option("on_status.success", STATUSES, [], """
+    Response statuses that count as delivered, in addition to 2xx. In [Elasticsearch](forms.md#batches) responses, each item's
+    status is checked. Listing 404 is risky: a 404 from an intermediate proxy would lose the message.""", since_format=2, stored_as="answers.done")
 
 _BREAKER: Final = CONSUMER.add_table("breaker", definition.BreakerSettings)
-_BREAKER.add_field("failures", integer_type(1, 10_000), 10, """
-    Number of consecutive failures that opens the [circuit breaker](../deliver.md#retries-and-circuit-breaker). With
-    the default threshold, each message counts only once; with any other, every failed attempt counts.""")
-_BREAKER.add_field("ratio", float_type(0, 2, " (above 1 disables it)"), 0.9, """
-    Fraction of failures among the last 50 delivery attempts that opens the circuit breaker. The default value
-    turns this check off, even if you set it explicitly; to use the check, choose another value, such as 0.89.""")
-_BREAKER.add_field("first", DELAY, "1 s", """
+_BREAKER.add_superseded_key("failures", integer_type(1, 10_000), 10, "failures")
+_BREAKER.add_superseded_key("ratio", float_type(0, 2, " (above 1 disables it)"), 0.9, "ratio")
+CONSECUTIVE_FAILURES: Final = CONSUMER.add_option("breaker.consecutive_failures", integer_type(1, 10_000), None, """
+    Number of consecutive failed attempts that opens the [circuit breaker](../deliver.md#retries-and-circuit-breaker). By
+    default, it opens when ten different messages fail in a row. The value `10` needs log format 4.""", since_format=4)
+FAILURE_RATIO: Final = CONSUMER.add_option("breaker.failure_ratio", float_type(0.01, 1), None, """
+    Fraction of failures among the last 50 delivery attempts that opens the circuit breaker; not checked by default. It
+    applies after `breaker.consecutive_failures` attempts, or ten.""")
+_BREAKER.add_field("initial_interval", DELAY, "1 s", """
     Minimum interval between probes while the circuit breaker is open. The interval grows to a quarter of the outage's
     duration so far.""", "first_us")
-_BREAKER.add_field("most", DELAY, "1 min", """
-    Maximum interval between probe requests while the circuit breaker is open. Must be at least `breaker.first`.""", "most_us")
+_BREAKER.add_field("max_interval", DELAY, "1 min", """
+    Maximum interval between probe requests while the circuit breaker is open. Must be at least `breaker.initial_interval`.""", "most_us")
 
-CONSUMER.add_field("form", enum_type("request", "cloudevents-binary", "cloudevents-structured"), "request", """
-    Delivery format: the producer's original request, or [a CloudEvent that wraps its body](forms.md#cloudevents).""")
+CONSUMER.add_field("format", enum_type("request", "cloudevents-binary", "cloudevents-structured"), "request", """
+    Delivery format: the producer's original request, or [a CloudEvent that wraps its body](forms.md#cloudevents).""", "form")
 
 _BATCH: Final = CONSUMER.add_table("batch", definition.BatchLimits, """
     Enables batching: [each request carries multiple messages](../deliver.md#batching).""",
     is_optional=True)
-_BATCH.add_field("form", enum_type("ndjson", "json", "cloudevents", "bulk"),
+_BATCH.add_field("format", value_types.BATCH_FORMAT,
                  lambda context: REQUIRED if context["is_http"] else "ndjson", """
-    Format of the [request body](forms.md#batches). Required only for HTTP consumers.""")
+    Format of the [request body](forms.md#batches). Required only for HTTP consumers.""", "form")
 _BATCH.add_field("count", integer_type(1, 10_000), lambda context: 500 if context["is_http"] else 100, """
     Maximum number of messages per batch. The default is `500`, or `100` for queues and tables.""")
 _BATCH.add_field("bytes", BODY, "1 MiB", """
@@ -570,15 +588,17 @@ CONSUMER.add_field("gzip", FLAG, False, """
 _add_signing_secrets(CONSUMER)
 _add_tls_and_egress_keys(CONSUMER)
 
-_DEAD_LETTERS: Final = CONSUMER.add_table("dead", definition.DeadLetterRetention)
-_DEAD_LETTERS.add_field("for", DELAY, "30 d", """
+_DEAD_LETTERS: Final = CONSUMER.add_table("dead_letter", definition.DeadLetterRetention, struct_field="dead")
+_DEAD_LETTERS.add_field("max_age", DELAY, "30 d", """
     How long dead letters are retained.""", "for_us")
-_DEAD_LETTERS.add_field("bytes", SIZE, "1 GiB", """
+_DEAD_LETTERS.add_field("max_bytes", SIZE, "1 GiB", """
     Maximum size of the dead-letter queue. When the queue is full, failed messages stay in the backlog.""", "bytes_max")
 
 # fmt: on
 
-REPLAY_OF: Final = CONSUMER.add_key_not_settable_in_file("replay.of", NAME, since_format=2)
+REPLAY_OF: Final = CONSUMER.add_key_not_settable_in_file(
+    "replay.of", value_types.CONSUMER_NAME, since_format=2
+)
 """The consumer that a replay delivers for (`crowd.config.replays`)."""
 REPLAY_THROUGH: Final = CONSUMER.add_key_not_settable_in_file(
     "replay.through", value_types.POSITION, since_format=2

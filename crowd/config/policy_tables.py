@@ -34,7 +34,7 @@ KEYS_MAX: Final = 1_000
 """Maximum producers with API keys on one route. More than that call for a dedicated service."""
 
 REPLY_BYTES_MAX: Final = 64 * 1024
-"""Maximum ``reply`` body: enough for a small image. Every waiting response holds a copy."""
+"""Maximum ``response`` body: enough for a small image. Every waiting response holds a copy."""
 
 _BODILESS_STATUSES: Final = frozenset({204, 205})  # RFC 9110, 15.3.5 and 15.3.6
 _TYPES_BY_FIRST_BYTE: Final = {b"<": "text/xml; charset=utf-8", b"{": "application/json"}
@@ -57,7 +57,7 @@ def read_admission_policy(
         fields["content"] = _build_content_policy(route.subtable("content"), keys, body_bytes_max)
         decoded_bytes_max = min(body_bytes_max, keys["decoded_bytes_max"])
     if keys := fields["reply"]:
-        fields["reply"] = _build_custom_reply(route.subtable("reply"), **keys)
+        fields["reply"] = _build_custom_reply(route.subtable("response"), **keys)
     policy = AdmissionPolicy(
         path, definition.methods, decoded_bytes_max=decoded_bytes_max, **fields
     )
@@ -82,11 +82,11 @@ def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy)
     if any(each.startswith(("query:", "json:", "form:")) for each in policy.key_from):
         expected = "headers only, because pass-through routes forward the URL and body unchanged"
         route.add_problem("key_from", expected)
-    for name in ("reply", "handshake"):
+    for name in ("response", "handshake"):
         if route.has(name):
             expected = "store = true, because the upstream responds on a pass-through route"
             route.add_problem(name, expected, found=f"a {name} table with store = false")
-    for name in ("many", "idempotency", "answer", "wait", "thanks", "sorry"):
+    for name in ("bulk", "idempotency", "response_from", "wait", "redirect", "error_redirect"):
         route.warn_no_effect(name, "a route with store = false only forwards requests")
     return msgspec.structs.replace(
         policy, many=False, idempotency="header", answer="crowd", wait_s=0.0, options=()
@@ -96,7 +96,7 @@ def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy)
 def check_route_response_conflicts(
     table: TableReader, route: RouteDefinition, policy: AdmissionPolicy
 ) -> None:
-    """Report a route's ``reads``, ``answer``, ``reply`` and ``handshake`` keys if they conflict.
+    """Report a route's ``reads``, ``response_from``, ``response`` and ``handshake`` keys if they conflict.
 
     They may conflict with each other, or with the HTTP methods that the route stores.
     """
@@ -107,15 +107,15 @@ def check_route_response_conflicts(
         expected = (
             '"crowd", because GET is stored; to return the API\'s response, use reads = "proxy"'
         )
-        table.add_problem("answer", expected)
+        table.add_problem("response_from", expected)
     if policy.reply is not None and policy.answer == "upstream":
         table.warn(
-            "reply",
-            'is sent only if the API\'s response is unavailable, because answer = "upstream"',
+            "response",
+            'is sent only if the API\'s response is unavailable, because response_from = "upstream"',
         )
     if policy.handshake and policy.handshake.form == "get" and (stores_gets or is_proxy):
-        expected = "another form, because this route already stores or proxies GET"
-        table.subtable("handshake").add_problem("form", expected)
+        expected = "another type, because this route already stores or proxies GET"
+        table.subtable("handshake").add_problem("type", expected)
     elif policy.handshake and "POST" not in route.methods:
         table.add_problem("methods", '"POST" among the methods, because handshake is set')
 
@@ -223,10 +223,10 @@ def _build_content_policy(
     schema_text = _load_json_schema(table, fields["schema"]) if fields["schema"] else None
     content = ContentPolicy(**fields, schema_text=schema_text)
     if content.body_bytes_max > body_bytes_max:
-        table.warn_no_effect("body", "limits.body is smaller")
+        table.warn_no_effect("max_body_size", "limits.max_body_size is smaller")
         content = msgspec.structs.replace(content, body_bytes_max=body_bytes_max)
     if content.decoded_bytes_max > body_bytes_max:
-        table.warn_no_effect("decoded", "limits.body is smaller")
+        table.warn_no_effect("max_decoded_size", "limits.max_body_size is smaller")
     if content.schema is not None and not content.json:
         table.add_problem("json", "true, because schema is set")
     return content
@@ -256,7 +256,7 @@ def _build_custom_reply(
 ) -> CustomReply:  # fmt: skip
     key = "body" if file is None else "file"
     if file is not None and body is not None:
-        table.add_problem("file", "either reply.body or reply.file, not both")
+        table.add_problem("file", "either response.body or response.file, not both")
     content = _read_reply_file(table, file) if file else (body or "").encode("utf-8")
     if len(content) > REPLY_BYTES_MAX:
         table.add_problem(key, f"at most {REPLY_BYTES_MAX:,} bytes", found="a larger body")

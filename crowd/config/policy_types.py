@@ -13,16 +13,20 @@ from typing import TYPE_CHECKING, Any, Final
 from crowd.config.policy import UNIX
 from crowd.config.table_reader import format_redacted
 from crowd.config.value_type import (
+    STRING_TABLE_SCHEMA,
+    STRINGS_SCHEMA,
+    Interpolation,
     ValueType,
     array_parser,
     array_type,
+    as_array,
     duration_s_type,
     duration_us_type,
     parser_from_predicate,
     regex_parser,
     regex_type,
 )
-from crowd.config.value_types import CUSTOM_HEADERS_MAX, parse_http_token
+from crowd.config.value_types import CUSTOM_HEADERS_MAX, parse_header_value, parse_http_token
 from crowd.model.definition import NETWORKS_MAX
 from crowd.model.selector import MessageFieldSelector
 
@@ -85,8 +89,7 @@ def _parse_reply_headers(value: Any) -> tuple[tuple[str, str], ...]:
     names = {parse_http_token(name).lower() for name in value}
     if len(names) != len(value) or any(map(_RESERVED_REPLY_HEADER.match, names)):
         raise ValueError
-    parse_value = regex_parser(r"[!-~]([ -~]{0,1022}[!-~])?")
-    return tuple((name, parse_value(text)) for name, text in value.items())
+    return tuple((name, parse_header_value(text)) for name, text in value.items())
 
 
 def _parse_trusted_proxy(value: Any) -> str:
@@ -130,12 +133,17 @@ API_KEY_SOURCES: Final[ValueType[tuple[str, ...]]] = ValueType(
     "without duplicates",
     (),
     array_parser(_parse_api_key_source, 1, 4),
+    canonical=as_array,
+    interpolation=Interpolation.NOWHERE,
+    json_schema=STRINGS_SCHEMA,
 )
 IDEMPOTENCY_SOURCE: Final[ValueType[str | tuple[str, ...]]] = ValueType(
     '"header", "event", or a selector ("json:/pointer", "header:NAME", "form:NAME", "query:NAME" or '
     '"path:NAME") or an array of 1 to 8 selectors; Crowd-* headers cannot be selected',
     "header",
     _parse_idempotency_source,
+    interpolation=Interpolation.NOWHERE,
+    json_schema=STRINGS_SCHEMA,
 )
 API_KEY_HASHES: Final = array_type(
     "hexadecimal SHA-256 hashes of non-empty keys, as printed by `crowd key`",
@@ -161,11 +169,15 @@ CORS_ORIGINS: Final[ValueType[tuple[str, ...]]] = ValueType(
     'or ["*"]',
     (),
     partial(_parse_list_or_lone_asterisk, regex_parser(rf"\*|null|{_ORIGIN}"), 1),
+    canonical=as_array,
+    json_schema=STRINGS_SCHEMA,
 )
 CORS_HEADERS: Final[ValueType[tuple[str, ...]]] = ValueType(
     'an array of at most 64 header names, or ["*"]',
     (),
     partial(_parse_list_or_lone_asterisk, parse_http_token, 0),
+    canonical=as_array,
+    json_schema=STRINGS_SCHEMA,
 )
 # Chromium caches a preflight response for at most two hours, and Firefox for a day.
 CORS_MAX_AGE: Final = duration_us_type("0 s", "24 h").map(lambda age_us: age_us // 1_000_000)
@@ -177,28 +189,34 @@ MEDIA_TYPES: Final = array_type(
 )
 # Below the timeout for a connection that is waiting for a response (`crowd.http.server.limits`).
 WAIT: Final = duration_s_type("0 s", "1 min")
-UPSTREAM_WAIT: Final = duration_s_type("1 s", "1 min", ', because answer = "upstream"')
+UPSTREAM_WAIT: Final = duration_s_type("1 s", "1 min", ', because response_from = "upstream"')
 REPLY_HEADERS: Final[ValueType[tuple[tuple[str, str], ...]]] = ValueType(
     f"a table of at most {CUSTOM_HEADERS_MAX} headers with ASCII values, such as "
     '{ Content-Type = "text/xml" }, excluding CORS headers and those that crowd sets',
     (),
     _parse_reply_headers,
+    interpolation=Interpolation.NOWHERE,
+    json_schema=STRING_TABLE_SCHEMA,
 )
 REGISTERED_URL: Final = regex_type(
     'a URL such as "https://crowd.example/hooks/ebay"', r"https?://[!-~]{1,2000}"
 )
 REPLY_BODY: Final = ValueType(
-    "a string", "", parser_from_predicate(lambda value: type(value) is str)
+    "a string",
+    "",
+    parser_from_predicate(lambda value: type(value) is str),
+    interpolation=Interpolation.NOWHERE,
 )
 HEADER_NAME: Final = ValueType("a header name", "", parse_http_token)
 SIGNATURE_PREFIX: Final = regex_type(
     "at most 40 printable ASCII characters without spaces", r"[!-~]{0,40}"
-)
+).replace(interpolation=Interpolation.NOWHERE)
 SIGNATURE_TEMPLATE: Final = ValueType(
     "printable ASCII with exactly one {body}, or one {form} and a URL, and optionally {method}, "
     "{url}, {url_decoded}, and {timestamp} or {timestamp_ms}",
     "",
     _parse_signature_template,
+    interpolation=Interpolation.NOWHERE,
 )
 TIMESTAMP_SOURCE: Final = ValueType(
     'a header name, or a key in the signature header such as "t="', "", _parse_timestamp_source

@@ -18,12 +18,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, Type
 
 import msgspec
 
-from crowd.config.value_type import ValueType
-
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from crowd.config.table_reader import TableReader
+    from crowd.config.value_type import ValueType
 
 T = TypeVar("T")
 _Declaration = TypeVar("_Declaration", bound="Option[Any] | SubtableSchema")
@@ -48,9 +47,15 @@ class _ParsedTomlTable(Protocol):
     def options(self) -> tuple[KeyAndJsonValue, ...]: ...
 
 
+def _never(_: KeysReadSoFar) -> bool:
+    return False
+
+
 class Option(msgspec.Struct, Generic[T], frozen=True):
     """The declaration of one key of the configuration file.
 
+    - ``key``: its name in a file. A dot denotes a subtable.
+    - ``name``: its name in ``options``, and so in the log and the admin API. It never changes.
     - ``default``: a TOML value, None (optional), `REQUIRED`, or a function of the keys read so far.
     - ``description``: Markdown for the reference page.
     - ``struct_field``: the parsed struct's field for the value. If empty, the value is stored as
@@ -59,8 +64,10 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
       the key can be used; 0 if it is not replicated.
     - ``only_if``: unless it returns true for the keys read so far, the key is reported as unknown.
     - ``type_for``: chooses a stricter ``type`` from the keys read so far.
+    - ``is_superseded``: the key keeps its effect, but only files that set it see it listed.
     """
 
+    key: str
     name: str
     type: ValueType[T]
     default: Any
@@ -69,6 +76,12 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     since_format: int = 0
     only_if: Callable[[KeysReadSoFar], object] | None = None
     type_for: Callable[[KeysReadSoFar], ValueType[T]] | None = None
+    is_superseded: bool = False
+
+    @property
+    def is_settable(self) -> bool:
+        """Whether a file may contain this key."""
+        return self.only_if is not _never
 
     def value_or_default(self, parsed_settings: _ParsedTomlTable) -> T:
         """Return the value that a parsed table, such as a consumer, has for this key, or the default.
@@ -90,17 +103,23 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
 
         That is the parsed value if it has a struct field, or else JSON text ("" for the default).
         """
-        table, key = table.resolve_dotted_key(self.name)
+        table, key = table.resolve_dotted_key(self.key)
+        if self.is_superseded and not table.has(key):
+            return self._parse(self.default) if self.struct_field else ""
         if self.struct_field:
             default = self.default(context) if callable(self.default) else self.default
             type_ = self.type_for(context) if self.type_for else self.type
             return table.read(key, type_, default, self.description)
-        as_json = ValueType(self.type.expected, "", self._encode_json, self.type.format_invalid)
+        as_json = self.type.replace(placeholder="", parse=self._encode_json)
         text = table.read(key, as_json, self.default, self.description) or ""
         if len(text) > TEXT_MAX:
             table.add_problem(key, f"{self.type.expected}, at most {TEXT_MAX:,} characters as JSON")
             return ""
         return text
+
+    def log_format_needed(self, definition: _ParsedTomlTable) -> int:
+        value = self.value_or_default(definition)
+        return max(self.since_format, 0 if value is None else self.type.since_format(value))
 
     def _encode_json(self, value: Any) -> str:
         """Validate a TOML value and return it as JSON text, or "" if it equals the default."""
@@ -112,7 +131,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
 class TableSchema:
     """The declaration of a TOML table: which keys and subtables it may have, and their types.
 
-    ``known`` maps their names to their declarations. They are parsed in the order of declaration.
+    ``known`` maps their keys to their declarations. They are parsed in the order of declaration.
     """
 
     def __init__(self) -> None:
@@ -127,10 +146,12 @@ class TableSchema:
         description: str,
         *,
         since_format: int = 0,
+        stored_as: str = "",
     ) -> Option[T | None]: ...
     @overload
     def add_option(
-        self, name: str, type_: ValueType[T], default: TomlValue, description: str, *, since_format: int = 0
+        self, name: str, type_: ValueType[T], default: TomlValue, description: str, *, since_format: int = 0,
+        stored_as: str = "",
     ) -> Option[T]: ...  # fmt: skip
     def add_option(
         self,
@@ -140,9 +161,23 @@ class TableSchema:
         description: str,
         *,
         since_format: int = 0,
+        stored_as: str = "",
     ) -> Option[Any]:
-        """Declare a key stored in the struct's ``options``. A dot in `name` denotes a subtable."""
-        return self._add_declaration(Option(name, type_, default, description, "", since_format))
+        """Declare a key stored in the struct's ``options``. A dot in `name` denotes a subtable.
+
+        `stored_as` is the name in ``options`` of a key that has been renamed.
+        """
+        option = Option(name, stored_as or name, type_, default, description, "", since_format)
+        return self._add_declaration(option)
+
+    def add_superseded_key(
+        self, name: str, type_: ValueType[T], default: TomlValue, struct_field: str = "",
+        *, since_format: int = 0,
+    ) -> Option[T]:  # fmt: skip
+        """Declare a key that the manual no longer offers (`crowd.config.successors`)."""
+        return self._add_declaration(
+            Option(name, name, type_, default, "", struct_field, since_format, is_superseded=True)
+        )
 
     def add_key_not_settable_in_file(
         self, name: str, type_: ValueType[T], *, since_format: int
@@ -151,7 +186,7 @@ class TableSchema:
 
         All members must support version `since_format` of the Raft log's format before it is used.
         """
-        option: Option[Any] = Option(name, type_, None, "", "", since_format, lambda _: False)
+        option: Option[Any] = Option(name, name, type_, None, "", "", since_format, _never)
         return self._add_declaration(option)
 
     def add_field(
@@ -166,7 +201,7 @@ class TableSchema:
         """
         field = struct_field or name
         self._add_declaration(
-            Option(name, type_, default, description, field, 0, only_if, type_for)
+            Option(name, name, type_, default, description, field, 0, only_if, type_for)
         )
 
     def add_table(
@@ -180,8 +215,9 @@ class TableSchema:
         )
 
     def _add_declaration(self, declaration: _Declaration) -> _Declaration:
-        assert declaration.name not in self.known, f"{declaration.name} is declared twice"
-        self.known[declaration.name] = declaration
+        key = declaration.key if isinstance(declaration, Option) else declaration.name
+        assert key not in self.known, f"{key} is declared twice"
+        self.known[key] = declaration
         return declaration
 
     def parse_to_struct_kwargs(
@@ -203,20 +239,23 @@ class TableSchema:
             if entry.struct_field:
                 fields[entry.struct_field] = inputs_for_defaults[name] = value
             elif value:
-                option_pairs.append((name, value))
+                option_pairs.append((entry.name, value))
         if option_pairs:
             fields["options"] = tuple(sorted(option_pairs))
         return fields
 
     def find_option_declaration(self, name: str) -> Option[Any] | None:
-        entry = self.known.get(name)
-        return entry if isinstance(entry, Option) and not entry.struct_field else None
+        """Return the declaration of the key that is stored in ``options`` as `name`, if any."""
+        declared = (each for each in self.known.values() if isinstance(each, Option))
+        return next(
+            (each for each in declared if each.name == name and not each.struct_field), None
+        )
 
     def min_log_format_per_config_key(self, definition: _ParsedTomlTable) -> dict[str, int]:
         """Return the Raft log format version needed by each optional key that `definition` sets."""
         declared = {name: self.find_option_declaration(name) for name, _ in definition.options}
         return {
-            name: option.since_format if option else FORMAT_WITH_OPTIONS
+            name: option.log_format_needed(definition) if option else FORMAT_WITH_OPTIONS
             for name, option in declared.items()
         }
 

@@ -1,8 +1,9 @@
 """Reads a TOML table key by key while collecting problems.
 
-Problems have the form ``FILE: key: found X; expected Y``, and include unknown keys. Invalid content
-never raises an exception: reading continues with a placeholder value, so that the user sees every
-problem at once. Effective values, including defaults, are recorded for ``crowd check``.
+Problems have the form ``FILE: key: found X; expected Y``, and include unknown keys. They name a key
+as it was written, so that the user can search for it. Invalid content never raises an exception:
+reading continues with a placeholder value, so that the user sees every problem at once. Effective
+values, including defaults, are recorded for ``crowd check``.
 """
 
 from __future__ import annotations
@@ -10,17 +11,20 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.config.value_type import InvalidArrayElementError
+from crowd.config import environment
+from crowd.config.suggestions import suggest_key
+from crowd.config.value_type import Interpolation, InvalidArrayElementError
 from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
     from crowd.config.value_type import ValueType
 
@@ -50,21 +54,45 @@ class EffectiveSetting(msgspec.Struct, frozen=True):
     about: str
 
 
+class TomlTable(dict[str, Any]):
+    """The content of a table under the current key names, and how the user wrote those keys."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.written_as: dict[str, str] = {}
+        """The old name under which a key was written."""
+        self.conflicts: dict[str, str] = {}
+        """The old names that were written beside their new name, and that new name."""
+        self.origins: dict[str, str] = {}
+        """The full name of the flag, or the key in another table, that set a key."""
+
+    def override(self, name: str, value: Any, origin: str) -> None:
+        self[name], self.origins[name] = value, origin
+
+
 @dataclass
 class ConfigReport:
     """The problems, warnings and settings of one file, in the order in which keys were read.
 
     `source` names the file in messages. Relative paths in it are resolved against `directory`.
+    Without `getenv`, ``${NAME}`` is ordinary text. `secret_warning` returns what is suspicious about
+    the secret that a reference names, or "". `renamed_keys` is `crowd.config.aliases.RENAMED_KEYS`.
     """
 
     source: str
     directory: Path = Path()
+    getenv: Callable[[str], str | None] | None = None
+    secret_warning: Callable[[str], str] = lambda _: ""
+    renamed_keys: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     settings: list[EffectiveSetting] = field(default_factory=list)
 
     def add_problem(self, key: str, found: str, expected: str) -> None:
         self.problems.append(f"{self.source}: {key}: found {found}; expected {expected}")
+
+    def add_conflict(self, old_key: str, new_name: str) -> None:
+        self.add_problem(old_key, f"both this key and its new name, {new_name}", f"only {new_name}")
 
     def raise_if_invalid(self) -> None:
         if self.problems:
@@ -74,27 +102,47 @@ class ConfigReport:
 class TableReader:
     """A reader for one TOML table. Call `check_unknown_keys` after reading it."""
 
-    def __init__(self, content: dict[str, Any], prefix: str, report: ConfigReport) -> None:
+    def __init__(
+        self, content: dict[str, Any], prefix: str, report: ConfigReport, written_prefix: str = ""
+    ) -> None:
+        """`prefix` is the table's full name, and `written_prefix` the same as the user wrote it."""
         self._content = content
+        self._spelling = content if isinstance(content, TomlTable) else TomlTable()
         self._prefix = prefix
+        self._written_prefix = written_prefix or prefix
         self.report = report
         self._read_keys: list[str] = []
+        self._canonical_values: dict[str, Any] = {}
         self._formatters: dict[str, Callable[[object], str]] = {}
         self._tables: dict[str, TableReader] = {}
         self._array_items: list[TableReader] = []
         self._is_checked = False
 
     def qualified_key(self, name: str) -> str:
-        """Return the full dotted name of a key in this table."""
-        return f"{self._prefix}.{_format_key(name)}" if self._prefix else _format_key(name)
+        """Return the full dotted name of a key in this table, as the user wrote it."""
+        written = self._spelling.written_as.get(name, name)
+        return self._spelling.origins.get(name) or _join(self._written_prefix, written)
 
     def has(self, name: str) -> bool:
         return name in self._content
 
     def unvalidated_string(self, name: str) -> str:
-        """Return a key's value as written in the file, or "" if it is absent or not a string."""
+        """Return a key's value with variables expanded, or "" if it is absent or not a string."""
         value = self._content.get(name)
-        return value if isinstance(value, str) else ""
+        if not isinstance(value, str):
+            return ""
+        with suppress(environment.InterpolationError):  # `read` reports it
+            return str(self._interpolate(value, Interpolation.EVERYWHERE))
+        return value
+
+    def canonical_content(self) -> dict[str, Any]:
+        """Return a valid table's values, expanded and in the spelling that every release accepts."""
+        return {
+            name: self._tables[name].canonical_content()
+            if name in self._tables
+            else self._canonical_values[name]
+            for name in self._content
+        }
 
     def read(self, key_name: str, type_: ValueType[Any], default: object, help_text: str) -> Any:
         """Parse and return a key's value, or the type's placeholder if it is invalid.
@@ -110,25 +158,55 @@ class TableReader:
         if is_default and default is REQUIRED:
             self.add_problem(key_name, type_.expected)
             return type_.placeholder
-        value: Any = self._content.get(key_name, default)
+        written: Any = self._content.get(key_name, default)
         try:
-            parsed = type_.parse(value)
-        except (ValueError, TypeError) as error:
-            found = None
-            if (
-                isinstance(error, InvalidArrayElementError)
-                and not type_.format_invalid
-                and len(value) > 1
-            ):
-                found = f"[…, {format_for_error(error.args[0])}, …]"
-            self.add_problem(key_name, type_.expected, found=found)
+            value = self._interpolate(written, type_.interpolation)
+        except environment.InterpolationError as error:
+            self.add_problem(key_name, error.args[1], found=error.args[0])
             return type_.placeholder
-        key = self.qualified_key(key_name)
+        try:
+            self._canonical_values[key_name] = type_.canonical(value)
+            parsed = type_.parse(self._canonical_values[key_name])
+        except (ValueError, TypeError) as error:
+            self.add_problem(key_name, type_.expected, found=_describe_invalid(type_, value, error))
+            return type_.placeholder
+        if not is_default:
+            self._warn_about_strings(key_name, written, type_.interpolation)
+        key = _join(self._prefix, key_name)
         setting = EffectiveSetting(
             key, format_toml(value), is_default, type_.expected, default, help_text
         )
         self.report.settings.append(setting)
         return str(self.report.directory.absolute() / parsed) if type_.is_local_path else parsed
+
+    def _interpolate(self, value: Any, where: Interpolation) -> Any:
+        getenv = self.report.getenv
+        if getenv is None:
+            return value
+        return environment.map_strings(
+            value,
+            lambda text: (
+                environment.expand_variables(text, getenv)
+                if _is_interpolated(text, where)
+                else text
+            ),
+        )
+
+    def _warn_about_strings(self, name: str, written: Any, where: Interpolation) -> None:
+        """Warn about variables that stay literal in a valid value, and about suspicious secrets."""
+        if self.report.getenv is None:
+            return
+        for text in environment.strings_in(written):
+            if not _is_interpolated(text, where):
+                if variable := environment.first_variable(text):
+                    self.warn(name, f"contains {variable}, which is used literally in this key")
+            elif environment.has_malformed_variable(text):
+                self.warn(name, "contains a literal ${; write ${NAME} or ${NAME:-default}")
+        if where is not Interpolation.NOWHERE:
+            for text in environment.strings_in(self._canonical_values[name]):
+                is_reference = text.startswith(("file:/", "env:"))
+                if is_reference and (warning := self.report.secret_warning(text)):
+                    self.warn(name, warning)
 
     def subtable(self, name: str) -> TableReader:
         """Return the subtable `name`, empty if absent. Repeated calls return the same object."""
@@ -139,7 +217,9 @@ class TableReader:
         if not isinstance(content, dict):
             self.add_problem(name, "a table", found=format_with_strings_redacted(content))
             content = {}
-        table = self._tables[name] = TableReader(content, self.qualified_key(name), self.report)
+        table = self._tables[name] = TableReader(
+            content, _join(self._prefix, name), self.report, self.qualified_key(name)
+        )
         return table
 
     def resolve_dotted_key(self, dotted_key: str) -> tuple[TableReader, str]:
@@ -191,7 +271,7 @@ class TableReader:
     ) -> None:
         """Add a key that is absent and has no default to the settings that ``crowd check`` prints."""
         self._read_keys.append(name)
-        key = self.qualified_key(name)
+        key = _join(self._prefix, name)
         self.report.settings.append(
             EffectiveSetting(key, value_text, True, valid_values_text, None, help_text)
         )
@@ -201,12 +281,40 @@ class TableReader:
         if self._is_checked:
             return
         self._is_checked = True
-        known = ", ".join(self._read_keys)
+        for old, new in self._spelling.conflicts.items():
+            self.report.add_conflict(self.qualified_key(old), new)
         for name in self._content:
             if name not in self._read_keys:
-                self.add_problem(name, f"one of {known}", found="an unknown key")
+                self._report_unknown_key(name)
         for table in (*self._tables.values(), *self._array_items):
             table.check_unknown_keys()
+
+    def _report_unknown_key(self, name: str) -> None:
+        path = re.sub(r"\[.*\]", "", self._prefix)
+        renamed = self.report.renamed_keys.get(path, {})
+        known = {key: key for key in self._read_keys}
+        known |= {old: new for old, new in renamed.items() if new in known}
+        suggestion = suggest_key(path.rpartition(".")[2], name, known)
+        advice = f"did you mean {suggestion}?" if suggestion else "see `crowd schema` for all keys"
+        key = self.qualified_key(name)
+        self.report.problems.append(f"{self.report.source}: {key}: found an unknown key; {advice}")
+
+
+def _join(prefix: str, name: str) -> str:
+    return f"{prefix}.{_format_key(name)}" if prefix else _format_key(name)
+
+
+def _is_interpolated(text: str, where: Interpolation) -> bool:
+    is_path = where is Interpolation.SECRET_PATHS and text.startswith("file:")
+    return is_path or where is Interpolation.EVERYWHERE
+
+
+def _describe_invalid(type_: ValueType[Any], value: Any, error: Exception) -> str:
+    if type_.format_invalid:
+        return type_.format_invalid(value)
+    if isinstance(error, InvalidArrayElementError) and isinstance(value, list) and len(value) > 1:
+        return f"[…, {format_for_error(error.args[0])}, …]"
+    return format_for_error(value)
 
 
 def repeated_strings(strings: Iterable[str]) -> list[str]:

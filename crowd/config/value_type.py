@@ -6,6 +6,7 @@ diverge. All limits are inclusive.
 
 from __future__ import annotations
 
+import enum
 import re
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
@@ -14,7 +15,7 @@ import msgspec
 from crowd.model.units import parse_duration_us, parse_size_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -27,6 +28,26 @@ class InvalidArrayElementError(ValueError):
     """An array in the configuration has an invalid element, which is the error's argument."""
 
 
+class Interpolation(enum.Enum):
+    """Where in a value ``${NAME}`` is replaced by an environment variable."""
+
+    EVERYWHERE = enum.auto()
+    SECRET_PATHS = enum.auto()
+    """Only in ``file:`` references, so that a secret itself never enters the log."""
+    NOWHERE = enum.auto()
+    """In selectors, patterns and response bodies the text may be meant literally."""
+
+
+STRING_SCHEMA: Final = {"type": "string"}
+STRINGS_SCHEMA: Final = {"type": ["array", "string"], "items": STRING_SCHEMA}
+STRING_TABLE_SCHEMA: Final = {"type": "object", "additionalProperties": STRING_SCHEMA}
+
+
+def as_array(value: Any) -> Any:
+    """Return a lone string as an array of one element, and any other value unchanged."""
+    return [value] if isinstance(value, str) else value
+
+
 class ValueType(msgspec.Struct, Generic[T], frozen=True):
     """The parser of one kind of TOML value, such as a URL or a size, and its error message.
 
@@ -35,6 +56,10 @@ class ValueType(msgspec.Struct, Generic[T], frozen=True):
     - ``parse``: converts a TOML value, or raises ValueError or TypeError.
     - ``format_invalid``: formats an invalid value for an error message without revealing secrets.
     - ``is_local_path``: the value is resolved against the configuration file's directory.
+    - ``canonical``: converts a value to the one spelling that is parsed and stored, which is that
+      of the oldest release. For example, the statuses ``[422]`` become ``["422"]``.
+    - ``json_schema``: describes valid values to an editor. It may accept more than ``parse``.
+    - ``since_format``: the log format that a parsed value needs, if its key needs an older one.
     """
 
     expected: str
@@ -42,12 +67,19 @@ class ValueType(msgspec.Struct, Generic[T], frozen=True):
     parse: Callable[[Any], T]
     format_invalid: Callable[[object], str] | None = None
     is_local_path: bool = False
+    canonical: Callable[[Any], Any] = lambda value: value
+    interpolation: Interpolation = Interpolation.EVERYWHERE
+    json_schema: Mapping[str, Any] = msgspec.field(default_factory=lambda: STRING_SCHEMA)
+    since_format: Callable[[T], int] = lambda _: 0
 
     def map(self, convert: Callable[[T], U]) -> ValueType[U]:
         """Return a type that accepts the same values, and applies `convert` after parsing."""
-        return ValueType(
-            self.expected, convert(self.placeholder), lambda value: convert(self.parse(value))
+        return self.replace(
+            placeholder=convert(self.placeholder), parse=lambda value: convert(self.parse(value))
         )
+
+    def replace(self, **changes: Any) -> ValueType[Any]:
+        return msgspec.structs.replace(self, **changes)
 
 
 def integer_type(minimum: int, maximum: int, valid_values_text: str = "") -> ValueType[int]:
@@ -55,15 +87,17 @@ def integer_type(minimum: int, maximum: int, valid_values_text: str = "") -> Val
         valid_values_text or f"a whole number from {minimum:,} to {maximum:,}",
         0,
         parser_from_predicate(lambda value: type(value) is int and minimum <= value <= maximum),
+        json_schema={"type": "integer", "minimum": minimum, "maximum": maximum},
     )
 
 
-def float_type(minimum: int, maximum: int, expected_suffix: str = "") -> ValueType[float]:
+def float_type(minimum: float, maximum: int, expected_suffix: str = "") -> ValueType[float]:
     check = parser_from_predicate(
         lambda value: type(value) in {int, float} and minimum <= value <= maximum
     )
     expected = f"a number from {minimum:,} to {maximum:,}{expected_suffix}"
-    return ValueType(expected, 1.0, lambda value: float(check(value)))
+    schema = {"type": "number", "minimum": minimum, "maximum": maximum}
+    return ValueType(expected, 1.0, lambda value: float(check(value)), json_schema=schema)
 
 
 def size_bytes_type(minimum: str, maximum: str) -> ValueType[int]:
@@ -102,7 +136,10 @@ def enum_type(*choices: str, if_invalid: str = "") -> ValueType[str]:
     *others, last = (f'"{choice}"' for choice in choices)
     expected = f"{', '.join(others)} or {last}"
     return ValueType(
-        expected, if_invalid or choices[0], parser_from_predicate(lambda value: value in choices)
+        expected,
+        if_invalid or choices[0],
+        parser_from_predicate(lambda value: value in choices),
+        json_schema={"type": "string", "enum": list(choices)},
     )
 
 
@@ -117,12 +154,16 @@ def array_type(
     length_max: int = _ITEMS_MAX,
     format_invalid: Callable[[object], str] | None = None,
 ) -> ValueType[tuple[str, ...]]:
-    """Return a `ValueType` for arrays without duplicates. `items_description` is in the plural."""
+    """Return a `ValueType` for arrays without duplicates, or one string instead of an array.
+
+    `items_description` is in the plural.
+    """
     count = f"{length_min} to {length_max} " if length_min else f"at most {length_max} "
     description = f"an array of {count if length_max < _ITEMS_MAX else ''}{items_description}"
     return ValueType(
-        description, (), array_parser(parse_item, length_min, length_max), format_invalid
-    )
+        description, (), array_parser(parse_item, length_min, length_max), format_invalid,
+        canonical=as_array, json_schema=STRINGS_SCHEMA,
+    )  # fmt: skip
 
 
 def array_parser(

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, TypeAlias
 from urllib.parse import quote, unquote, urlsplit
 
-import msgspec
 from werkzeug.routing import Map, Rule
 
+from crowd.config.aliases import old_value
 from crowd.config.table_reader import (
     format_redacted,
     format_url_redacted,
     format_with_strings_redacted,
 )
 from crowd.config.value_type import (
+    STRING_TABLE_SCHEMA,
+    STRINGS_SCHEMA,
+    Interpolation,
     ValueType,
     array_type,
+    as_array,
     duration_us_type,
+    enum_type,
     integer_type,
     parser_from_predicate,
     regex_parser,
@@ -49,20 +54,30 @@ WORKERS_MAX: Final = 64
 """Maximum worker processes per node: enough for one per core on any likely machine."""
 
 TEMPLATE_DEPTH_MAX: Final = 8
-"""Maximum nesting of tables in a ``body`` template. APIs rarely need more than three levels."""
+"""Maximum nesting of tables in a ``transform`` template. APIs rarely need more than three levels."""
 
 BodyTemplate: TypeAlias = "dict[str, MessageFieldSelector | BodyTemplate]"
-"""A consumer's ``body`` table: the shape of a JSON object, and the request values that fill it."""
+"""A consumer's ``transform`` table: the shape of a JSON object, and the request values that fill it."""
 
 _ASCII: Final = "".join(map(chr, range(0x21, 0x7F)))
 _PLACEHOLDER = re.compile(r"<(?:[a-zA-Z_]\w*(?:\([^()<>]*\))?:)?[a-zA-Z_]\w*>")
 _ADDRESS = re.compile(r"(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})\Z")
 _HOST = r"(?!.{4097})(?:[A-Za-z0-9_~-]+(?:\.[A-Za-z0-9_~-]+)*|\[[0-9A-Fa-f:.]+\])"
 _TCP = re.compile(r"(?:tcp6?|ssl):(?:port=)?([^:]*)")
+_SOCKET_ADDRESS = re.compile(
+    r"(|localhost|[A-Za-z0-9-]+(?:\.[A-Za-z0-9-]+)+|\[[0-9a-fA-F:.]+\]):([0-9]+)\Z"
+)
+"""``host:port``. Any other host needs a dot, to distinguish it from an endpoint's ``tcp:``."""
 _SECRET = re.compile(r"(?:file:/.+|env:[A-Za-z_][A-Za-z0-9_]*)\Z")
 
 CUSTOM_HEADERS_MAX: Final = 16
-"""Maximum custom headers per consumer. They carry credentials, so few are needed."""
+"""Maximum custom headers per consumer. Most carry credentials, so few are needed."""
+
+CONSTANT_HEADERS_SINCE: Final = 4
+"""The log format from which a custom header may have a constant value."""
+
+_CREDENTIAL_HEADER = re.compile("auth|cookie|credential|key|passw|secret|signature|token")
+"""Names of headers whose value must be a reference, because a constant would enter the log."""
 
 _RESERVED_HEADER = re.compile(
     r"(?:host|connection|keep-alive|proxy-connection|te|trailer|transfer-encoding|upgrade|expect|via"
@@ -100,7 +115,7 @@ class ListenerAddress(NamedTuple):
 
 
 def parse_listener(text: str) -> ListenerAddress:
-    """Parse a `node.http` entry: optional ``haproxy:``, optional ``tls:``, then the endpoint."""
+    """Parse a `node.listen` entry: optional ``haproxy:``, optional ``tls:``, then the endpoint."""
     rest = text.removeprefix("haproxy:")
     return ListenerAddress(rest != text, rest.startswith("tls:"), rest.removeprefix("tls:"))
 
@@ -116,6 +131,7 @@ def normalize_header_name(name: str) -> str:
 
 
 parse_http_token: Final = regex_parser(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}")  # RFC 9110, 5.6.2
+parse_header_value: Final = regex_parser(r"[!-~]([ -~]{0,1022}[!-~])?")
 _parse_visible_ascii: Final = regex_parser(rf"[!-~]{{1,{_TEXT_MAX}}}")
 _parse_secret_reference: Final = parser_from_predicate(
     lambda value: _SECRET.match(_parse_text(value))
@@ -126,6 +142,48 @@ def _parse_text(value: Any) -> str:
     if type(value) is not str or not 0 < len(value) <= _TEXT_MAX or not value.isprintable():
         raise ValueError
     return value
+
+
+def is_secret_reference(text: str) -> bool:
+    return _SECRET.match(text) is not None
+
+
+def _as_endpoint(value: Any) -> Any:
+    """Convert an address such as "127.0.0.1:2104", or a port, to a Twisted endpoint string."""
+    if type(value) is int:
+        return f"tcp:{value}"
+    match = _SOCKET_ADDRESS.match(value) if isinstance(value, str) else None
+    if match is None:
+        return value
+    host, port = match[1].strip("[]"), match[2]
+    endpoint = f"{'tcp6' if ':' in host else 'tcp'}:{port}"
+    if host in {"", "0.0.0.0", "::"}:  # noqa: S104  all interfaces, as requested
+        return endpoint
+    interface = "127.0.0.1" if host == "localhost" else host.replace(":", r"\:")
+    return f"{endpoint}:interface={interface}"
+
+
+def _as_listener(value: Any) -> Any:
+    if not isinstance(value, str):
+        return _as_endpoint(value)
+    address = parse_listener(value).endpoint
+    return value.removesuffix(address) + _as_endpoint(address)
+
+
+def _as_statuses(value: Any) -> list[Any]:
+    return [str(each) if type(each) is int else each for each in _as_list(value)]
+
+
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def _renamed_enum_type(key: str, *choices: str) -> ValueType[str]:
+    """Return the type of the dotted `key`, whose `choices` are stored in their old spelling."""
+    shown, stored = enum_type(*choices), enum_type(*(old_value(key, each) for each in choices))
+    return stored.replace(
+        expected=shown.expected, json_schema=shown.json_schema, canonical=partial(old_value, key)
+    )
 
 
 def _parse_endpoint(value: Any) -> str:
@@ -257,7 +315,19 @@ def _parse_custom_headers(value: Any) -> tuple[tuple[str, str], ...]:
     keys = {normalize_header_name(parse_http_token(name)) for name in value}
     if len(keys) != len(value) or any(map(_RESERVED_HEADER.match, keys)):
         raise ValueError
-    return tuple((name, _parse_secret_reference(value[name])) for name in sorted(value))
+    return tuple((name, _parse_custom_header_value(name, value[name])) for name in sorted(value))
+
+
+def _parse_custom_header_value(name: str, value: Any) -> str:
+    """Parse a secret reference or a constant. A mistyped reference is not sent as a constant."""
+    resembles_reference = _parse_text(value).lower().startswith(("file:", "env:"))
+    if resembles_reference or _CREDENTIAL_HEADER.search(name.lower()):
+        return str(_parse_secret_reference(value))
+    return parse_header_value(value)
+
+
+def _log_format_of_custom_headers(headers: tuple[tuple[str, str], ...]) -> int:
+    return 0 if all(is_secret_reference(value) for _, value in headers) else CONSTANT_HEADERS_SINCE
 
 
 def _parse_absolute_path(value: Any) -> str:
@@ -280,9 +350,12 @@ def _parse_body_template(value: Any, depth: int = 1) -> BodyTemplate:
 
 TEXT: Final = ValueType("a non-empty string", "", _parse_text)
 FLAG: Final = ValueType(
-    "true or false", False, parser_from_predicate(lambda value: type(value) is bool)
+    "true or false",
+    False,
+    parser_from_predicate(lambda value: type(value) is bool),
+    json_schema={"type": "boolean"},
 )
-LOCAL_PATH: Final = msgspec.structs.replace(TEXT, is_local_path=True)
+LOCAL_PATH: Final[ValueType[str]] = TEXT.replace(is_local_path=True)
 # Absolute, because a definition is shared by all nodes, wherever their configuration files are.
 SHARED_PATH: Final = ValueType(
     "an absolute file path that is the same on every node", "", _parse_absolute_path
@@ -291,12 +364,33 @@ NAME: Final = regex_type(
     "a name of at most 63 characters (a-z, 0-9 and '-') that starts and ends with a letter or digit",
     r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?",  # a DNS label, because names appear in certificates
 )
+CONSUMER_NAME: Final = regex_type(
+    "a name of at most 63 characters (a-z, 0-9, '-' and '_') that starts and ends with a letter or digit",
+    r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?",
+)
+UNDERSCORE_SINCE: Final = 4
+"""The log format from which a consumer's name may contain an underscore."""
 
-ENDPOINT: Final = ValueType('a Twisted endpoint string such as "tcp:2104"', "", _parse_endpoint)
+ENDPOINT: Final = ValueType(
+    'an address such as "127.0.0.1:2106" or ":2106", or a Twisted endpoint string',
+    "",
+    _parse_endpoint,
+    canonical=_as_endpoint,
+    json_schema={"type": ["string", "integer"]},
+)
+_STRINGS_OR_INTEGERS: Final = {
+    "type": ["array", "string", "integer"], "items": {"type": ["string", "integer"]},
+}  # fmt: skip
 LISTENERS: Final = array_type(
-    'Twisted endpoint strings such as ["tcp:2104"], optionally prefixed with "haproxy:" or "tls:"',
+    'addresses such as "127.0.0.1:2104" or Twisted endpoint strings, optionally prefixed with "haproxy:" or "tls:"',
     _parse_listener_entry,
     1,
+).replace(
+    canonical=lambda value: list(map(_as_listener, _as_list(value))),
+    json_schema=_STRINGS_OR_INTEGERS,
+)
+PEER_ADDRESS: Final = ValueType(
+    'an address such as "10.0.0.1:2105"', "", parser_from_predicate(split_address)
 )
 HOSTS: Final = array_type(
     'host names or addresses without ports, such as ["crowd.example", "[::1]"]',
@@ -308,7 +402,10 @@ NETWORKS: Final = array_type(
     length_max=NETWORKS_MAX,
 )
 PEERS: Final[ValueType[dict[str, str]]] = ValueType(
-    'a table of 1 to 32 name = "host:port" entries with distinct addresses', {}, _parse_peers
+    'a table of 1 to 32 name = "host:port" entries with distinct addresses',
+    {},
+    _parse_peers,
+    json_schema=STRING_TABLE_SCHEMA,
 )
 
 URL: Final = ValueType(
@@ -320,6 +417,12 @@ URL: Final = ValueType(
 WEBHOOK_URL: Final = ValueType(
     'a URL such as "https://hooks.example/T0/B0"', "", _parse_webhook_url, format_url_redacted
 )
+WEBHOOK_URL_OR_SECRET: Final = ValueType(
+    f'{WEBHOOK_URL.expected}, or a reference such as "file:/etc/crowd/webhook" or "env:WEBHOOK_URL"',
+    "",
+    lambda value: value if is_secret_reference(_parse_text(value)) else _parse_webhook_url(value),
+    format_url_redacted,
+)
 PAGE: Final = ValueType(
     'a URL such as "https://shop.example/thanks", or a path such as "/thanks"',
     "",
@@ -329,16 +432,28 @@ REQUEST_PATH: Final = ValueType(
     'a path that starts with "/"', "", _parse_request_path, format_with_strings_redacted
 )
 ROUTE_PATTERN: Final = ValueType(
-    'a path in Klein\'s rule syntax, such as "/leads" or "/<path:rest>"', "", _parse_route_pattern
+    'a path in Klein\'s rule syntax, such as "/leads" or "/<path:rest>"',
+    "",
+    _parse_route_pattern,
+    interpolation=Interpolation.NOWHERE,
 )
-ROUTE_PATTERNS: Final = array_type("route paths", _parse_route_pattern)
-METHODS: Final = msgspec.structs.replace(
-    array_type(
-        "uppercase methods other than HEAD, OPTIONS, CONNECT and TRACE",
-        _parse_storable_http_method,
-    ),
-    placeholder=("POST",),  # an empty one would cause a second, misleading error
+ROUTE_PATTERNS: Final = array_type("route paths", _parse_route_pattern).replace(
+    interpolation=Interpolation.NOWHERE
 )
+METHODS: Final = array_type(
+    "uppercase methods other than HEAD, OPTIONS, CONNECT and TRACE", _parse_storable_http_method
+).replace(placeholder=("POST",))  # an empty one would cause a second, misleading error
+
+LOG_LEVEL: Final[ValueType[str]] = _renamed_enum_type(
+    "node.log_level", "debug", "info", "warning", "error"
+).replace(
+    canonical=lambda value: old_value("node.log_level", str(value).lower()),
+    json_schema={"type": "string", "examples": ["debug", "info", "warning", "error"]},  # any case
+)
+BATCH_FORMAT: Final = _renamed_enum_type(
+    "consumer.batch.format", "ndjson", "json", "cloudevents", "elasticsearch"
+)
+ON_DEAD_LETTER: Final = _renamed_enum_type("consumer.on_dead_letter", "continue", "block")
 
 # 16 MiB: a message must fit in one log entry, and an entry in one peer frame.
 BODY: Final = size_bytes_type("1 B", "16 MiB")
@@ -350,6 +465,7 @@ IDEMPOTENCY_KEY_COUNT: Final = ValueType(
     f"a whole number from 2 to {KEYS_MAX:,}, or 0 to disable",
     0,
     parser_from_predicate(lambda count: integer_type(0, KEYS_MAX).parse(count) != 1),
+    json_schema=integer_type(0, KEYS_MAX).json_schema,
 )
 WORKERS: Final = integer_type(0, WORKERS_MAX)
 # Above 1,000 concurrent requests to one consumer, sockets become the bottleneck.
@@ -365,46 +481,59 @@ RATE: Final = ValueType(
 )
 RATE_PER_S: Final = RATE.map(parse_rate_per_s)
 ORDERING: Final = ValueType(
-    f'"none", "all", "path", or a selector: {SYNTAX}', "none", _parse_delivery_order
+    f'"none", "all", "path", or a selector: {SYNTAX}',
+    "none",
+    _parse_delivery_order,
+    interpolation=Interpolation.NOWHERE,
 )
 FILTER: Final[ValueType[AnyOfConditionSets]] = ValueType(
     'a table such as { "json:/type" = ["invoice.*"] }, or an array of tables, whose values are '
     f"strings of at most 256 characters, integers or booleans, and whose keys are {SYNTAX}",
     (),
     parse_filter_conditions,
+    interpolation=Interpolation.NOWHERE,
+    json_schema={"type": ["object", "array"], "items": {"type": "object"}},
 )
 BODY_CONVERSION: Final[ValueType[str | BodyTemplate]] = ValueType(
     '"original", "json", or a table such as { Email = "form:email" } whose values are tables or '
     f"selectors: {SYNTAX}",
     "original",
     lambda value: value if value in ("original", "json") else _parse_body_template(value),
+    interpolation=Interpolation.NOWHERE,
+    json_schema={"anyOf": [{"enum": ["original", "json"]}, {"type": "object"}]},
 )
 START_POSITION: Final = ValueType(
-    '"now", "beginning", "position:123" or a time such as "2026-11-24T12:00:00Z"',
+    '"latest", "earliest", "position:123" or a time such as "2026-11-24T12:00:00Z"',
     "now",
     _normalize_consumer_start_point,
+    canonical=partial(old_value, "consumer.from"),
 )
 RETRY_SCHEDULE: Final[ValueType[tuple[int, ...]]] = ValueType(
     '"patient", or an array of at most 64 durations such as ["5 s", "5 min"]',
     (),
     _parse_retry_schedule,
+    canonical=lambda value: value if value == "patient" else as_array(value),
+    json_schema=STRINGS_SCHEMA,
 )
 STATUSES: Final = array_type(
-    'statuses from "300" to "599", or the classes "3xx", "4xx" and "5xx"',
+    'statuses from 300 to 599, or the classes "3xx", "4xx" and "5xx"',
     regex_parser(r"[345]([0-9][0-9]|xx)"),
-)
+).replace(canonical=_as_statuses, json_schema=_STRINGS_OR_INTEGERS)
 
 _REFERENCES: Final = 'references such as ["file:/etc/crowd/secret", "env:SECRET"]'
 # An invalid reference may be the secret itself, so never echo it.
-SECRETS: Final = array_type(_REFERENCES, _parse_secret_reference, 0, SECRETS_MAX, format_redacted)
+SECRETS: Final = array_type(
+    _REFERENCES, _parse_secret_reference, 0, SECRETS_MAX, format_redacted
+).replace(interpolation=Interpolation.SECRET_PATHS)
 SIGNATURE_SECRETS: Final = array_type(
     _REFERENCES, _parse_secret_reference, 1, SECRETS_MAX, format_redacted
-)
+).replace(interpolation=Interpolation.SECRET_PATHS)
 SECRET: Final = ValueType(
     'a reference such as "file:/etc/crowd/password" or "env:PASSWORD"',
     "",
     _parse_secret_reference,
     format_redacted,
+    interpolation=Interpolation.SECRET_PATHS,
 )
 USER: Final = ValueType(
     'a name without a colon, or a reference such as "file:/etc/crowd/user" or "env:USER"',
@@ -421,10 +550,13 @@ HEADER_NAMES: Final = array_type(
     'header names such as ["Content-Type"]', parse_http_token, length_max=CUSTOM_HEADERS_MAX
 )
 CUSTOM_HEADERS: Final[ValueType[tuple[tuple[str, str], ...]]] = ValueType(
-    f"a table of at most {CUSTOM_HEADERS_MAX} headers with secret references, such as "
-    '{ X-Api-Key = "file:/etc/crowd/key" }, excluding headers that crowd sets or that describe '
-    "the body or the connection",
+    f"a table of at most {CUSTOM_HEADERS_MAX} headers such as "
+    '{ X-Source = "crowd", X-Api-Key = "file:/etc/crowd/key" }, with secret references for '
+    "credentials, excluding headers that crowd sets or that describe the body or the connection",
     (),
     _parse_custom_headers,
     format_with_strings_redacted,
+    interpolation=Interpolation.SECRET_PATHS,
+    json_schema=STRING_TABLE_SCHEMA,
+    since_format=_log_format_of_custom_headers,
 )

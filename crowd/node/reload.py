@@ -45,6 +45,8 @@ class ConfigReloader:
     """Runs slow work, such as parsing a thousand routes."""
     overridden_consumers: Callable[[], str] = lambda: ""
     """Describes how the cluster's definitions differ from the applied file."""
+    load: Callable[[Path], Configuration] = load_file
+    """Loads the file as at startup, with the node's command-line flags."""
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -76,7 +78,7 @@ class ConfigReloader:
         self.reload_files()
         old = self.configuration
         try:
-            read = await self.run_in_thread(load_file, self.path)
+            read = await self.run_in_thread(self.load, self.path)
             effective = msgspec.structs.replace(
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}
             )
@@ -130,11 +132,20 @@ def routes_that_lost_auth(old: Configuration, new: Configuration) -> Iterator[st
 
 
 _KEYS: Final = {
-    "body_bytes": "body",
+    "directory": "data_dir",
+    "http": "listen",
+    "hosts": "allowed_hosts",
+    "proxy_field": "client_ip_header",
+    "authority": "ca_file",
+    "reach": "egress",
+    "secrets": "signing_secrets",
+    "reads": "max_reads",
+    "idle_s": "idle_timeout",
+    "body_bytes": "max_body_size",
     "in_flight_bytes": "in_flight",
     "backlog_bytes": "backlog",
     "retention_us": "retention",
-    "acknowledge_within_s": "acknowledge_within",
+    "acknowledge_within_s": "ack_timeout",
 }
 """Configuration keys of the fields whose names differ from their keys."""
 

@@ -18,6 +18,7 @@ from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.config.destinations import feature_needing_log_format_3
+from crowd.config.value_types import UNDERSCORE_SINCE
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.model.command import (
     ERASE_SINCE,
@@ -80,6 +81,8 @@ def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[Forma
         elif options.PASS_HEADERS.name in dict(consumer.options):
             # 0.2.0 knows this option, but would still send every header to an HTTP consumer.
             yield 3, f"option pass_headers of consumer {consumer.name}"
+        if "_" in consumer.name:
+            yield UNDERSCORE_SINCE, f"the underscore in the name of consumer {consumer.name}"
         if feature := feature_needing_log_format_3(consumer):
             yield 3, f"{feature} of consumer {consumer.name}"
         if consumer.order.startswith(("query:", "form:", "path:", "producer")):

@@ -150,7 +150,7 @@ def test_revoked_key_is_rejected_after_sighup(open_node):
     )
     assert curl(url, "-H", f"Authorization: Bearer {KEY}") == 200
     assert "policy of route /leads changed" in nodes.log("a")
-    command = [sys.executable, "-m", "crowd.cli", "check", str(file)]
+    command = [sys.executable, "-m", "crowd.cli", "check", "--all", str(file)]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     assert 'route[/leads].key[shop].name = "shop"' in done.stdout
 

@@ -46,6 +46,6 @@ def test_missing_library_is_reported_by_why_and_check(
 
         eventually("why names the library", is_reported)
         nodes.spawn("check", str(tmp_path / "nodes" / "a.toml")).wait()
-        assert f"WARNING: consumer a: {error}" in capfd.readouterr().err
+        assert f"a.toml: consumer a: {error}" in capfd.readouterr().err
     finally:
         nodes.close()

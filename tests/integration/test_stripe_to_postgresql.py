@@ -47,7 +47,7 @@ def url(tmp_path, database):
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     with (tmp_path / "log").open("wb") as log:
         node = subprocess.Popen(
-            ["sh", "-ec", COMMANDS.replace("twistd", "exec twistd")], cwd=tmp_path,
+            ["sh", "-ec", COMMANDS.replace("crowd run", "exec crowd run")], cwd=tmp_path,
             env=os.environ | {"PATH": path, "PYTHONPATH": str(ROOT)}, stdout=log, stderr=log,
         )  # fmt: skip
 

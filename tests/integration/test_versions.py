@@ -25,7 +25,7 @@ from crowd.config import options, value_types
 from crowd.model.command import FORMAT
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
-from tests.released import RELEASED_0_2, lack, unpack
+from tests.released import RELEASED_0_2, lack, unpack, use_old_names
 
 ROOT = Path(__file__).parents[2]
 OPTION = """
@@ -107,6 +107,11 @@ class Producers:
 
 class Mixed(Nodes):
     """A local cluster in which each node can run a different source tree."""
+
+    def __init__(self, *arguments, **settings):
+        super().__init__(*arguments, **settings)
+        for node in self.nodes.values():
+            use_old_names(Path(node.config))
 
     def launch(self, name, *trees):
         node = self.nodes[name]

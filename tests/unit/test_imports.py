@@ -70,7 +70,7 @@ LIBRARY_USERS = {
     "klein": {"crowd.admin.site", "crowd.producers.api", "crowd.producers.status_api", "crowd.producers.router"},
     "werkzeug": {"crowd.config.value_types", "crowd.model.selector", "crowd.http.server.problems", "crowd.producers.route_admission", "crowd.producers.route_matcher", "crowd.producers.router", "crowd.producers.url_rules"},
     "prometheus_client": {"crowd.admin.prometheus"},
-    "tomllib": {"crowd.config.loader", "crowd.cli.commands.init", "crowd.cli.dev.local_cluster"},
+    "tomllib": {"crowd.config.loader", "crowd.cli.dev.local_cluster"},
     "asyncio": {"crowd.delivery.destinations"},
     "pika": {"crowd.delivery.destinations.amqp", "crowd.delivery.destinations.amqp_connection"},
     "asyncpg": {f"crowd.delivery.destinations.postgresql_{name}" for name in ("connection", "errors", "insert")},

@@ -22,7 +22,7 @@ def test_each_command_has_its_table():
 
 def test_shared_options_are_documented_before_the_commands():
     page = (tables.REFERENCE / "commands.md").read_text("utf-8")
-    common, _ = page.split("\n## `twistd crowd`")
+    common, _ = page.split("\n## `crowd run`")
     rows = [line for line in common.splitlines() if line.startswith("| `--")]
     for typed, words in tables.shared_options():
         assert [row for row in rows if row.startswith(f"| `{typed}` | ") and words in row]

@@ -1,65 +1,139 @@
-"""`crowd check`: validate configuration files and print their effective settings."""
+"""`crowd check`: validate configuration files, and print a summary and warnings."""
 
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from crowd.cli.node_configs import print_config_warnings
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize, print_error, print_line
-from crowd.config.loader import load_with_defaults_and_warnings
+from crowd.config import options as config_options
+from crowd.config.loader import load_with_defaults_and_warnings, node_selections
+from crowd.config.shared_file import NodeSelection
 from crowd.config.table_reader import REQUIRED
+from crowd.model.definition import url_origin
 from crowd.model.errors import ConfigurationError
+from crowd.model.units import format_count
+from crowd.node.file_warnings import all_warnings, secret_warning
 
 if TYPE_CHECKING:
     import argparse
+    from collections.abc import Iterator
 
     from crowd.cli.arguments import CommandParser
+    from crowd.config.loader import CheckedConfiguration, Configuration
+
+
+class FileVerdict(NamedTuple):
+    """The result for one file. ``nodes`` is empty if it has problems."""
+
+    nodes: list[CheckedConfiguration]
+    problems: list[str]
+    warnings: list[str]
 
 
 def add_arguments(command: CommandParser) -> None:
     command.set_help_text(
-        "Validate configuration files and print their effective settings, including defaults.",
+        "Validate configuration files, and print their routes, consumers and warnings.",
         "crowd check /etc/crowd/node.toml",
+        "crowd check --strict cluster.toml",
     )
-    command.add_argument("files", metavar="FILE", nargs="+")
-    command.add_json_option("one JSON object per file")
+    add = command.add_argument
+    add("files", metavar="FILE", nargs="+")
+    add("--strict", action="store_true", help="also fail if there is a warning")
+    add("--all", action="store_true", help="print every effective setting, including defaults")
+    add(
+        "--node",
+        metavar="NAME",
+        help="check only this node of a shared file (default: check all, and print the settings of the first)",
+    )
+    command.add_json_option("one JSON object per file, with every effective setting")
     command.set_defaults(run=run_check)
 
 
 def run_check(options: argparse.Namespace) -> ExitStatus:
-    all_problems: list[str] = []
+    problems: list[str] = []
+    warning_count = 0
     for file in options.files:
-        problems: tuple[str, ...] = ()
-        try:
-            configuration, settings, warnings = load_with_defaults_and_warnings(file)
-        except ConfigurationError as error:
-            configuration, settings, warnings, problems = None, (), (), error.problems
-        all_problems += problems
+        verdict = check_file(file, options.node)
+        problems += verdict.problems
+        warning_count += len(verdict.warnings)
         if options.json:
-            result = {
-                "file": file,
-                "good": not problems,
-                "problems": problems,
-                "warnings": warnings,
-            }
-            shown = [
-                msgspec.structs.replace(each, default=None) if each.default is REQUIRED else each
-                for each in settings
-            ]
-            print_line(msgspec.json.encode(result | {"settings": shown}).decode())
-        elif not problems:
+            _print_json(file, verdict, is_strict=options.strict)
+        elif verdict.nodes:
             print_line(f"{file}: {colorize('valid', SeverityColor.GOOD)}")
-            for setting in settings:
-                default = "  (default)" if setting.is_default else ""
-                print_line(f"  {setting.key} = {setting.value}{default}")
-        for warning in warnings:
+            for line in _settings(verdict.nodes[0]) if options.all else _summary(verdict.nodes):
+                print_line(f"  {line}")
+        for warning in verdict.warnings:
             print_error(f"WARNING: {file}: {warning}")  # only errors start with the file name
-        if configuration is not None:
-            print_config_warnings(configuration, f"{file} (checked in isolation): ")
+    if options.strict and warning_count:
+        problems.append(f"--strict: found {format_count(warning_count, 'warning')}; expected none")
     if not options.json:
-        for problem in all_problems:
+        for problem in problems:
             print_error(colorize(problem, SeverityColor.BAD, sys.stderr))
-    return 1 if all_problems else 0
+    return 1 if problems else 0
+
+
+def check_file(file: str, node: str | None = None) -> FileVerdict:
+    """Check each node that a file describes, or only `node`. Common findings appear once."""
+    try:
+        selections = node_selections(file) if node is None else [NodeSelection(node)]
+    except ConfigurationError as error:
+        return FileVerdict([], list(error.problems), [])
+    nodes: list[CheckedConfiguration] = []
+    problems: list[str] = []
+    for selection in selections:
+        try:
+            nodes.append(load_with_defaults_and_warnings(file, selection, secret_warning))
+        except ConfigurationError as error:
+            problems += error.problems
+    if problems:
+        return FileVerdict([], list(dict.fromkeys(problems)), [])
+    warnings = dict.fromkeys(warning for each in nodes for warning in all_warnings(each))
+    return FileVerdict(nodes, [], list(warnings))
+
+
+def _print_json(file: str, verdict: FileVerdict, *, is_strict: bool) -> None:
+    settings = [
+        msgspec.structs.replace(each, default=None) if each.default is REQUIRED else each
+        for node in verdict.nodes[:1]
+        for each in node.effective_settings
+    ]
+    result = {
+        "file": file,
+        "good": not (verdict.problems or (is_strict and verdict.warnings)),
+        "problems": verdict.problems,
+        "warnings": verdict.warnings,
+        "settings": settings,
+    }
+    print_line(msgspec.json.encode(result).decode())
+
+
+def _settings(node: CheckedConfiguration) -> Iterator[str]:
+    for setting in node.effective_settings:
+        yield f"{setting.key} = {setting.value}{'  (default)' if setting.is_default else ''}"
+
+
+def _summary(nodes: list[CheckedConfiguration]) -> Iterator[str]:
+    for node in (each.configuration.node for each in nodes):
+        yield f"node {node.name}: listens on {', '.join(node.http)}; data in {node.directory}"
+    yield from _route_summaries(nodes[0].configuration)
+    for consumer in nodes[0].configuration.consumers:
+        routes = ", ".join(consumer.routes) or "all routes"
+        filtered = ", filtered," if config_options.message_filter_of(consumer) else ""
+        # Only the origin, because a path may contain a token and this output goes to CI logs.
+        yield f"consumer {consumer.name}: delivers {routes}{filtered} to {url_origin(consumer.url)}"
+
+
+def _route_summaries(configuration: Configuration) -> Iterator[str]:
+    protected = {each.path for each in configuration.policies if each.requires_auth}
+    for route in (*configuration.routes, *configuration.pass_through):
+        upstream = url_origin(route.upstream or "")
+        if route in configuration.pass_through:
+            actions = [f"passes through to {upstream}"]
+        else:
+            actions = [f"stores {', '.join(route.methods)}"] if route.methods else []
+            actions += [f"proxies reads to {upstream}"] if route.reads == "proxy" else []
+        actions += ["requires authentication"] if route.path in protected else []
+        yield f"route {route.path}: {'; '.join(actions)}"

@@ -51,7 +51,7 @@ def add_arguments(command: CommandParser) -> None:
     show = add("show", "show a consumer's state and configuration", _run_show, "audit")
     show.add_output_options()
     pending = add(
-        "waiting",
+        "pending",
         "list a consumer's pending messages, oldest first",
         _run_list_pending,
         "audit --limit 10",
@@ -162,16 +162,14 @@ def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     poller = ClusterChangePoller(options.wait, options.json)
     file = Path(options.file)
-    tables = load_consumer_tables(file)
+    tables = load_consumer_tables(file, lambda text: print_error(f"WARNING: {text}"))
     endpoint = select_leader_or_freshest_node(endpoints)
     token = endpoint.read_token()
     starts = {
         old["name"]: old["definition"]["from"] for old in _fetch_consumers_from_node(endpoint)
     }
     for table in tables:
-        definition = read_consumer(
-            table, str(file), None, lambda text: print_error(f"WARNING: {text}")
-        )
+        definition = read_consumer(table, str(file), None)
         name = definition.name
         expected = msgspec.json.decode(msgspec.json.encode(config_struct_to_json(definition)))
         response = endpoint.request("POST", "/api/consumers", table, token=token)

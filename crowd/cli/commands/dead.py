@@ -14,7 +14,7 @@ from crowd.cli.admin_client import (
     JsonObject,
     endpoints_from_options,
 )
-from crowd.cli.arguments import LIMIT_DEFAULT, STATES, CommandParser, normalize_rate_text
+from crowd.cli.arguments import LIMIT_DEFAULT, CommandParser, normalize_rate_text
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import escape_unprintable, format_message, format_time
@@ -64,8 +64,8 @@ class DeadLetterFilters(msgspec.Struct, frozen=True, omit_defaults=True):
 def add_arguments(command: CommandParser) -> None:
     command.set_help_text(
         "Manage the dead-letter queue.",
-        "crowd dead list --consumer audit",
-        "crowd dead replay --consumer audit --all",
+        "crowd dlq list --consumer audit",
+        "crowd dlq replay --consumer audit --all",
     )
     add = command.add_subcommand
     listing = add("list", "list dead letters, oldest first", _run_list, "--consumer audit --watch")
@@ -75,7 +75,7 @@ def add_arguments(command: CommandParser) -> None:
     show.add_argument("number", type=int, metavar="NUMBER")
     show.add_reveal_secrets_option()
     show.add_output_options()
-    jobs = add("orders", "show the progress of replay and purge jobs", _run_list_jobs, "--watch")
+    jobs = add("jobs", "show the progress of replay and purge jobs", _run_list_jobs, "--watch")
     jobs.add_output_options("a JSON array")
     replay = add(
         "replay", "redeliver dead letters", _run_replay, "--consumer audit --all --rate 50/s"
@@ -102,10 +102,8 @@ def add_arguments(command: CommandParser) -> None:
         option = subcommand.add_argument
         subcommand.add_name_argument("--consumer", "consumers", help="filter by consumer")
         option("--reason", choices=REASONS, help="filter by the reason for dead-lettering")
-        option(
-            "--state",
-            choices=STATES,
-            help="filter by state; 'waiting' selects both 'parked' and 'replay' (default with --all: dead)",
+        subcommand.add_state_option(
+            "filter by state; 'pending' selects both 'parked' and 'replay' (default with --all: dead)",
         )
         subcommand.add_time_range_options("dead-lettered")
 

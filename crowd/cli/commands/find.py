@@ -12,7 +12,7 @@ from crowd.cli.admin_client import (
     JsonObject,
     endpoints_from_options,
 )
-from crowd.cli.arguments import LIMIT_DEFAULT, STATES, CommandParser
+from crowd.cli.arguments import LIMIT_DEFAULT, CommandParser
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import (
     escape_unprintable,
@@ -56,10 +56,8 @@ def add_arguments(command: CommandParser) -> None:
     add("--path", metavar="TEXT", help="text to find in the path or query string")
     add("--key", help="exact Idempotency-Key to find")
     command.add_time_range_options("accepted")
-    add(
-        "--state",
-        choices=STATES,
-        help="only messages in this delivery state for any consumer, or for the one given with --consumer",
+    command.add_state_option(
+        "only messages in this delivery state for any consumer, or for the one given with --consumer",
     )
     command.add_name_argument("--consumer", "consumers", help="filter by consumer")
     add("--id", metavar="ID", help="show the message with this ID in full")

@@ -2,7 +2,10 @@
 
 Nodes are named a, b, c and so on. Each uses three consecutive ports: for producers, for peers, and
 (on loopback) for the admin API. Nodes on the same host are ten ports apart. Existing files are
-never overwritten, except for certificates and keys by `--renew`.
+never overwritten, except for certificates and keys by `--renew`. `--add` appends to a shared file.
+
+Each node gets its own configuration file, which scripts rely on, unless `--single-file` asks for one
+that all nodes share. Never both: one copy would become stale.
 
 `--add` generates the files of a later node from the same CA. That does not make it a member:
 membership is recorded in the cluster's log.
@@ -13,19 +16,26 @@ from __future__ import annotations
 import os
 import shutil
 import string
-import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from crowd.cli.arguments import CommandParser, parse_port
-from crowd.cli.node_configs import print_config_warnings
+from crowd.cli.commands.check import check_file
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import ExitStatus, print_error
 from crowd.cli.toml_text import format_toml
+from crowd.config.aliases import with_new_names
 from crowd.config.encoding import decode_text_file
-from crowd.config.loader import CATCH_ALL_PATH, from_text, load_file
+from crowd.config.loader import (
+    CATCH_ALL_PATH,
+    from_text,
+    load_node_settings,
+    read_toml_file,
+    upstream_tables,
+)
+from crowd.config.shared_file import CLUSTER_KEYS, PEER_ADDRESS, NodeSelection, node_names
 from crowd.config.value_types import split_address
 from crowd.model.errors import ConfigurationError, DataDirectoryError, UsageError
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
@@ -40,6 +50,8 @@ DEFAULT_PORT: Final = 2104
 """The default producer port. The next two are the peer port and the admin port."""
 
 PORT_STRIDE: Final = 10
+
+SHARED_FILE: Final = "cluster.toml"
 
 LOOPBACK: Final = frozenset({"127.0.0.1", "localhost", "::1"})
 
@@ -57,6 +69,8 @@ class NewClusterSettings(msgspec.Struct, frozen=True):
     port: int = DEFAULT_PORT
     upstream: str | None = None
     extra: dict[str, Any] = msgspec.field(default_factory=dict)
+    stored_paths: tuple[str, ...] = ()
+    is_single_file: bool = False
 
 
 class NewNodeAddress(msgspec.Struct, frozen=True):
@@ -66,14 +80,22 @@ class NewNodeAddress(msgspec.Struct, frozen=True):
 
     @property
     def peer_address(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{host}:{self.port + 1}"
+        return _format_address(self.host, self.port + 1)
+
+    def listen_address(self, port: int) -> str:
+        """Return the address to bind for `port`: loopback for a local node, else all interfaces."""
+        any_host = "::" if ":" in self.host else ""
+        return _format_address(self.host if self.host in LOOPBACK else any_host, port)
+
+
+def _format_address(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def add_arguments(command: CommandParser) -> None:
     command.set_help_text(
         "Generate configuration files and certificates for a new cluster, or for an additional node.",
-        "crowd init cluster --nodes 3 --upstream http://127.0.0.1:8080",
+        "crowd init cluster --single-file --upstream http://127.0.0.1:8080 --store /leads",
         "crowd init cluster --add node4",
     )
     add = command.add_argument
@@ -92,7 +114,18 @@ def add_arguments(command: CommandParser) -> None:
         type=parse_port,
         help="port for producers; the next two port numbers are used for peers and the admin API (default: 2104, or the next unused port with --add)",
     )
-    add("--upstream", metavar="URL", help="deliver messages and proxy reads to this URL")
+    add("--upstream", metavar="URL", help="deliver messages and proxy other requests to this API")
+    add(
+        "--store",
+        metavar="PATH",
+        action="append",
+        help="with --upstream, store writes to this path and pass everything else through; repeatable (default: store every write, including logins)",
+    )
+    add(
+        "--single-file",
+        action="store_true",
+        help=f"write one {SHARED_FILE} for all nodes, instead of a file for each",
+    )
     add(
         "--add",
         metavar="NAME",
@@ -110,34 +143,44 @@ def run_init(options: argparse.Namespace) -> ExitStatus:
 
 def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
     directory = Path(options.directory)
+    describes_cluster = any(
+        (options.nodes, options.cluster, options.upstream, options.store, options.single_file)
+    )
     if options.renew:
-        if any((options.add, options.nodes, options.cluster, options.upstream, options.host)):
+        if options.add or options.host or describes_cluster:
             raise UsageError("--renew cannot be combined with other options")
         return renew_node_certificates(directory)
     hosts = tuple(options.host or ["127.0.0.1"])
     if options.add is not None:
         if len(hosts) > 1:
             raise UsageError(f"--host: found {len(hosts)} values; expected 1")
-        if options.nodes or options.cluster or options.upstream:
-            raise UsageError("--add cannot be combined with --nodes, --cluster or --upstream")
+        if describes_cluster:
+            raise UsageError("--add can be combined only with --host and --port")
         path = write_new_node_files(directory, options.add, hosts[0], options.port)
-        if names := ", ".join(consumer.name for consumer in load_file(path).consumers):
+        content = read_toml_file(path)
+        names = ", ".join(consumer["name"] for consumer in content.get("consumer", ()))
+        if names and not node_names(content):
             print_error(
                 f"note: {path} defines these consumers, copied from the first node's file: {names}. Delete any that were removed from the cluster, or they will be recreated"
             )
         return [path]
+    if options.store and options.upstream is None:
+        raise UsageError("--store requires --upstream")
     settings = NewClusterSettings(
         cluster=options.cluster or "crowd",
         nodes=3 if options.nodes is None else options.nodes,
         hosts=hosts,
         port=DEFAULT_PORT if options.port is None else options.port,
         upstream=options.upstream,
+        stored_paths=tuple(options.store or ()),
+        is_single_file=options.single_file,
     )
     try:
         paths = write_cluster_files(directory, settings, free_bytes=free_disk_bytes(directory))
     except ConfigurationError as error:  # the configuration comes only from the arguments
         raise UsageError("\n".join(error.problems)) from None
-    print_config_warnings(load_file(paths[0]))
+    for warning in check_file(str(paths[0])).warnings:
+        print_error(f"WARNING: {warning}")
     return paths
 
 
@@ -166,30 +209,48 @@ def assign_node_names_and_ports(settings: NewClusterSettings) -> tuple[NewNodeAd
 def build_node_config(
     settings: NewClusterSettings, node: NewNodeAddress, nodes: tuple[NewNodeAddress, ...]
 ) -> dict[str, Any]:
-    tcp = "tcp6" if ":" in node.host else "tcp"
-    host = node.host.replace(":", r"\:")  # escaped for Twisted's endpoint syntax
-    interface = f":interface={host}" if node.host in LOOPBACK else ""
-    generated: dict[str, Any] = {
-        "node": {
-            "name": node.name,
-            "directory": node.name,
-            "http": [f"{tcp}:{node.port}{interface}"],
-            "peer": f"{tcp}:{node.port + 1}{interface}",
-            "admin": f"tcp:{node.port + 2}:interface=127.0.0.1",
-        },
-        "cluster": {
-            "name": settings.cluster,
-            "peers": {other.name: other.peer_address for other in nodes},
-            "certificate": f"{node.name}.pem",
-            "private_key": f"{node.name}.key",
-            "authority": "authority.pem",
-        },
+    own = _node_table(node)
+    del own[PEER_ADDRESS]
+    cluster = {
+        "name": settings.cluster,
+        "peers": {other.name: other.peer_address for other in nodes},
+        **{key: own.pop(key) for key in CLUSTER_KEYS},
+        "ca_file": "authority.pem",
     }
+    generated = {"node": {"name": node.name, **own}, "cluster": cluster}
+    return deep_merge(_common_tables(settings), generated)
+
+
+def _build_shared_config(
+    settings: NewClusterSettings, nodes: tuple[NewNodeAddress, ...]
+) -> dict[str, Any]:
+    generated = {
+        "cluster": {"name": settings.cluster, "ca_file": "authority.pem"},
+        "node": {},
+        "nodes": {node.name: _node_table(node) for node in nodes},
+    }
+    return deep_merge(_common_tables(settings), generated)
+
+
+def _node_table(node: NewNodeAddress) -> dict[str, Any]:
+    """Return a node's ``[nodes.NAME]`` table."""
+    return {
+        "data_dir": node.name,
+        "listen": [node.listen_address(node.port)],
+        "peer": node.listen_address(node.port + 1),
+        "admin": f"127.0.0.1:{node.port + 2}",
+        PEER_ADDRESS: node.peer_address,
+        "certificate": f"{node.name}.pem",
+        "private_key": f"{node.name}.key",
+    }
+
+
+def _common_tables(settings: NewClusterSettings) -> dict[str, Any]:
     defaults: dict[str, Any] = {"route": [{"path": CATCH_ALL_PATH}]}
     if settings.upstream is not None:
-        defaults["route"][0] |= {"reads": "proxy", "upstream": settings.upstream}
-        defaults["consumer"] = [{"name": "upstream", "url": settings.upstream}]
-    return deep_merge(deep_merge(defaults, settings.extra), generated)
+        defaults = upstream_tables(settings.upstream, settings.stored_paths)
+    # With its old names, `extra` would conflict with the generated keys instead of yielding to them.
+    return deep_merge(defaults, with_new_names(settings.extra))
 
 
 def free_disk_bytes(directory: Path) -> int:
@@ -211,10 +272,13 @@ def write_cluster_files(
     DataDirectoryError if one of the files already exists.
     """
     nodes = assign_node_names_and_ports(settings)
+    contents = {f"{node.name}.toml": build_node_config(settings, node, nodes) for node in nodes}
+    if settings.is_single_file:
+        contents = {SHARED_FILE: _build_shared_config(settings, nodes)}
     texts = {}
-    for node in nodes:
-        name, content = f"{node.name}.toml", build_node_config(settings, node, nodes)
-        limits = from_text(format_toml(content), str(directory / name), directory).limits
+    for node, (name, content) in zip(nodes, contents.items(), strict=False):
+        source, selection = str(directory / name), NodeSelection(node.name)
+        limits = from_text(format_toml(content), source, directory, selection).limits
         if free_bytes >= 2 * limits.backlog_bytes:
             # Set under [node], not [limits]: users append a [limits] table to these files.
             content["node"].setdefault("retain", f"{limits.backlog_bytes // 2 >> 20} MiB")
@@ -236,7 +300,8 @@ def write_new_node_files(directory: Path, name: str, host: str, port: int | None
 
     Its `cluster.peers` are the nodes configured in the directory, plus itself. Settings other than
     its name, ports and certificate are copied from the first configuration. `port` is its producer
-    port; None picks the next block after the other nodes on its host.
+    port; None picks the next block after the other nodes on its host. In a directory with a shared
+    file, the node's table is appended to that file instead.
 
     Raises ValueError or ConfigurationError for an invalid node, and DataDirectoryError if the directory
     lacks a cluster or its CA, or already has one of the node's files. Nothing is written in those
@@ -250,6 +315,10 @@ def write_new_node_files(directory: Path, name: str, host: str, port: int | None
     node = NewNodeAddress(name, host, port)
     if name in peers:
         raise DataDirectoryError(f"{directory}: node {name} already exists")
+    for path in sorted(directory.glob("*.toml")):
+        if node_names(read_toml_file(path)):
+            _add_node_to_shared_file(path, settings.cluster, node)
+            return path
     content = build_node_config(settings, node, ())
     content["cluster"]["peers"] = peers | {name: node.peer_address}
     path = directory / f"{name}.toml"
@@ -258,6 +327,30 @@ def write_new_node_files(directory: Path, name: str, host: str, port: int | None
     files = _issue_node_certificate(directory, settings.cluster, name, host)
     _create_files(directory, files | {path.name: text.encode()})
     return path
+
+
+def _add_node_to_shared_file(path: Path, cluster: str, node: NewNodeAddress) -> None:
+    """Append a node's table, keeping the file's comments, and write its certificate and key."""
+    content = read_toml_file(path)
+    if "peers" in content["cluster"]:
+        raise DataDirectoryError(
+            f"{path}: cannot add a node to cluster.peers; replace it with a {PEER_ADDRESS} in each [nodes.NAME]"
+        )
+    table = format_toml({"nodes": {node.name: _node_table(node)}})
+    # Validates the new table alone: the rest may need variables that only the nodes have.
+    own_cluster = format_toml({"cluster": {"name": cluster, "ca_file": "authority.pem"}})
+    from_text(own_cluster + table, str(path), path.parent)
+    text = f"{decode_text_file(path.read_bytes())}\n{table}"
+    files = _issue_node_certificate(path.parent, cluster, node.name, node.host)
+    part = path.with_name(f"{path.name}.new")
+    try:
+        part.write_text(text, "utf-8")
+        read_toml_file(part)  # fails if `nodes` is an inline table, which cannot be extended
+        shutil.copymode(path, part)
+        _create_files(path.parent, files)
+        part.replace(path.resolve())
+    finally:
+        part.unlink(missing_ok=True)
 
 
 def renew_node_certificates(directory: Path) -> list[Path]:
@@ -305,8 +398,7 @@ def _read_cluster_settings_and_peers(directory: Path) -> tuple[NewClusterSetting
     clusters: set[str] = set()
     peers: dict[str, str] = {}
     paths = sorted(directory.glob("*.toml"))
-    for path in paths:
-        configuration = load_file(path)
+    for path, configuration in ((p, each) for p in paths for each in load_node_settings(p)):
         if configuration.cluster is None:
             raise DataDirectoryError(
                 f"{path}: found no [cluster] table; expected the configuration of a cluster member"
@@ -318,9 +410,11 @@ def _read_cluster_settings_and_peers(directory: Path) -> tuple[NewClusterSetting
         raise DataDirectoryError(
             f"{directory}: found {found}; expected the *.toml files of exactly one cluster"
         )
-    content = tomllib.loads(decode_text_file(paths[0].read_bytes()))
+    content = read_toml_file(paths[0])
     extra = {key: value for key, value in content.items() if key not in {"node", "cluster"}}
-    extra["node"] = {key: value for key, value in content["node"].items() if key == "retain"}
+    extra["node"] = {
+        key: value for key, value in content.get("node", {}).items() if key == "retain"
+    }
     return NewClusterSettings(cluster=clusters.pop(), extra=extra), peers
 
 

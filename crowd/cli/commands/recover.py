@@ -19,6 +19,7 @@ from crowd.cli.offline import (
 from crowd.cli.output import print_json, text_printer
 from crowd.cli.terminal import ExitStatus, print_error, prompt_confirmation
 from crowd.config.loader import load_file
+from crowd.config.shared_file import NodeSelection
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
@@ -54,6 +55,7 @@ def add_arguments(command: CommandParser) -> None:
         action="store_true",
         help="recover even if the node lacks pending messages or dead letters, and drop those",
     )
+    command.add_node_option()
     add_members_option(command, "the node's log")
     command.add_yes_option()
     command.add_json_option()
@@ -72,6 +74,7 @@ def run_recover(options: argparse.Namespace) -> ExitStatus:
         report,
         confirm,
         members_from_config=options.members == "file",
+        node_name=options.node,
         allow_partial=options.partial,
     )
     if options.json:
@@ -88,6 +91,7 @@ def recover_cluster_from_surviving_node(
     confirm: Callable[[], bool] | None,
     *,
     members_from_config: bool,
+    node_name: str | None = None,
     allow_partial: bool = False,
 ) -> dict[str, Any]:
     """Describe a surviving node's log and, if `confirm` returns True, create a new cluster from it.
@@ -95,7 +99,7 @@ def recover_cluster_from_surviving_node(
     In the returned summary ``tag`` is None if nothing was changed. Raises CrowdError, before
     any change, if the node lacks pending messages or dead letters, unless `allow_partial`.
     """
-    configuration = load_file(config_file)
+    configuration = load_file(config_file, NodeSelection(node_name))
     name, directory = configuration.node.name, Path(configuration.node.directory)
     if not (directory / METADATA_FILE).is_file():
         raise CrowdError(

@@ -35,6 +35,7 @@ from crowd.cli.terminal import (
     require_confirmation,
 )
 from crowd.config.loader import load_file
+from crowd.config.shared_file import NodeSelection
 from crowd.model.errors import CorruptDataError, CrowdError, DataDirectoryError, MalformedError
 from crowd.model.units import format_count
 from crowd.raft.membership import decode_raft_config
@@ -106,6 +107,7 @@ def add_arguments(command: CommandParser) -> None:
     node = command.add_mutually_exclusive_group(required=True)
     node.add_argument("directory", metavar="DIR", nargs="?", help="the node's data directory")
     node.add_argument("--config", metavar="FILE", help="the node's configuration file")
+    command.add_node_option()
     command.add_yes_option()
     add = command.add_argument
     add(
@@ -126,7 +128,7 @@ def add_arguments(command: CommandParser) -> None:
 def run_repair(options: argparse.Namespace) -> ExitStatus:
     target = NodeDirectory(options.directory)
     if options.config is not None:
-        target = load_node_directory(options.config)
+        target = load_node_directory(options.config, options.node)
     with ProgressLine() as progress, DataDirectoryRepairer(target, progress.update) as repair:
         try:
             return _quarantine_or_drop_corrupt_data(options, repair, progress)
@@ -203,9 +205,9 @@ def _format_data_losses(losses: DataLossReport) -> Iterator[str]:
         )
 
 
-def load_node_directory(config: str) -> NodeDirectory:
+def load_node_directory(config: str, node_name: str | None = None) -> NodeDirectory:
     """Return the data directory and voters of a configuration file. Raises ConfigurationError."""
-    configuration = load_file(config)
+    configuration = load_file(config, NodeSelection(node_name))
     cluster, node = configuration.cluster, configuration.node
     voters = frozenset(cluster.peers) if cluster is not None else frozenset({node.name})
     return NodeDirectory(node.directory, voters, node.name)

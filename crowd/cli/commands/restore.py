@@ -24,6 +24,7 @@ from crowd.cli.offline import (
 )
 from crowd.cli.output import print_json, text_printer
 from crowd.config.loader import load_file
+from crowd.config.shared_file import NodeSelection
 from crowd.model.errors import CrowdError, UsageError
 from crowd.storage.checkpoints.files import RECEIVED_SUFFIX
 from crowd.storage.journal import DiskFileSystem
@@ -68,6 +69,7 @@ def add_arguments(command: CommandParser) -> None:
         help="restore up to the first missing or corrupt backup file; if no backup has all its pending "
         "messages and dead letters, restore the latest without those",
     )
+    command.add_node_option()
     add_members_option(command, "the backup")
     command.add_json_option()
     command.set_defaults(run=run_restore)
@@ -81,6 +83,7 @@ def run_restore(options: argparse.Namespace) -> ExitStatus:
         cluster_id=options.tag,
         allow_partial=options.partial,
         members_from_config=options.members == "file",
+        node_name=options.node,
     )
     if options.json:
         print_json(summary)
@@ -95,13 +98,14 @@ def restore_from_backup(
     cluster_id: str | None = None,
     allow_partial: bool = False,
     members_from_config: bool = False,
+    node_name: str | None = None,
 ) -> dict[str, Any]:
     """Create a node's data directory from a backup; return a summary. Raises CrowdError.
 
     `cluster_id` and `allow_partial` are as in `select_backup_chain`, and `members_from_config` is
     as in `select_member_addresses`.
     """
-    configuration = load_file(config_file)
+    configuration = load_file(config_file, NodeSelection(node_name))
     directory = Path(configuration.node.directory)
     _require_no_node_data(directory)
     catalog = BackupFolder(Path(backup_folder))

@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config import options
 from crowd.config.destinations.destination import DestinationType
-from crowd.config.value_type import ValueType, enum_type, regex_parser, regex_type
+from crowd.config.value_type import (
+    STRING_TABLE_SCHEMA,
+    ValueType,
+    enum_type,
+    regex_parser,
+    regex_type,
+)
 from crowd.config.value_types import split_address
 from crowd.model.definition import TlsFiles
 
@@ -50,7 +56,7 @@ def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> N
     if kafka.has("oauth2_extensions") and not has_oauth2:
         kafka.add_problem("oauth2_extensions", "no value, because auth.oauth2 is not set")
     if consumer.reach.allow:
-        table.subtable("reach").add_problem(
+        table.subtable("egress").add_problem(
             "allow", "no value, because the Kafka client connects to any advertised broker"
         )
 
@@ -67,6 +73,7 @@ _EXTENSIONS: Final[ValueType[dict[str, str]]] = ValueType(
     'a table such as { logicalCluster = "lkc-1", identityPoolId = "pool-1" }',
     {},
     _parse_sasl_extensions,
+    json_schema=STRING_TABLE_SCHEMA,
 )
 _TOPIC: Final = regex_type(
     'a topic such as "leads", of letters, digits, dots, underscores and hyphens',

@@ -29,7 +29,7 @@ TABLE: Final = CONSUMER.add_option("postgresql.table", _TABLE, None, """
     user's `search_path`. The name is case-sensitive.""", since_format=2)  # fmt: skip
 TLS: Final = CONSUMER.add_option("postgresql.tls", value_types.FLAG, False, """
     Whether to require TLS and verify the server, like `?sslmode=verify-full` in `url`. This is implied if any
-    [`tls`](#consumertlsauthority) file is set and `url` has no [`sslmode`](../how-to/postgresql.md#tls).""",
+    [`tls`](#consumertlsca_file) file is set and `url` has no [`sslmode`](../how-to/postgresql.md#tls).""",
     since_format=2)  # fmt: skip
 
 _SSL_MODE: Final = re.compile("sslmode=(disable|allow|prefer|require|verify-ca|verify-full)")
@@ -81,7 +81,7 @@ def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> N
         table.add_problem("tls", "no value, because url has sslmode=disable")
     if mode == "verify-ca" and consumer.proof.authority is None:
         expected = "the server's CA, because with the system's CAs sslmode=verify-ca would accept anyone's certificate"
-        table.subtable("tls").add_problem("authority", expected)
+        table.subtable("tls").add_problem("ca_file", expected)
 
 
 POSTGRESQL: Final = DestinationType(

@@ -62,13 +62,15 @@ def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> N
         table.add_problem("order", '"none", because only ".fifo" queues preserve order')
     if consumer.form == "cloudevents-binary":
         expected = '"request" or "cloudevents-structured", because SQS allows only 10 attributes'
-        table.add_problem("form", expected)
+        table.add_problem("format", expected)
     passed = {name.lower() for name in options.PASS_HEADERS.value_or_default(consumer)} - {
         "content-type"
     }
     if len(passed) > PASSED_HEADERS_MAX or not all(map(_ATTRIBUTE.match, passed)):
         expected = f"at most {PASSED_HEADERS_MAX} names besides Content-Type, using only letters, digits, -, _ and ."
-        table.add_problem("pass_headers", expected)
+        table.add_problem(
+            "pass_headers" if table.has("pass_headers") else "forward_headers", expected
+        )
     if consumer.proof != TlsFiles() and (ENDPOINT.value_or_default(consumer) or "").startswith(
         "http://"
     ):

@@ -34,8 +34,10 @@ def test_check_warns_about_path_syntax_of_other_frameworks(tmp_path, capsys, pat
 def test_check_warns_about_a_key_without_effect(tmp_path, capsys):
     """The warning also appears in the JSON output."""
     file = tmp_path / "node.toml"
-    file.write_text('[[route]]\npath = "/a"\ncontent.body = "2 MiB"\n')
-    warning = "route[/a].content.body has no effect because limits.body is smaller"
+    file.write_text(
+        '[[route]]\npath = "/a"\ncontent.body = "2 MiB"\n[[consumer]]\nname = "a"\nurl = "void:"'
+    )
+    warning = "route[/a].content.body has no effect because limits.max_body_size is smaller"
     assert main(["check", str(file)]) == 0
     assert f"WARNING: {file}: {warning}\n" in capsys.readouterr().err
     assert main(["check", str(file), "--json"]) == 0
@@ -127,7 +129,7 @@ def subcommands_of(command):
 def test_every_command_and_option_is_in_the_reference():
     """An option may be in its command's section or in the sections on shared options."""
     text = (ROOT / "docs/reference/commands.md").read_text("utf-8")
-    common, _ = text.split("\n## `twistd crowd`")
+    common, _ = text.split("\n## `crowd run`")
     for name, command in subcommands_of(build_parser()).items():
         section = re.search(rf"^## `crowd {name}\b.*?(?=^## |\Z)", text, re.MULTILINE | re.DOTALL)
         assert section, name

@@ -34,7 +34,7 @@ def test_commands_subcommands_options_and_values_are_completed(complete):
     assert complete("crowd ") == list(COMMANDS)
     assert complete("crowd consumer re") == ["resume", "remove"]
     assert complete("crowd dead list --st") == ["--state"]
-    assert complete("crowd dead list --state d") == ["delivered", "dead"]
+    assert complete("crowd dlq list --state d") == ["delivered", "dead"]
 
 
 def test_member_and_consumer_names_are_completed_from_the_node(complete):

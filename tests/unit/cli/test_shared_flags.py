@@ -54,6 +54,6 @@ def test_a_flag_accepts_the_same_values_in_every_command(flag):
 
 @pytest.mark.parametrize("flag", ["--since", "--until"])
 def test_a_period_is_given_by_times_or_message_ids(flag):
-    assert {"find", "replay", "dead list", "dead replay", "dead purge"} <= ACCEPTED[flag].keys()
-    assert {"10:03", "2h ago", "2026-11-24T12:00:00Z", ID} <= ACCEPTED[flag]["dead list"]
-    assert "nonsense" not in ACCEPTED[flag]["dead list"]
+    assert {"find", "replay", "dlq list", "dlq replay", "dlq purge"} <= ACCEPTED[flag].keys()
+    assert {"10:03", "2h ago", "2026-11-24T12:00:00Z", ID} <= ACCEPTED[flag]["dlq list"]
+    assert "nonsense" not in ACCEPTED[flag]["dlq list"]

@@ -8,10 +8,10 @@ import re
 
 import pytest
 
-from crowd.cli.node_configs import print_config_warnings
-from crowd.config.loader import from_text
+from crowd.config.loader import CheckedConfiguration, from_text
 from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
+from crowd.node.file_warnings import all_warnings
 from crowd.replica.format_version import required_log_format
 
 TABLE, QUEUE, TOPIC = 'postgresql.table = "a"', 'amqp.queue = "a"', 'kafka.topic = "a"'
@@ -125,7 +125,7 @@ def test_only_what_older_members_cannot_run_requires_log_format_3(url, more, ver
 @pytest.mark.parametrize(
     ("mode", "more", "expected"),
     [
-        ("verify-ca", "", "tls.authority: found nothing; expected the server's CA"),
+        ("verify-ca", "", "tls.ca_file: found nothing; expected the server's CA"),
         ("require", "postgresql.tls = true", "no value, because url has sslmode=require"),
         ("disable", 'tls.authority = "/ca.pem"', "no value, because url has sslmode=disable"),
     ],
@@ -135,11 +135,11 @@ def test_sslmode_must_agree_with_the_tls_keys(mode, more, expected):
     assert expected in problem
 
 
-def test_https_url_of_an_sqs_queue_is_reported(capsys):
-    print_config_warnings(load(SQS_HTTPS, KEY))
-    assert f'which rejects them: set url = "{SQS}"' in capsys.readouterr().err
+def test_https_url_of_an_sqs_queue_is_reported():
+    def warnings(*arguments):
+        return " ".join(all_warnings(CheckedConfiguration(load(*arguments), (), ())))
+
+    assert f'which rejects them: set url = "{SQS}"' in warnings(SQS_HTTPS, KEY)
     (problem,) = problems(SQS_HTTPS, 'sqs.session_token = "env:A"')
     assert f'set url = "{SQS}"' in problem
-    print_config_warnings(load(SQS, KEY))
-    print_config_warnings(load("https://sqs.example/123456789012/leads"))
-    assert "SQS" not in capsys.readouterr().err
+    assert "SQS" not in warnings(SQS, KEY) + warnings("https://sqs.example/123456789012/leads")

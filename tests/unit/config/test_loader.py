@@ -19,6 +19,7 @@ from crowd.config.loader import (
 )
 from crowd.config.node_tables import ProducerPortTLS
 from crowd.config.policy import SIGNATURE_SCHEMES
+from crowd.config.shared_file import NodeSelection
 from crowd.config.value_types import parse_listener
 from crowd.model.command import ApplyConfig, decode_command, encode_command
 from crowd.model.definition import IdempotencyKeyLimits
@@ -162,7 +163,9 @@ def test_empty_file_is_a_single_node_with_defaults():
 
 
 def test_upstream_alone_is_a_complete_configuration(tmp_path):
-    configuration = single_node_config("http://127.0.0.1:8080/", directory=tmp_path / "data")
+    configuration = single_node_config(
+        "http://127.0.0.1:8080/", NodeSelection(data_dir=str(tmp_path / "data"))
+    ).configuration
     (consumer,) = configuration.consumers
     (route,) = configuration.routes
     assert consumer.url == "http://127.0.0.1:8080"
@@ -172,7 +175,7 @@ def test_upstream_alone_is_a_complete_configuration(tmp_path):
 
 def test_long_upstream_url_and_directory_are_not_truncated():
     url, directory = "http://api/" + "a" * 200, "/srv/" + "b" * 200
-    configuration = single_node_config(url, directory=directory)
+    configuration = single_node_config(url, NodeSelection(data_dir=directory)).configuration
     assert (configuration.consumers[0].url, configuration.node.directory) == (url, directory)
 
 
@@ -206,13 +209,15 @@ def test_six_mistakes_are_reported_at_once():
         "consumer[rest].retry.first",
     ]
     for problem in found:
-        assert re.fullmatch(r"node\.toml: [\w.\[\]-]+: found .+; expected .+", problem)
+        assert re.fullmatch(
+            r"node\.toml: [\w.\[\]-]+: found .+; (expected|did you mean) .+", problem
+        )
 
 
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("[nodes]", "nodes: found an unknown key; expected one of node, cluster, limits"),
+        ("[limit]", "limit: found an unknown key; did you mean limits?"),
         ('"\\u001b[2J\\n" = 1', '"\\u001b[2J\\n": found an unknown key'),
         ("node = '\x9b2J\u202e'", r"node: found a string; expected a table"),
         (
@@ -558,7 +563,7 @@ def test_explaining_names_every_key_and_marks_the_defaults(tmp_path):
     _, settings, warnings = load_with_defaults_and_warnings(file)
     assert not warnings
     effective = {setting.key: (setting.value, setting.is_default) for setting in settings}
-    assert effective["limits.body"] == ('"2 MiB"', False)
+    assert effective["limits.max_body_size"] == ('"2 MiB"', False)
     assert effective["limits.in_flight"] == ('"64 MiB"', True)
     assert effective["node.peer"] == ("not set", True)
 
@@ -728,7 +733,7 @@ def test_ambiguous_or_unsuitable_responding_consumer_is_rejected(consumers, foun
     with pytest.raises(ConfigurationError) as caught:
         from_text(text, "a")
     (problem,) = caught.value.problems
-    assert problem.startswith(f"a: route[/a].answer: found {found}")
+    assert problem.startswith(f"a: route[/a].response_from: found {found}")
 
 
 def test_file_hash_is_unchanged_without_upstream_response_mode():

@@ -174,14 +174,10 @@ def test_node_local_option_is_never_written_to_the_log(declare):
 def test_replicated_options_declare_their_minimum_log_format():
     """A cluster uses `since_format` to reject options that some member does not support."""
     tables = (options.CONSUMER, options.ROUTE)
-    known = [
-        option
-        for each in tables
-        for option in map(each.find_option_declaration, each.known)
-        if option
-    ]
+    known = [option for each in tables for option in each.known.values() if not option.struct_field]
     assert known
-    assert {option.name for option in known if not 2 <= option.since_format <= FORMAT} == set()
+    never_stored = {"forward_headers", "breaker.failure_ratio"}  # see crowd.config.successors
+    assert {each.name for each in known if not 2 <= each.since_format <= FORMAT} == never_stored
 
 
 def test_only_options_in_use_are_shown(declare):
@@ -200,10 +196,12 @@ def test_invalid_options_are_reported_like_other_keys(declare, tmp_path):
         f'a: consumer[audit].answers.done: found ["200"]; expected {value_types.STATUSES.expected}',
     )
     (problem,) = problems(TEXT.replace("answers.dead", "answers.won"))
-    assert problem.startswith("a: consumer[audit].answers.won: found an unknown key; expected one")
-    assert "done" in problem
+    assert problem.startswith("a: consumer[audit].answers.won: found an unknown key")
     (problem,) = problems(TEXT.replace('answers.dead = ["409"]', "login.name = 1"))
-    assert problem == "a: consumer[audit].login.name: found an unknown key; expected one of user"
+    assert (
+        problem
+        == "a: consumer[audit].login.name: found an unknown key; see `crowd schema` for all keys"
+    )
     (problem,) = problems(TEXT.replace('answers.dead = ["409"]', "login = 1"))
     assert problem == "a: consumer[audit].login: found 1; expected a table"
     quotes = "'" + '"' * 3_000 + "'"  # escaping doubles its length in the log

@@ -81,7 +81,7 @@ def test_stored_catch_all_with_the_upstreams_response_gets_a_warning(warnings):
 def test_store_flag_stores_the_named_paths_and_keeps_host():
     flags = Options()
     flags.parseOptions(["--upstream", "http://api", "--store", "/leads", "--store=/a/<id>"])
-    configuration = single_node_config(flags["upstream"], stored_paths=flags.store)
+    configuration = flags.load_configuration().configuration
     assert [route.path for route in configuration.routes] == ["/leads", "/a/<id>"]
     assert options.UPSTREAM_KEEP_HOST.value_or_default(*configuration.pass_through)
     assert options.KEEP_HOST.value_or_default(*configuration.consumers)
@@ -91,7 +91,7 @@ def test_without_the_store_flag_every_write_is_stored():
     expected = from_text(
         ROUTE + 'reads = "proxy"\n' + CONSUMER.replace('"api"', '"upstream"'), "test"
     )
-    assert single_node_config("http://api").file_hash == expected.file_hash
+    assert single_node_config("http://api").configuration.file_hash == expected.file_hash
 
 
 def test_store_flag_needs_upstream_and_a_path():

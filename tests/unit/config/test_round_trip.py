@@ -51,7 +51,7 @@ def test_printed_settings_give_the_same_configuration(load, table, content):
 @pytest.mark.parametrize(
     ("line", "warning"),
     [
-        ('pass_headers = ["Content-Type"]', "set pass_headers = []"),
+        ('pass_headers = ["Content-Type"]', "use forward_headers"),
         ("auth.oauth2 = {}", "auth.oauth2.token_url is not set"),
     ],
 )

@@ -158,7 +158,7 @@ def test_changed_startup_settings_warn_that_a_restart_is_needed(node, file):
     lines = node.reload_and_log()
     warned = [text for level, text in lines if level == "warn"]
     assert [text.split()[2] for text in warned] == [
-        "node.directory", "node.http", "limits.backlog", "limits.acknowledge_within",
+        "node.data_dir", "node.listen", "limits.backlog", "limits.ack_timeout",
     ]  # fmt: skip
     assert all(text.endswith("only after a restart") for text in warned)
     (used,) = node.used
@@ -206,7 +206,7 @@ def test_invalid_file_changes_nothing_and_logs_each_problem(node, file, text, li
         file.write_bytes(text.encode("utf-8", "surrogatepass"))
     logged = node.reload_and_log()
     assert [level for level, _ in logged] == ["error"] * lines
-    assert all(str(file) in text and "expected" in text for _, text in logged)
+    assert all(str(file) in text and "found" in text for _, text in logged)
     assert node.used == []
     file.write_text(FILE + MORE)
     node.reload_and_log()
@@ -244,17 +244,17 @@ def test_repeated_sighups_schedule_one_reload(node, file):
         signal.signal(signal.SIGHUP, before)
 
 
-def test_sighup_during_startup_is_ignored(monkeypatch):
+def test_sighup_during_startup_is_ignored():
     before, found = signal.getsignal(signal.SIGHUP), []
 
-    def read(_):
-        found.append(signal.getsignal(signal.SIGHUP))
-        raise ConfigurationError(("a problem",))
+    class FakeOptions(dict):
+        def load_configuration(self):
+            found.append(signal.getsignal(signal.SIGHUP))
+            raise ConfigurationError(("a problem",))
 
-    monkeypatch.setattr(service, "load_file", read)
     try:
         with pytest.raises(SystemExit):
-            service.makeService({"config": "node.toml"})
+            service.makeService(FakeOptions(config="node.toml"))
     finally:
         signal.signal(signal.SIGHUP, before)
     assert found == [signal.SIG_IGN]

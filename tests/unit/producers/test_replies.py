@@ -173,7 +173,7 @@ def test_find_and_replay_search_the_query_of_a_get(serve, text, matches):
     [
         ("reply = { status = 500 }", "reply.status: found 500"),
         ('reply = { status = 204, body = "x" }', "no body, because status = 204"),
-        ('reply = { body = "x", file = "/dev/null" }', "either reply.body or reply.file"),
+        ('reply = { body = "x", file = "/dev/null" }', "either response.body or response.file"),
         ('reply = { file = "missing" }', "No such file"),
         ('reply = { file = "/dev/zero" }', "at most 65,536 bytes"),
         ('reply.headers = { Content-Length = "0" }', "reply.headers: found"),

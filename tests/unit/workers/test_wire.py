@@ -204,7 +204,7 @@ def test_configuration_round_trips():
         reach.allow = ["10.0.0.0/8"]
     """
     text = text.replace("DIGEST", "0" * 64)
-    for configuration in (from_text(text, "t"), single_node_config("http://h")):
+    for configuration in (from_text(text, "t"), single_node_config("http://h").configuration):
         assert (
             decode_configuration(build_configure_frame(configuration, 3, b"node", {}))
             == configuration
@@ -217,11 +217,13 @@ def test_i7_configuration_too_large_for_frame_is_rejected():
     with pytest.raises(
         ConfigurationError, match=r"node\.workers: found a configuration of [\d,]+ bytes"
     ):
-        build_configure_frame(single_node_config("http://h"), 2, b"node", files)
+        build_configure_frame(single_node_config("http://h").configuration, 2, b"node", files)
 
 
 def test_private_key_does_not_appear_in_repr():
-    frame = build_configure_frame(single_node_config("http://h"), 2, b"node", {"/a.key": b"secret"})
+    frame = build_configure_frame(
+        single_node_config("http://h").configuration, 2, b"node", {"/a.key": b"secret"}
+    )
     assert "secret" not in repr(frame) + repr(RenewTLSFiles(frame.files))
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from crowd.config.aliases import RENAMED_VALUES
 from crowd.delivery.formats.batch import MEDIA_TYPES, batch_body, encode_batch_http_head
 from crowd.delivery.formats.cloudevents import (
     build_event_attributes,
@@ -55,7 +56,8 @@ def test_documented_batch_headers_match_encoder():
     head = encode_batch_http_head("ndjson", destination, ITEMS, 6, ())
     assert head.decode().splitlines()[:-1] in BLOCKS
     for form, media_type in MEDIA_TYPES.items():
-        assert f'\n| `"{form}"` | `{media_type.decode()}` | ' in PAGE
+        name = RENAMED_VALUES["consumer.batch.format"].get(form, form)
+        assert f'\n| `"{name}"` | `{media_type.decode()}` | ' in PAGE
 
 
 def test_documented_signature_matches_signer():

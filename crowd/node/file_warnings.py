@@ -1,0 +1,71 @@
+"""Warnings about a valid configuration file that need more than its text, or several tables.
+
+``crowd check`` prints them, and a node logs them at startup.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import TYPE_CHECKING, Final
+
+from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
+from crowd.delivery.secrets import load_secret_key
+from crowd.ledger.route_warnings import no_consumer_warning_text, routes_without_consumer
+from crowd.model.errors import SecretUnreadableError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from crowd.config.loader import CheckedConfiguration
+    from crowd.delivery.formats.signing import Secret
+
+_FOREIGN_SYNTAX: Final = re.compile(r"\*|(?<=/):\w+|(?<!\$)\{.*?\}")
+"""Wildcard and parameter syntax of other frameworks' routes, which crowd matches literally."""
+
+
+def startup_warnings(checked: CheckedConfiguration) -> Iterator[str]:
+    """Yield the warnings that do not depend on the consumers that the cluster already has."""
+    yield from checked.warnings
+    configuration = checked.configuration
+    for consumer in configuration.consumers:
+        if error := error_text_if_library_missing(consumer):
+            yield f"consumer {consumer.name}: {error}"
+    for route in (*configuration.routes, *configuration.pass_through):
+        if match := _FOREIGN_SYNTAX.search(route.path):
+            yield (
+                f"route {route.path}: {match[0]} is matched literally; use <name> for one path "
+                "segment, or <path:rest> for the rest of the path"
+            )
+
+
+def all_warnings(checked: CheckedConfiguration) -> Iterator[str]:
+    """Yield every warning about a file. A node derives the additional ones from its ledger."""
+    yield from startup_warnings(checked)
+    configuration = checked.configuration
+    for consumer in configuration.consumers:
+        if sqs_warning := sqs_over_http_warning(consumer):
+            yield ": ".join(sqs_warning)
+    unconsumed = routes_without_consumer(configuration.routes, configuration.consumers)
+    if warning := no_consumer_warning_text(unconsumed):
+        yield warning
+
+
+def secret_warning(reference: str) -> str:
+    """Return a warning if the secret at `reference` has stray whitespace, and otherwise "".
+
+    An unreadable secret gets none, because files are often checked on a machine without secrets.
+    """
+    try:
+        is_padded = load_secret_key(reference, os.getenv, _is_padded)
+    except SecretUnreadableError:
+        return ""
+    if not is_padded:
+        return ""
+    return f"refers to {reference}, which begins or ends with whitespace; remove it, or it may be used as part of the secret"
+
+
+def _is_padded(secret: Secret) -> bool:
+    """Ignores line breaks, which crowd removes, and binary secrets, in which any byte is normal."""
+    text = secret.reveal().strip(b"\r\n")
+    return text.isascii() and text != text.strip()

@@ -1,0 +1,136 @@
+"""`crowd check` as a gate, the warnings of `crowd init`, and the flags of `crowd run`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from twisted.python.usage import UsageError
+from twisted.scripts.twistd import ServerOptions
+
+from crowd.cli import main
+
+ROUTE = '[[route]]\npath = "/a"\n'
+CONSUMER = '[[consumer]]\nname = "a"\nurl = "http://a/t0ken"\n'
+OAUTH2 = 'auth.oauth2 = {{ token_url = "{}", client_id = "a", client_secret = "env:UNSET" }}'
+
+
+@pytest.fixture
+def check(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def run(text, *flags):
+        Path("f").write_text(text)
+        return main(["check", "f", *flags]), *capsys.readouterr()
+
+    return run
+
+
+def test_summary_has_one_line_for_each_node_route_and_consumer(check, tmp_path):
+    rest = '[[route]]\npath = "/<path:rest>"\nstore = false\nupstream = "http://a"\n'
+    status, out, err = check(ROUTE + rest + CONSUMER, "--strict")
+    assert (status, err) == (0, "")
+    assert out.splitlines() == [
+        "f: valid",
+        f"  node single: listens on tcp:2104; data in {tmp_path}/crowd-data",
+        "  route /a: stores POST, PUT, PATCH, DELETE",
+        "  route /<path:rest>: passes through to http://a",
+        "  consumer a: delivers all routes to http://a",
+    ]
+
+
+def test_all_prints_every_setting_under_its_new_name(check):
+    _, out, _ = check(CONSUMER + 'dead.for = "1 d"\nfrom = "beginning"', "--all")
+    assert '  consumer[a].dead_letter.max_age = "1 d"\n' in out
+    assert '  consumer[a].from = "earliest"\n' in out
+    assert '  limits.max_body_size = "1 MiB"  (default)\n' in out
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        (ROUTE, "consumer"),
+        ('[[route]]\npath = "/*"\n' + CONSUMER, "is matched literally"),
+        ('[[route]]\npath = "/<path:p>"\nreads = "proxy"\nupstream = "http://a"\n' + CONSUMER, "login"),
+        (CONSUMER + OAUTH2.format("http://login.example/t"), "token_url uses plain HTTP"),
+        (CONSUMER + 'auth.bearer = "env:PADDED"', "env:PADDED, which begins or ends with whitespace"),
+        (CONSUMER + "retry.attempts = 3", "use retry.max_attempts"),
+        (CONSUMER + "breaker.ratio = 0.9", "use breaker.failure_ratio"),
+        (CONSUMER + "breaker.failures = 10", "use breaker.consecutive_failures"),
+        (CONSUMER + 'pass_headers = ["Content-Type"]', "use forward_headers"),
+    ],
+)  # fmt: skip
+def test_warning_is_the_same_in_text_and_json_and_fails_strict(check, monkeypatch, text, warning):
+    monkeypatch.setenv("PADDED", "s3cret \n")
+    status, out, _ = check(text, "--json")
+    (found,) = json.loads(out)["warnings"]
+    assert status == 0
+    assert warning in found
+    assert "s3cret" not in out
+    assert check(text)[::2] == (0, f"WARNING: f: {found}\n")
+    assert check(text, "--strict")[0] == 1
+    status, out, _ = check(text, "--strict", "--json")
+    assert (status, json.loads(out)["good"]) == (1, False)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        OAUTH2.format("http://127.0.0.1:9/t"),
+        'auth.bearer = "env:LINE"',
+        'breaker = { ratio = 0.5, failures = 3, first = "2 s" }',
+    ],
+)
+def test_harmless_settings_and_old_names_get_no_warning(check, monkeypatch, line):
+    monkeypatch.setenv("LINE", "s3cret\r\n")
+    assert check(CONSUMER + line, "--strict")[::2] == (0, "")
+
+
+def test_every_node_of_a_shared_file_is_checked(check, capsys):
+    assert main(["init", "made", "--single-file"]) == 0
+    capsys.readouterr()
+    text = Path("made/cluster.toml").read_text() + "workers = -1\n[limits]\nbacklog = 1"
+    status, _, err = check(text)
+    assert status == 1
+    assert [line.split(": ")[1] for line in err.splitlines()] == [
+        "limits.backlog",
+        "nodes.c.workers",
+    ]
+    assert "workers" not in check(text, "--node", "a")[2]
+
+
+def test_init_warns_unless_it_is_told_what_to_store(tmp_path, capsys):
+    assert main(["init", str(tmp_path / "a"), "--upstream", "http://a"]) == 0
+    assert "a wrong password gets 200" in capsys.readouterr().err
+    assert main(["init", str(tmp_path / "b"), "--upstream", "http://a", "--store", "/a"]) == 0
+    assert main(["check", "--strict", str(tmp_path / "b/a.toml")]) == 0
+    assert main(["init", str(tmp_path / "c"), "--store", "/a"]) == 2
+
+
+@pytest.mark.parametrize(
+    "flags", [[], ["-c", "f", "-u", "http://a"], ["-c", "f", "--log-format", "xml"], ["-c", "f", "--data-dir", ""]]
+)  # fmt: skip
+def test_run_rejects_invalid_flags(flags):
+    assert main(["run", *flags]) == 2
+
+
+def test_json_logs_are_refused_where_they_would_be_lost():
+    with pytest.raises(UsageError, match="writes to standard output"):
+        ServerOptions().parseOptions(["crowd", "-c", "f", "--log-format", "json"])
+
+
+@pytest.mark.parametrize(("flags", "expected"), [(["-c", "f"], None), (["-u", "http://a"], "/d")])
+def test_directory_flag_applies_only_with_upstream(flags, expected):
+    options = ServerOptions()
+    options.parseOptions(["crowd", *flags, "--directory", "/d"])
+    assert options.subOptions.selection().data_dir == expected
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("dead orders", "dlq jobs"), ("consumer waiting", "consumer pending")]
+)
+def test_old_command_names_keep_working(capsys, old, new):
+    with pytest.raises(SystemExit, match="0"):
+        main([*old.split(), "--help"])
+    assert f"usage: crowd {new}" in capsys.readouterr().out

@@ -1,0 +1,122 @@
+"""``${NAME}`` in configuration values."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+
+import pytest
+
+from crowd.config import options
+from crowd.config.environment import InterpolationError, expand_variables
+from crowd.config.loader import (
+    from_text,
+    load_consumer_tables,
+    load_with_defaults_and_warnings,
+    read_consumer,
+)
+from crowd.model.errors import ConfigurationError
+from crowd.node.notify_url import with_resolved_url
+
+VARIABLES = {"A": "north", "EMPTY": "", "NESTED": "${A}"}
+CONSUMER = '[[consumer]]\nname = "a"\nurl = "http://a"\n'
+
+
+@pytest.fixture(autouse=True)
+def _environment(monkeypatch):
+    monkeypatch.setenv("A", "north")
+    monkeypatch.delenv("UNSET", raising=False)
+
+
+@pytest.mark.parametrize(
+    ("text", "expanded"),
+    [
+        ("/${A}/${A:-x}", "/north/north"),
+        ("${UNSET:-http://a:1}", "http://a:1"),
+        ("${EMPTY:-x}${EMPTY}${UNSET:-}", "x"),
+        ("${NESTED}", "${A}"),
+        ("$${UNSET} $A $$ ${1}", "${UNSET} $A $$ ${1}"),
+    ],
+)
+def test_syntax(text, expanded):
+    assert expand_variables(text, VARIABLES.get) == expanded
+
+
+def test_random_text_is_expanded_or_reported():
+    rng = random.Random(45)
+    for _ in range(2_000):
+        text = "".join(rng.choices(["$", "{", "}", ":-", "A", "B", "${", "${A}"], k=6))
+        with suppress(InterpolationError):
+            assert expand_variables(text, VARIABLES.get) == text or "${" in text
+
+
+def test_variables_work_in_urls_addresses_names_users_and_paths():
+    text = """
+        node = { name = "${A}", listen = ":${UNSET:-81}", data_dir = "/srv/${A}" }
+        [[consumer]]
+        name = "${A}"
+        url = "${UNSET:-amqp}://${A}"
+        amqp.queue = "${A}"
+        auth = { user = "${A}", password = "file:/run/${A}" }
+    """
+    literal = text.replace("${A}", "north").replace("${UNSET:-81}", "81")
+    assert from_text(text, "f") == from_text(literal.replace("${UNSET:-amqp}", "amqp"), "f")
+
+
+def test_unset_variable_is_one_error_that_names_it():
+    with pytest.raises(ConfigurationError) as caught:
+        from_text(CONSUMER.replace("http://a", "${UNSET}"), "f")
+    (problem,) = caught.value.problems
+    assert problem.startswith("f: consumer[a].url: found ${UNSET}, but the environment variable")
+
+
+@pytest.mark.parametrize("line", ['auth.bearer = "${A}"', 'headers.X-Token = "${A}"'])
+def test_variable_cannot_put_a_secret_into_the_log(monkeypatch, line):
+    monkeypatch.setenv("A", "env:B")
+    with pytest.raises(ConfigurationError, match="reference"):
+        from_text(CONSUMER + line, "f")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        CONSUMER + 'filter = { "json:/a" = "${A}" }',
+        CONSUMER + 'exclude = [{ "json:/${A}" = "a" }]',
+        CONSUMER + 'order = "json:/${A}"',
+        CONSUMER + 'transform.a = "json:/${A}"',
+        CONSUMER + 'headers.X-Source = "${A}"',
+        CONSUMER + 'path = "/${A-default}"',
+        '[[route]]\npath = "/${A}"',
+        '[[route]]\npath = "/a"\nresponse.body = "${A}"',
+    ],
+)
+def test_selectors_patterns_and_bodies_stay_literal_with_a_warning(tmp_path, text):
+    (tmp_path / "f").write_text(text)
+    configuration, _, (warning,) = load_with_defaults_and_warnings(tmp_path / "f")
+    assert "literal" in warning
+    assert "north" not in repr(configuration)
+
+
+def test_admin_api_does_not_reveal_the_environment_of_the_node():
+    table = {"name": "a", "url": "http://a/${A}", "auth": {"user": "${A}", "password": "env:P"}}
+    consumer = read_consumer(table, "request body", None)
+    assert consumer.url == "http://a/${A}"
+    assert options.LOGIN.user.value_or_default(consumer) == "${A}"
+
+
+def test_applied_consumer_is_expanded_by_the_command(tmp_path):
+    (tmp_path / "f").write_text(CONSUMER + 'path = "/${A}/$${A}"')
+    assert load_consumer_tables(tmp_path / "f")[0]["path"] == "/north/${A}"
+
+
+def test_notify_url_may_be_a_secret_that_only_the_node_reads(monkeypatch):
+    notify = from_text('notify.url = "env:UNSET"', "f").notify
+    with pytest.raises(ConfigurationError, match=r"notify\.url: env:UNSET: .* is not set"):
+        with_resolved_url(notify)
+    monkeypatch.setenv("UNSET", "hooks.example/s3cret")
+    with pytest.raises(ConfigurationError, match="expected a URL") as caught:
+        with_resolved_url(notify)
+    assert "s3cret" not in str(caught.value)
+    monkeypatch.setenv("UNSET", "https://hooks.example/s3cret?a=1\n")
+    written = from_text('notify.url = "https://hooks.example/s3cret?a=1"', "f").notify
+    assert with_resolved_url(notify) == written

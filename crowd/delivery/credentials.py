@@ -12,6 +12,7 @@ from base64 import b64encode
 from codecs import BOM_UTF8
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from crowd.config.value_types import is_secret_reference
 from crowd.delivery.formats.signing import Secret
 from crowd.delivery.secrets import SecretKeyring
 
@@ -35,7 +36,13 @@ class HTTPAuthCredentials:
         self._user = auth.user.value_or_default(definition)
         self._password = auth.password.value_or_default(definition)
         self._bearer = auth.bearer.value_or_default(definition)
-        headers = auth.headers.value_or_default(definition)
+        configured = auth.headers.value_or_default(definition)
+        headers = [(name, value) for name, value in configured if is_secret_reference(value)]
+        self._constants = tuple(
+            (name.encode(), value.encode())
+            for name, value in configured
+            if not is_secret_reference(value)
+        )
         self._names = [name.encode() for name, _ in headers]
         custom = [reference for _, reference in headers]
         values = (self._password, self._bearer, self._user)
@@ -44,7 +51,7 @@ class HTTPAuthCredentials:
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
             references, seconds, parse=clean_single_line_secret
         )
-        self.is_configured = bool(references)
+        self.is_configured = bool(references or self._constants)
 
     def reload_on_next_use(self) -> None:
         self._keyring.reload_on_next_use()
@@ -65,10 +72,11 @@ class HTTPAuthCredentials:
         """Return the configured headers, if any. Raises SecretUnreadableError."""
         secrets = self._keyring.get_or_reload_keys()
         if not secrets:
-            return ()
+            return self._constants
         values = [secret.reveal() for secret in secrets]
         custom = tuple(zip(self._names, values, strict=False))
         del values[: len(custom)]
+        custom += self._constants
         if self._bearer is not None:
             return (*custom, (b"Authorization", b"Bearer " + values[0]))
         if self._user is not None:

@@ -82,7 +82,13 @@ class ProbeFailureCause(enum.Enum):
 class CircuitBreaker:
     """Circuit breaker that suspends delivery to a failing consumer and schedules probes."""
 
-    def __init__(self, settings: BreakerSettings, *, is_totally_ordered: bool = False) -> None:
+    def __init__(
+        self,
+        settings: BreakerSettings,
+        *,
+        is_totally_ordered: bool = False,
+        counts_every_failure: bool = False,
+    ) -> None:
         self.is_open = False
         self.probing = False
         self.reason = ""
@@ -111,16 +117,16 @@ class CircuitBreaker:
         self._rejections = 0
         self._rejected_since_s = math.inf
         self._has_evicted = False
-        self.reconfigure(settings)
+        self.reconfigure(settings, counts_every_failure=counts_every_failure)
 
-    def reconfigure(self, settings: BreakerSettings) -> None:
+    def reconfigure(self, settings: BreakerSettings, *, counts_every_failure: bool = False) -> None:
         """Apply new settings without rescheduling the next probe.
 
         A configured `breaker.failures` counts every failure, whereas the default counts distinct
         messages. An explicit setting that equals the default counts as the default, because the
-        Raft log stores both alike.
+        Raft log stores both alike, unless `counts_every_failure` says otherwise.
         """
-        self.has_custom_threshold = settings.failures != _DEFAULT_FAILURES
+        self.has_custom_threshold = counts_every_failure or settings.failures != _DEFAULT_FAILURES
         self._threshold = settings.failures
         if self._is_totally_ordered and not self.has_custom_threshold:
             self._threshold = ORDERED_THRESHOLD

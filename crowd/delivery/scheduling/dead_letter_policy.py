@@ -11,6 +11,7 @@ from crowd.delivery.scheduling.outcome import (
     REJECTIONS_MIN,
     ConsumerResponse,
     Outcome,
+    http_status_or_equivalent,
     is_auth_or_routing_error,
     is_consumer_wide_failure,
     is_response_from_consumer_itself,
@@ -60,6 +61,14 @@ def classify_failure(
     return MessageFaultVerdict(
         is_specific, counts=is_response_from_consumer_itself(result) and not is_inherited
     )
+
+
+def count_every_response(
+    failure: MessageFaultVerdict, result: AttemptResult, *, is_probe: bool
+) -> MessageFaultVerdict:
+    """Apply `retry.max_attempts`: any response counts, but no probe of an open breaker does."""
+    has_response = http_status_or_equivalent(result) > 0
+    return failure._replace(counts=not is_probe and (has_response or failure.counts))
 
 
 def rejection_reason(result: AttemptResult) -> DeadLetterReason:

@@ -35,6 +35,7 @@ from msgspec.structs import replace
 from crowd.delivery.scheduling.backoff import RetryDurationStopwatch
 from crowd.delivery.scheduling.dead_letter_policy import (
     classify_failure,
+    count_every_response,
     dead_letter_reason,
     rejection_reason,
 )
@@ -522,6 +523,8 @@ class DeliveryScheduler:
             delivery_count=delivered,
             was_breaker_open=was_breaker_open,
         )
+        if settings.counts_every_response:
+            failure = count_every_response(failure, result, is_probe=flight.is_probe)
         is_split = batch_limit > 0 and not was_breaker_open
         is_split = is_split and (
             outcome is Outcome.DEAD or is_caused_by_message(result, settings.overrides)

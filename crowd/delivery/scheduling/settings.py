@@ -35,6 +35,10 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
     dead_letters_block: bool = False
     batch: BatchLimits | None = None
     idempotent: bool = True
+    counts_every_response: bool = False
+    """Whether the attempt limit is `retry.max_attempts`."""
+    counts_every_failure: bool = False
+    """Whether the breaker counts repeated failures of one message even at its default threshold."""
 
     @classmethod
     def from_definition(cls, definition: ConsumerDefinition) -> SchedulerSettings:
@@ -52,4 +56,6 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
             definition.on_dead == "hold",
             batch,
             options.IDEMPOTENT.value_or_default(definition),
+            options.MAX_ATTEMPTS.value_or_default(definition) is not None,
+            options.CONSECUTIVE_FAILURES.value_or_default(definition) is not None,
         )

@@ -43,6 +43,13 @@ def test_no_credentials_configured_adds_no_headers():
     assert fields("") == ()
 
 
+def test_constant_headers_are_sent_with_or_without_secrets(secret):
+    assert fields('headers.X-Source = "crowd"') == ((b"X-Source", b"crowd"),)
+    text = 'headers = { X-A = "a: b", X-B = "env:CROWD_TEST_USER" }\nauth.bearer = "env:CROWD_TEST_USER"'
+    expected = {b"X-A": b"a: b", b"X-B": b"sk_live", b"Authorization": b"Bearer sk_live"}
+    assert dict(fields(text)) == expected
+
+
 def test_basic_auth_header(secret):
     ((name, value),) = fields(f'auth = {{ user = "elastic", password = "file:{secret}" }}')
     assert name == b"Authorization"

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from crowd.cli import main
 from crowd.config.loader import load_file
+from crowd.config.shared_file import NodeSelection
 
 ROOT = Path(__file__).parents[2]
 CONTAINERS = ROOT / "cluster/containers"
@@ -57,20 +59,46 @@ def test_kubernetes_manifests_are_valid():
     assert output.count(" passed for resource") == 4
 
 
-@pytest.mark.parametrize(("host", "node"), [("crowd-0", "a"), ("crowd-2", "c")])
-def test_container_derives_its_configuration_from_the_shared_file(tmp_path, host, node):
-    """`member` passes the file to twistd, replaced here by a script that prints its arguments."""
-    program = tmp_path / "twistd"
-    program.write_text('#!/bin/sh\necho twistd "$@"\n')
+def run_member(tmp_path, file, host):
+    """Return the command that `member` runs. `crowd` is a script that prints its arguments."""
+    program = tmp_path / "crowd"
+    program.write_text('#!/bin/sh\necho crowd "$@"\n')
     program.chmod(0o755)
-    path = f"{tmp_path}:/usr/bin:/bin"
-    environment = {"PATH": path, "HOSTNAME": host, "TMPDIR": str(tmp_path)}
-    output = run(str(CONTAINERS / "member"), str(CONTAINERS / "node.toml"), env=environment)
-    assert output == f"twistd -n --pidfile= crowd --config {tmp_path}/node.toml\n"
-    configuration = load_file(tmp_path / "node.toml")
-    assert configuration.node.name == node
+    environment = {"PATH": f"{tmp_path}:/usr/bin:/bin", "HOSTNAME": host, "TMPDIR": str(tmp_path)}
+    return run(str(CONTAINERS / "member"), str(file), env=environment).splitlines()[0]
+
+
+@pytest.mark.parametrize(("host", "node"), [("crowd-0", "a"), ("crowd-2", "c")])
+def test_container_selects_its_node_in_the_shared_file(tmp_path, host, node):
+    file = CONTAINERS / "node.toml"
+    assert run_member(tmp_path, file, host) == f"crowd run --config {file} --node {node}"
+    configuration = load_file(file, NodeSelection(node))
     assert configuration.cluster.certificate == f"/etc/crowd-peers/{node}.pem"
     assert configuration.cluster.peers[node] == f"{host}.crowd:2105"
+
+
+def test_container_still_fills_in_a_template_of_an_earlier_release(tmp_path):
+    (tmp_path / "template.toml").write_text('[node]\nname = "NODE"\n')
+    command = run_member(tmp_path, tmp_path / "template.toml", "crowd-1")
+    assert command == f"crowd run --config {tmp_path}/node.toml"
+    assert load_file(tmp_path / "node.toml").node.name == "b"
+
+
+@pytest.mark.parametrize(("flags", "name"), [([], "b.toml"), (["--single-file"], "cluster.toml")])
+def test_installer_stages_one_node_with_the_files_that_it_needs(tmp_path, flags, name):
+    source, first, second = tmp_path / "source", tmp_path / "first", tmp_path / "second"
+    assert main(["init", str(source), *flags]) == 0
+    (source / "thanks.html").write_text("<p>")
+    with (source / name).open("a") as file:
+        file.write('[[route]]\npath = "/a"\nresponse.file = "thanks.html"\n')
+    stage = [sys.executable, str(ROOT / "cluster/systemd/stage.py")]
+    run(*stage, str(source / name), str(first), "b")
+    run(*stage, str(first / "node.toml"), str(second), "")  # an upgrade from the installed file
+    assert (first / "node.toml").read_text() == (second / "node.toml").read_text()
+    files = {path.name for path in second.iterdir()}
+    assert files == {"node.toml", "authority.pem", "b.pem", "b.key", "thanks.html"}
+    node = load_file(second / "node.toml").node
+    assert (node.name, node.directory) == ("b", "/var/lib/crowd")
 
 
 def test_files_copied_into_the_image_exist_and_are_not_ignored():

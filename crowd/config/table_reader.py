@@ -295,7 +295,11 @@ class TableReader:
         known = {key: key for key in self._read_keys}
         known |= {old: new for old, new in renamed.items() if new in known}
         suggestion = suggest_key(path.rpartition(".")[2], name, known)
-        advice = f"did you mean {suggestion}?" if suggestion else "see `crowd schema` for all keys"
+        advice = (
+            f"did you mean {suggestion}?"
+            if suggestion
+            else "expected one that `crowd schema` lists"
+        )
         key = self.qualified_key(name)
         self.report.problems.append(f"{self.report.source}: {key}: found an unknown key; {advice}")
 

@@ -72,7 +72,8 @@ def test_init_without_upstream_warns_about_missing_consumer(tmp_path, capsys):
     output = capsys.readouterr()
     assert NO_CONSUMER_WARNING in output.err
     assert output.out.count("\n") == 3, "a path for each node, for scripts"
-    assert main(["init", str(tmp_path / "more"), "--upstream", "http://127.0.0.1:1"]) == 0
+    api = ["--upstream", "http://127.0.0.1:1", "--store", "/leads"]
+    assert main(["init", str(tmp_path / "more"), *api]) == 0
     assert not capsys.readouterr().err
     assert main(["init", str(tmp_path / "more"), "--add", "d"]) == 0
     note = "d.toml defines these consumers, copied from the first node's file: upstream."

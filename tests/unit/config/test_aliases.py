@@ -263,7 +263,7 @@ def test_unknown_key_gets_one_suggestion(text, suggestion):
 
 def test_unknown_key_without_a_similar_one_gets_no_guess():
     (problem,) = problems(CONSUMER + "zebra = 1")
-    assert problem.endswith("found an unknown key; see `crowd schema` for all keys")
+    assert problem.endswith("found an unknown key; expected one that `crowd schema` lists")
 
 
 @pytest.mark.parametrize(

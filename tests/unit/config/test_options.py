@@ -200,7 +200,7 @@ def test_invalid_options_are_reported_like_other_keys(declare, tmp_path):
     (problem,) = problems(TEXT.replace('answers.dead = ["409"]', "login.name = 1"))
     assert (
         problem
-        == "a: consumer[audit].login.name: found an unknown key; see `crowd schema` for all keys"
+        == "a: consumer[audit].login.name: found an unknown key; expected one that `crowd schema` lists"
     )
     (problem,) = problems(TEXT.replace('answers.dead = ["409"]', "login = 1"))
     assert problem == "a: consumer[audit].login: found 1; expected a table"

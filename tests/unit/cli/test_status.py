@@ -143,9 +143,7 @@ def test_addresses_come_from_the_directory_of_configurations(tmp_path):
 
 def test_ipv6_admin_address_is_resolved(tmp_path):
     (file,) = write_cluster_files(tmp_path, NewClusterSettings(nodes=1))
-    file.write_text(
-        file.read_text().replace("tcp:2106:interface=127.0.0.1", r"tcp6:2106:interface=\\:\\:1")
-    )
+    file.write_text(file.read_text().replace("127.0.0.1:2106", "[::1]:2106"))
     assert [port.admin for port in endpoints_from_config_directory(tmp_path)] == [
         "http://[::1]:2106"
     ]
@@ -184,7 +182,7 @@ def test_only_the_local_node_is_queried_if_admin_ports_are_loopback(tmp_path):
         AdminEndpoint("http://127.0.0.1:2106", tmp_path / "b/token")
     ]
     for file in files:
-        file.write_text(file.read_text().replace("tcp:2106:interface=127.0.0.1", "tcp:2106"))
+        file.write_text(file.read_text().replace("127.0.0.1:2106", ":2106"))
     assert [port.admin for port in endpoints_from_config_directory(tmp_path)] == [
         f"http://{host}:2106" for host in hosts
     ]

@@ -226,7 +226,7 @@ def test_six_mistakes_are_reported_at_once():
         ),
         ("node = 1", "node: found 1; expected a table"),
         ("[node]\npeer = 'tcp:1'", 'node.peer: found "tcp:1"; expected no value'),
-        ("[node]\nhttp = 'tcp:1'", "node.http: found"),
+        ("[node]\nhttp = true", "node.http: found"),
         ("[node]\nhttp = ['tcp:99999']", "node.http: found"),
         ("[node]\nadmin = '2106'", "node.admin: found"),
         ("[node]\nhttp = ['tls:tcp:99999']", "node.http: found"),
@@ -245,7 +245,7 @@ def test_six_mistakes_are_reported_at_once():
         ),
         ("[node]\nbalancers = ['10.0.0.0/8']", "node.balancers: found ["),
         ("[node]\nhosts = ['a:1']", "node.hosts: found"),
-        ("[node.tls]\ncertificate = 'a'\nprivate_key = 'b'", "node.http: found nothing"),
+        ("[node.tls]\ncertificate = 'a'\nprivate_key = 'b'", "node.listen: found nothing"),
         ("[node.tls]\nclient_certificate = 'maybe'", 'found "maybe"; expected "require"'),
         ("[limits]\nin_flight = '1 MiB'\nbody = '2 MiB'", "limits.in_flight: found"),
         ("[limits]\nacknowledge_within = 5", "limits.acknowledge_within: found 5; expected a dur"),
@@ -330,7 +330,7 @@ def test_six_mistakes_are_reported_at_once():
             "[node]\nproxy_field = 'Via'",
             'node.proxy_field: found "Via"; expected "X-Forwarded-For"',
         ),
-        (ROUTE + "[route.signature]", "route[/a].signature.form: found nothing; expected"),
+        (ROUTE + "[route.signature]", "route[/a].signature.type: found nothing; expected"),
         (ROUTE + "signature = { form = 'github' }", "route[/a].signature.secrets: found nothing"),
         (
             ROUTE + "signature = { form = 'github', secrets = [] }",
@@ -384,23 +384,23 @@ def test_six_mistakes_are_reported_at_once():
         ("[[consumer]]\nname = 'a'\nurl = 'http://a?x'", "consumer[a].url: found"),
         (CONSUMER + "order = 'header:'", 'found "header:"; expected "none", "all"'),
         (CONSUMER + "order = 'json:a'", 'found "json:a"; expected "none", "all"'),
-        (CONSUMER + "on_dead = 'drop'", 'expected "release" or "hold"'),
+        (CONSUMER + "on_dead = 'drop'", 'expected "continue" or "block"'),
         (CONSUMER + "adaptive = 1", "consumer[a].adaptive: found 1; expected true or false"),
-        (CONSUMER + "answers.dead = ['200']", 'expected an array of statuses from "300"'),
+        (CONSUMER + "answers.dead = ['200']", "expected an array of statuses from 300"),
         (
             CONSUMER + "answers = { dead = ['404'], retry = ['404'] }",
             (
                 'consumer[a].answers.404: found "404" twice; expected each status in only one of '
-                "answers.retry, answers.hold, answers.dead and answers.done"
+                "the lists in on_status"
             ),
         ),
         (CONSUMER + "retry.schedule = 'eager'", 'found "eager"; expected "patient", or an array'),
         (CONSUMER + "retry.jitter = 2", "found 2; expected a number from 0 to 1"),
-        (CONSUMER + "from = 'position:0'", 'expected "now", "beginning", "position:123" or a'),
+        (CONSUMER + "from = 'position:0'", 'expected "latest", "earliest", "position:123" or a'),
         (CONSUMER + "from = '2026-02-30T12:00:00Z'", 'or a time such as "2026-11-24T12:00:00Z"'),
-        (CONSUMER + "breaker = { first = '2 min' }", "expected at least breaker.first"),
+        (CONSUMER + "breaker = { first = '2 min' }", "expected at least breaker.initial_interval"),
         (CONSUMER + "form = 'soap'", 'expected "request", "cloudevents-binary"'),
-        (CONSUMER + "[consumer.batch]", "consumer[a].batch.form: found nothing"),
+        (CONSUMER + "[consumer.batch]", "consumer[a].batch.format: found nothing"),
         (
             CONSUMER + "secrets = ['whsec_x']",
             "consumer[a].secrets: found a redacted value; expected an array of at most 8",
@@ -424,7 +424,7 @@ def test_six_mistakes_are_reported_at_once():
         (CONSUMER + "reach.allow = ['10.0.0.1/8']", "expected an array of at most 64 networks"),
         (
             "[[consumer]]\nname = 'a'\nurl = 'http://a'\nretry = { first = '1 h', most = '1 s' }",
-            'consumer[a].retry.most: found "1 s"; expected at least retry.first',
+            'consumer[a].retry.most: found "1 s"; expected at least retry.initial_interval',
         ),
         ("[cluster]", "cluster.peers: found nothing; expected a table"),
         ("[cluster]", "node.name: found nothing; expected a name"),

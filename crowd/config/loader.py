@@ -309,9 +309,9 @@ def _parse_configuration(root: TableReader) -> Configuration:
     )
     legacy_consumers = tuple(map(key_format.with_legacy_key_quoting, consumers))
     if legacy_consumers != consumers:
-        legacy_hash = _hash_definitions(parsed, legacy_consumers)
+        legacy_hash = hash_definitions(parsed, legacy_consumers)
         parsed = msgspec.structs.replace(parsed, legacy_file_hash=legacy_hash)
-    return msgspec.structs.replace(parsed, file_hash=_hash_definitions(parsed, consumers))
+    return msgspec.structs.replace(parsed, file_hash=hash_definitions(parsed, consumers))
 
 
 class _ParsedRouteTables(NamedTuple):
@@ -450,7 +450,7 @@ def _check_routes_that_relay_responses(
             )
 
 
-def _hash_definitions(parsed: Configuration, consumers: tuple[ConsumerDefinition, ...]) -> bytes:
+def hash_definitions(parsed: Configuration, consumers: tuple[ConsumerDefinition, ...]) -> bytes:
     """Return the SHA-256 by which nodes detect that their configuration files differ.
 
     It covers `consumers`, and the routes, admission policies and idempotency limits of `parsed`.

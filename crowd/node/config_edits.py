@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.config.key_format import with_legacy_key_quoting
-from crowd.config.loader import _hash_definitions
+from crowd.config.loader import hash_definitions
 from crowd.model.command import ApplyConfig
 from crowd.node.config_record import FileDigests
 from crowd.replica.format_version import required_log_format
@@ -150,6 +150,6 @@ def reconstruct_baseline(config: Configuration, ledger: Ledger) -> FileDigests |
             config, routes=routes, consumers=tuple(filter(None, before)),
             idempotency=ledger.idempotency.limits, file_hash=applied_hash,
         )  # fmt: skip
-        if _hash_definitions(guess, guess.consumers) == applied_hash:
+        if hash_definitions(guess, guess.consumers) == applied_hash:
             return digest_tables(guess)
     return None

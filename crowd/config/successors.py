@@ -65,6 +65,22 @@ def with_successors_stored(table: TableReader, consumer: ConsumerDefinition) -> 
     return replace(consumer, breaker=breaker, retry=retry, options=tuple(sorted(stored.items())))
 
 
+def with_successors_restored(consumer: ConsumerDefinition) -> ConsumerDefinition:
+    """Undo `with_successors_stored`, for display. A predecessor without an equivalent remains."""
+    stored, breaker, retry = dict(consumer.options), consumer.breaker, consumer.retry
+    if options.PASS_HEADERS.name in stored:
+        stored[options.FORWARD_HEADERS.name] = stored.pop(options.PASS_HEADERS.name)
+    if breaker.ratio != _DEFAULT_BREAKER.ratio and breaker.ratio <= 1:
+        stored[options.FAILURE_RATIO.name] = f"{breaker.ratio:.12g}"  # hides the smaller float
+        breaker = replace(breaker, ratio=_DEFAULT_BREAKER.ratio)
+    if breaker.failures != _DEFAULT_BREAKER.failures:
+        stored[options.CONSECUTIVE_FAILURES.name] = str(breaker.failures)
+        breaker = replace(breaker, failures=_DEFAULT_BREAKER.failures)
+    if options.MAX_ATTEMPTS.name in stored:
+        retry = replace(retry, attempts=0)
+    return replace(consumer, breaker=breaker, retry=retry, options=tuple(sorted(stored.items())))
+
+
 def _warn_about_predecessors(table: TableReader, consumer: ConsumerDefinition) -> None:
     is_http = destination_of(consumer.url) is None
     if is_http and options.PASS_HEADERS.name not in dict(consumer.options):

@@ -11,8 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from crowd.config.aliases import RENAMED_VALUES
 from crowd.config.schema import Option
+from crowd.config.successors import with_successors_restored
 from crowd.config.table_reader import format_toml, format_url_redacted
+from crowd.model.definition import ConsumerDefinition
 from crowd.model.units import DURATION_UNITS
 
 if TYPE_CHECKING:
@@ -42,9 +45,11 @@ def changed_options(
     schema: TableSchema, old: msgspec.Struct, new: msgspec.Struct
 ) -> list[OptionChange]:
     """Return the options of `schema` whose values differ between two definitions."""
+    if isinstance(old, ConsumerDefinition) and isinstance(new, ConsumerDefinition):
+        old, new = with_successors_restored(old), with_successors_restored(new)
     pairs = zip(_option_values(schema, old), _option_values(schema, new), strict=True)
     return [
-        OptionChange(name, _format_value(option, before), _format_value(option, after))
+        OptionChange(name, _format_value(name, option, before), _format_value(name, option, after))
         for (name, option, before), (_, _, after) in pairs
         if before != after
     ]
@@ -65,7 +70,7 @@ def _option_values(
             yield prefix + name, entry, stored.get(entry.name)
 
 
-def _format_value(option: Option[Any], value: Any) -> str:
+def _format_value(name: str, option: Option[Any], value: Any) -> str:
     if value is None:
         return "(not set)"
     if not option.struct_field:
@@ -79,6 +84,8 @@ def _format_value(option: Option[Any], value: Any) -> str:
         value = _with_unit(value, _BINARY_UNITS)
     elif isinstance(value, tuple):
         value = list(value)
+    if isinstance(value, str):
+        value = RENAMED_VALUES.get(f"consumer.{name}", {}).get(value, value)
     return format_toml(value if option.type.format_invalid is None else _redact(value))
 
 

@@ -85,9 +85,16 @@ def describe(old, new):
     ("old", "new", "expected"),
     [
         ("", 'timeout = "120 s"', 'timeout from "15 s" to "2 min"'),
-        ("", 'dead.bytes = "1536 MiB"', 'dead.bytes from "1 GiB" to "1536 MiB"'),
+        ("", 'dead.bytes = "1536 MiB"', 'dead_letter.max_bytes from "1 GiB" to "1536 MiB"'),
         ("", 'retry.schedule = ["1 s", "1 h"]', 'retry.schedule from [] to ["1 s", "1 h"]'),
-        ('only = { "json:/type" = ["a.*"] }', "", 'only from { "json:/type" = ["a.*"] } to (not set)'),
+        ('only = { "json:/type" = ["a.*"] }', "", 'filter from { "json:/type" = ["a.*"] } to (not set)'),
+        ("", 'on_dead_letter = "block"\norder = "all"', 'order from "none" to "all"; on_dead_letter from "continue" to "block"'),
+        ("", 'from = "earliest"', 'from from "latest" to "earliest"'),
+        ("", 'forward_headers = ["X-Shop"]', 'forward_headers from (not set) to ["X-Shop"]'),
+        ("", "retry.max_attempts = 3", "retry.max_attempts from (not set) to 3"),
+        ("", "retry.attempts = 3", "retry.attempts from 0 to 3"),  # has no successor's meaning
+        ("", "breaker.failure_ratio = 0.9", "breaker.failure_ratio from (not set) to 0.9"),
+        ("breaker.consecutive_failures = 10", "breaker.failures = 9", "breaker.consecutive_failures from 10 to 9"),
         ('url = "http://a/secret"', 'url = "void:"', 'url from "http://a/…" to "void:"'),
         ('url = "http://a/secret"', 'url = "http://a/secret2"', "url in a part that may be secret"),
         ("", 'path = "/hook?token=secret&next=http://b"', 'path from (not set) to "…"'),

@@ -119,7 +119,10 @@ def changed_keys_needing_restart(old: Configuration, new: Configuration) -> Iter
                 yield section
             continue
         for field in msgspec.structs.fields(before):
-            if getattr(before, field.name) != getattr(after, field.name):
+            if field.name == "options":
+                pairs = set(before.options) ^ set(after.options)
+                yield from (f"{section}.{name}" for name in sorted({name for name, _ in pairs}))
+            elif getattr(before, field.name) != getattr(after, field.name):
                 yield f"{section}.{_KEYS.get(field.name, field.name)}"
 
 

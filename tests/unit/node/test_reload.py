@@ -151,6 +151,12 @@ def test_consumer_removed_from_the_file_is_kept_and_logged(node, file):
         assert text in line[1]
 
 
+def test_restart_warning_names_a_key_that_has_no_field_of_its_own(node, file):
+    file.write_text(FILE + "[limits]\nmax_streams = 7\n")
+    warned = [text for level, text in node.reload_and_log() if level == "warn"]
+    assert [text.split()[2] for text in warned] == ["limits.max_streams"]
+
+
 def test_changed_startup_settings_warn_that_a_restart_is_needed(node, file):
     """The warning is repeated on each reload, and the other changes are still applied."""
     changed = FILE.replace('"data"', '"other"\nhttp = ["tcp:1"]') + MORE

@@ -1,4 +1,4 @@
-"""Log filtering, and JSON log output: ``twistd --logger crowd.logs.json_lines -n crowd …``.
+"""Log filtering, and JSON log output: ``crowd run --log-format json``.
 
 In JSON, each Twisted log event becomes one line with ``time`` (RFC 3339, UTC), ``level``,
 ``source``, ``message`` and the event's named fields.

@@ -98,8 +98,7 @@ def build_parser(only_command: str | None = None) -> CommandParser:
         command = commands.add_parser(name, help=summary)
         if only_command in {None, name}:
             package = "dev" if name in _DEV_COMMANDS else "commands"
-            module = "dead" if name == "dlq" else name
-            import_module(f"crowd.cli.{package}.{module}").add_arguments(command)
+            import_module(f"crowd.cli.{package}.{name}").add_arguments(command)
     return parser
 
 

@@ -56,7 +56,7 @@ class CommandParser(argparse.ArgumentParser):
         run: Callable[[argparse.Namespace], ExitStatus],
         example_args: str,
     ) -> CommandParser:
-        """Add a subcommand, such as the ``list`` of `crowd dead list`, with connection options."""
+        """Add a subcommand, such as the ``list`` of `crowd dlq list`, with connection options."""
         subcommand: CommandParser = self._subcommands.add_parser(name, help=summary)
         example = f"{subcommand.prog} {example_args}"
         subcommand.set_help_text(f"{summary[0].upper()}{summary[1:]}.", example)

@@ -253,11 +253,13 @@ class TableSchema:
 
     def min_log_format_per_config_key(self, definition: _ParsedTomlTable) -> dict[str, int]:
         """Return the Raft log format version needed by each optional key that `definition` sets."""
-        declared = {name: self.find_option_declaration(name) for name, _ in definition.options}
-        return {
-            name: option.log_format_needed(definition) if option else FORMAT_WITH_OPTIONS
-            for name, option in declared.items()
-        }
+        needed = {}
+        for name, _ in definition.options:
+            if option := self.find_option_declaration(name):
+                needed[option.key] = option.log_format_needed(definition)
+            else:
+                needed[name] = FORMAT_WITH_OPTIONS
+        return needed
 
     def check_options_supported(self, definition: _ParsedTomlTable) -> None:
         """Raise ValueError if `definition.options` has a key or value unknown to this version.
@@ -273,7 +275,9 @@ class TableSchema:
                 if option.type.parse(msgspec.json.decode(text)) is not None:
                     continue
             expected = option.type.expected
-            raise ValueError(f"{name}: found {text}; this version of crowd expects {expected}")
+            raise ValueError(
+                f"{option.key}: found {text}; this version of crowd expects {expected}"
+            )
 
 
 @dataclass

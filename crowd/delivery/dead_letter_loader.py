@@ -2,7 +2,7 @@
 
 These are dead letters that an operator replays, and *parked* messages: ones that are still retried,
 but were copied out of the Raft log to allow compaction. The loader also maintains the ordering keys
-that dead letters block (``on_dead = "hold"``).
+that dead letters block (``on_dead_letter = "block"``).
 
 The ledger has only a dead letter's metadata. Its payload may be missing on this node: reading it
 then requests it from a peer, and the dead letter is tried again when it arrives.

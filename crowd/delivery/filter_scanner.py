@@ -1,4 +1,4 @@
-"""Applies one consumer's message filter (``only``, ``unless``) before its messages are queued.
+"""Applies one consumer's message filter (``filter``, ``exclude``) before its messages are queued.
 
 The scanner has its own cursor, so it also advances while the consumer is paused or its circuit
 breaker is open. Messages that do not pass leave the backlog through a `MarkMessagesFilteredOut`

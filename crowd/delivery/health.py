@@ -132,12 +132,12 @@ class ConsumerHealth:
         if problem_name == "refuses":
             return (
                 f"{burst.count:,} messages became dead letters in {now_s - burst.since_s:,.0f} s "
-                f"({burst.last_error}). See `crowd dead list --consumer {name}`"
+                f"({burst.last_error}). See `crowd dlq list --consumer {name}`"
             )
         if problem_name == "no_room":
             return (
                 f"{len(scheduler.overflow.positions):,} failed messages remain pending because "
-                f"{scheduler.overflow.reason}. Replay or purge dead letters, or raise `dead.bytes` if the consumer has reached that limit"
+                f"{scheduler.overflow.reason}. Replay or purge dead letters, or raise `dead_letter.max_bytes` if the consumer has reached that limit"
             )
         return (
             f"delivery of new messages has stopped because {scheduler.queue.queue_full_reason}. Fix the cause of the oldest "

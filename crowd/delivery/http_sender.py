@@ -291,7 +291,7 @@ class HTTPSender:
             if is_delivered:
                 self._log.info(text + "counted as delivered", **fields)
             else:
-                why = reason or "this status is listed in one of the consumer's `answers` options"
+                why = reason or "this status is listed in one of the consumer's `on_status` options"
                 self._log.warn(text + "not counted as delivered because {why}", why=why, **fields)
         return result
 

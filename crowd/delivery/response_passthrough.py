@@ -1,6 +1,6 @@
 """Handles the clients that wait for one consumer's response, on the leader.
 
-A client of a route with ``answer = "upstream"`` gets the response of one consumer, the API, as its
+A client of a route with ``response_from = "upstream"`` gets the response of one consumer, the API, as its
 own. If that would take too long, the client instead gets a 200 that only confirms storage. This
 module decides when that happens, when a rejection counts as received by the client, and which
 clients bypass an open circuit breaker.

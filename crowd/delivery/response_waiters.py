@@ -6,7 +6,7 @@ response is cached. A later request with the same idempotency key finds the resp
 `CACHE_TTL_S`. All others get the state in the ledger.
 
 Invariant: ``dead`` and ``rejected`` are reported only once the ledger shows them, and so is every
-response on a route with ``answer = "upstream"``. Otherwise the next leader would send the write
+response on a route with ``response_from = "upstream"``. Otherwise the next leader would send the write
 again.
 
 Invariant: a response is not evicted before its client has had time to register.

@@ -77,7 +77,9 @@ def _message_specific_wait_reason(
     scheduler, name = pipeline.scheduler, pipeline.definition.name
     if message.position in scheduler.overflow.positions:
         why = f"delivery to {name} failed, and {scheduler.overflow.reason}"
-        return WaitReason("no_room", why, "Replay or purge dead letters, or raise `dead.bytes`")
+        return WaitReason(
+            "no_room", why, "Replay or purge dead letters, or raise `dead_letter.max_bytes`"
+        )
     if message.queue_position in scheduler.queue.replay_blocked:
         why = f"a replay to {name} must first deliver earlier messages with the same ordering key"
         return WaitReason("key", why, "Wait for the replay, or cancel it: see `crowd replay list`")

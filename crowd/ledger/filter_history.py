@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class FilterText(NamedTuple):
-    """The JSON text of the options ``only`` and ``unless``; empty if an option is not set."""
+    """The JSON text of the options ``filter`` and ``exclude``; empty if an option is not set."""
 
     only: str = ""
     unless: str = ""

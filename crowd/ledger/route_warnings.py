@@ -136,7 +136,7 @@ def _no_consumer_warning(paths: Sequence[str]) -> ConfigWarning:
     return ConfigWarning(
         "Some routes have no consumer",
         f"no consumer subscribes to {abbreviate_names(paths)}, so those messages are not delivered",
-        'add a [[consumer]], with from = "beginning" to include messages already accepted',
+        'add a [[consumer]], with from = "earliest" to include messages already accepted',
     )
 
 

@@ -1,8 +1,8 @@
-"""A consumer's ``only`` and ``unless`` filters: parsing and matching. No I/O.
+"""A consumer's ``filter`` and ``exclude`` filters: parsing and matching. No I/O.
 
 A *condition* holds if any value of its selector matches any of its patterns. A *table* matches if
-all its conditions hold. A message passes if it matches a table of ``only``, or there is none, and
-matches no table of ``unless``.
+all its conditions hold. A message passes if it matches a table of ``filter``, or there is none, and
+matches no table of ``exclude``.
 
 An unreadable body makes a condition unknown, as in three-valued logic. It is an error only if the
 other conditions leave the result open.
@@ -141,8 +141,8 @@ class MessageFilter(msgspec.Struct, frozen=True):
         option, conditions = self.excluding_conditions(view) or ("", ())
         texts = [condition.text for condition in conditions]
         if option == "only":
-            return f"it does not match `only`: {' or '.join(texts)}"
-        return option and f"it matches `unless`: {' and '.join(texts)}"
+            return f"it does not match `filter`: {' or '.join(texts)}"
+        return option and f"it matches `exclude`: {' and '.join(texts)}"
 
 
 def _first_failed_condition(

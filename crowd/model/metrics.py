@@ -68,9 +68,9 @@ METRICS: Final = (
         "Messages in the consumer's dead-letter queue, by state: dead, parked (still retried) or replay (being redelivered). "
         "Alert if the number in the dead state grows.", ("consumer", "state")),
     Metric("crowd_consumer_letters_bytes", _GAUGE,
-        "Size of the consumer's dead-letter queue. Once it reaches dead.bytes, further failed messages stay in the backlog.", ("consumer",)),
+        "Size of the consumer's dead-letter queue. Once it reaches dead_letter.max_bytes, further failed messages stay in the backlog.", ("consumer",)),
     Metric("crowd_consumer_letters_expired_total", _COUNTER,
-        "Dead letters deleted for being older than dead.for, since the consumer was created.", ("consumer",)),
+        "Dead letters deleted for being older than dead_letter.max_age, since the consumer was created.", ("consumer",)),
     Metric("crowd_consumer_letters_purged_total", _COUNTER,
         "Dead letters purged by operators since the consumer was created.", ("consumer",)),
     Metric("crowd_consumer_misconfigured", _GAUGE,
@@ -147,8 +147,8 @@ METRICS: Final = (
     Metric("crowd_members", _GAUGE, "Cluster members, by role: voter or learner.", ("role",)),
     Metric("crowd_node_ready", _GAUGE, "1 while /readyz returns 200."),
     Metric("crowd_pass_through_in_flight", _GAUGE,
-        "Pass-through requests in progress, by the limit they count against: request (limits.pass_through) or stream "
-        "(limits.streams).", ("kind",)),
+        "Pass-through requests in progress, by the limit they count against: request (limits.max_proxy_requests) or stream "
+        "(limits.max_streams).", ("kind",)),
     Metric("crowd_peer_certificate_end_seconds", _GAUGE,
         "Expiry time of this node's peer certificate, as a Unix timestamp. Once the certificate expires, new peer connections fail."),
     Metric("crowd_producers_waiting", _GAUGE, "Messages received but not yet accepted or rejected."),
@@ -162,11 +162,11 @@ METRICS: Final = (
         "Response body bytes sent to clients for proxied reads and pass-through requests."),
     Metric("crowd_read_failures_total", _COUNTER,
         "Failed proxied reads and pass-through requests, by cause. Upstream failures: unreachable, slow, broken, malformed, "
-        "large (oversized header) or stopped. Others: busy (limits.reads, limits.pass_through or limits.streams reached), gone "
+        "large (oversized header) or stopped. Others: busy (limits.max_reads, limits.max_proxy_requests or limits.max_streams reached), gone "
         "(client disconnected) or loop (proxy loop).", ("why",)),
     Metric("crowd_read_seconds_total", _COUNTER, "Time spent on proxied reads, until the client had the complete response."),
     Metric("crowd_reads_in_flight", _GAUGE,
-        "Proxied reads in flight. When an upstream reaches limits.reads, further reads get 503."),
+        "Proxied reads in flight. When an upstream reaches limits.max_reads, further reads get 503."),
     Metric("crowd_refused_requests_total", _COUNTER,
         "Requests rejected because a backlog or the disk is full, or the node is shutting down."),
     Metric("crowd_released_index", _GAUGE, "Log index up to which every node is allowed to compact its log."),

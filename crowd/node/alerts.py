@@ -211,7 +211,7 @@ def consumer_alerts(
 ) -> list[Alert]:
     """Return a consumer's alerts. `backlog_age_s` is the age of its oldest undelivered message."""
     name, found = report.name, []
-    show, dead_list = f"crowd consumer show {name}", f"crowd dead list --consumer {name}"
+    show, dead_list = f"crowd consumer show {name}", f"crowd dlq list --consumer {name}"
     if "held" in report.troubles and not report.paused:
         title = _BREAKER_TITLES.get(report.cause, "Deliveries to {} are failing").format(name)
         if report.last_answer.startswith("answered ") and report.cause != "internal":
@@ -227,7 +227,7 @@ def consumer_alerts(
     for kind in ("no_room", "stuck"):
         if kind in report.troubles:
             title = f"The dead-letter queue of {name} is full"
-            do = "Replay or purge some of the consumer's dead letters, or raise its `dead.bytes`"
+            do = "Replay or purge some of the consumer's dead letters, or raise its `dead_letter.max_bytes`"
             why = report.troubles[kind]
             found.append(Alert("CrowdConsumerFull", name, title, why, do, dead_list))
             break
@@ -240,7 +240,7 @@ def consumer_alerts(
         if report.waiting and rest < 60 * (report.per_s + 1):
             why = f"Retrying {format_count(report.waiting, 'message')} after failed deliveries"
             do = "List these messages with the following command, then run `crowd why ID` to see the errors"
-            show = f"crowd consumer waiting {name}"
+            show = f"crowd consumer pending {name}"
         found.append(Alert("CrowdMessagesWait", name, title, why, do, show))
     if dead_letter_count:
         title = f"{name} has {format_count(dead_letter_count, 'dead letter')}"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.logger import Logger
 
+from crowd.config.aliases import RENAMED_KEYS
 from crowd.model.errors import ConfigurationError
 from crowd.peers.tls import MutualTLS
 
@@ -52,11 +53,12 @@ class PeerCertificates:
     def _read_pem_files(self) -> dict[str, bytes]:
         read: dict[str, bytes] = {}
         problems = []
-        for key in ("certificate", "private_key", "authority"):
-            path = Path(getattr(self._cluster, key))
+        for field in ("certificate", "private_key", "authority"):
+            path = Path(getattr(self._cluster, field))
             try:
-                read[key] = path.read_bytes()
+                read[field] = path.read_bytes()
             except OSError as error:
+                key = RENAMED_KEYS["cluster"].get(field, field)
                 problems.append(
                     f"{path}: cluster.{key}: cannot read the file ({error.strerror}); expected a PEM file"
                 )

@@ -80,7 +80,7 @@ def _missing_hash_alert(name: str, report: StorageReport, intact: list[str]) -> 
         do += "If the alert remains, repeat the last erasure"
         return Alert(STATE_DIVERGED, name, title, why, do, "crowd erase ID")
     do += "If the alert remains, replay the dead letters, then purge those that stay: only a backup has them"
-    command = f"crowd dead purge {' '.join(map(str, report.blank_numbers))}"
+    command = f"crowd dlq purge {' '.join(map(str, report.blank_numbers))}"
     return Alert(STATE_DIVERGED, name, title, why, do, command)
 
 

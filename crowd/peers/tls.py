@@ -97,7 +97,7 @@ class MutualTLS:
 
         chain = parse("certificate", read_certificates, certificate)
         key = parse("private_key", read_private_key, private_key)
-        authorities = parse("authority", read_certificates, authority)
+        authorities = parse("ca_file", read_certificates, authority)
         if not problems:
             identity = node_dns_name(self._cluster, self._name)
             problems = _find_credential_mismatches(identity, chain, key, authorities)
@@ -327,7 +327,7 @@ def _find_credential_mismatches(
     if len(chain) == 1 and not any(_is_issued_by(own, issuer) for issuer in authorities):
         problems.append(
             f"cluster.certificate: found a certificate issued by {own.issuer.rfc4514_string()!r}; "
-            "expected one issued by cluster.authority"
+            "expected one issued by cluster.ca_file"
         )
     return problems
 

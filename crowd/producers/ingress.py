@@ -241,7 +241,7 @@ class InProcessIngress(Service):
 
     Raises ConfigurationError for an invalid route.
 
-    `endpoints` correspond to `node.http`, in order, and are wrapped here in PROXY protocol and TLS
+    `endpoints` correspond to `node.listen`, in order, and are wrapped here in PROXY protocol and TLS
     as configured. `node_id` is for loop detection in proxied requests. The node's limits are split
     among `process_count` processes.
     """
@@ -348,7 +348,7 @@ class InProcessIngress(Service):
         )
 
     def _add_proxy_protocol_and_tls(self, listener_setting: str, endpoint: Any) -> Any:
-        """Add PROXY protocol and TLS to `endpoint`, if its entry in `node.http` asks for them."""
+        """Add PROXY protocol and TLS to `endpoint`, if its entry in `node.listen` asks for them."""
         port = parse_listener(listener_setting)
         # From the network inwards: PROXY protocol header, then TLS, then HTTP.
         if port.is_proxied:

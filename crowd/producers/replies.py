@@ -45,7 +45,7 @@ class ConfiguredProducerReplies(NamedTuple):
     """The responses that a route's configuration substitutes for crowd's own; None if unset.
 
     An acknowledgement confirms that a write, or a GET, is stored. The redirects send browsers that
-    submit a form to the route's ``thanks`` or ``sorry`` page.
+    submit a form to the route's ``redirect`` or ``error_redirect`` page.
     """
 
     success_redirect: Reply | None = None

@@ -96,7 +96,7 @@ class ConsumerResponseRelay:
     """Decides which producers wait for the consumer's response, and for how long.
 
     `timeouts_s` is the maximum wait by route path. `upstream_routes` are those among these paths
-    with ``answer = "upstream"``, where every producer waits and gets the consumer's response.
+    with ``response_from = "upstream"``, where every producer waits and gets the consumer's response.
     """
 
     results: DeliveryResultSource
@@ -152,7 +152,7 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
     """One producer's wait for the consumer's response to its message.
 
     `consumer` is None if there is no consumer to wait for. `preference_applied` is empty unless the
-    producer sent ``Prefer: wait``. `is_upstream_route` means ``answer = "upstream"``.
+    producer sent ``Prefer: wait``. `is_upstream_route` means ``response_from = "upstream"``.
 
     The wait is cancelled when the client disconnects, because a node allows only so many. A close
     looks the same as a half-close, so both end the wait after `HALF_CLOSED_S`, and a response is

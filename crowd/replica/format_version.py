@@ -80,7 +80,7 @@ def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[Forma
             yield 2, f"the URL scheme of consumer {consumer.name}"
         elif options.PASS_HEADERS.name in dict(consumer.options):
             # 0.2.0 knows this option, but would still send every header to an HTTP consumer.
-            yield 3, f"option pass_headers of consumer {consumer.name}"
+            yield 3, f"option forward_headers of consumer {consumer.name}"
         if "_" in consumer.name:
             yield UNDERSCORE_SINCE, f"the underscore in the name of consumer {consumer.name}"
         if feature := feature_needing_log_format_3(consumer):
@@ -89,8 +89,9 @@ def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[Forma
             yield FILTER_SINCE, f'order = "{consumer.order}" of consumer {consumer.name}'
         for name, since in options.CONSUMER.min_log_format_per_config_key(consumer).items():
             # The operator may never have written this option.
-            note = _KEY_FORMAT_NOTE if name == options.KEY_FORMAT.name else ""
-            yield since, f"option {name}{note} of consumer {consumer.name}"
+            note = _KEY_FORMAT_NOTE if name == options.KEY_FORMAT.key else ""
+            key = options.FORWARD_HEADERS.key if name == options.PASS_HEADERS.key else name
+            yield since, f"option {key}{note} of consumer {consumer.name}"
 
 
 class LogFormatNegotiator:

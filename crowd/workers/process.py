@@ -1,7 +1,7 @@
 """Spawns a worker process, relays its log and reports its exit.
 
 A worker inherits its link as `LINK_FD`, and the listening sockets from `LISTENING_FD` upwards, in
-the order of `node.http`. Its output consists of JSON log lines (``crowd.logs``), which are copied
+the order of `node.listen`. Its output consists of JSON log lines (``crowd.logs``), which are copied
 to the node's log with the worker's number.
 """
 

@@ -37,7 +37,7 @@ class WorkerService:
     """A worker's main service, which connects its HTTP server to the main process.
 
     It implements `crowd.workers.ipc.WorkerIpcListener`. `endpoints` are the producer endpoints, in
-    the order of `node.http`. `on_done` is called once, when the worker can exit. `run_in_thread` is
+    the order of `node.listen`. `on_done` is called once, when the worker can exit. `run_in_thread` is
     used for slow calls.
     """
 

@@ -94,11 +94,11 @@ def test_tls_delivery_succeeds_or_reports_egress_and_ca_file_errors(tmp_path, se
         eventually("ten deliveries", lambda: sorted(server.received) == expected)
         eventually(
             "the egress filter error",
-            lambda: "127.0.0.1 is not allowed by reach.allow" in problem(1),
+            lambda: "127.0.0.1 is not allowed by egress.allow" in problem(1),
         )
         eventually(
             "the missing file error",
-            lambda: f"tls.authority {late}: No such file or directory" in problem(2),
+            lambda: f"tls.ca_file {late}: No such file or directory" in problem(2),
         )
         assert len(server.received) == 10
         late.write_bytes(server.paths["ca.pem"].read_bytes())

@@ -75,7 +75,7 @@ def shop(cluster):
 
 
 class Operator:
-    """Runs `crowd dead` on one node."""
+    """Runs `crowd dlq` on one node."""
 
     def __init__(self, cluster, capsys):
         self._cluster = cluster

@@ -72,7 +72,7 @@ def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
             assert 'crowd_consumer_backlog_messages{consumer="billing"} 0' in metrics()
             why = crowd("why", charge[2])
             assert f"message {charge[2]}: filtered" in why
-            assert 'does not match `only`: "json:/type" = "invoice.*"' in why
+            assert 'does not match `filter`: "json:/type" = "invoice.*"' in why
             found = crowd("find", "--state", "filtered", "--json")
             assert (charge[2] in found, invoice[2] in found) == (True, False)
             with urlopen(f"{nodes.nodes[follower].http}/.crowd/messages/{charge[2]}") as response:

@@ -270,12 +270,12 @@ def test_released_leader_forwards_upstream_response(tmp_path, released):
 HTTP = 'url = "http://127.0.0.1:9"\n'
 OAUTH2 = 'auth.oauth2 = { token_url = "https://127.0.0.1:9/t", client_id = "a", client_secret = "env:S" }'
 FORMAT_3_CONSUMERS = {
-    "option only": HTTP + 'only = { "json:/type" = "invoice.*" }',
-    "option unless": HTTP + 'unless = { producer = "test" }',
+    "option filter": HTTP + 'only = { "json:/type" = "invoice.*" }',
+    "option exclude": HTTP + 'unless = { producer = "test" }',
     'order = "query:id"': HTTP + 'order = "query:id"',
     "option idempotent": HTTP + "idempotent = false",
-    "option body": HTTP + 'body = "json"',
-    "option pass_headers": HTTP + 'pass_headers = ["X-Shop"]',
+    "option transform": HTTP + 'body = "json"',
+    "option forward_headers": HTTP + 'pass_headers = ["X-Shop"]',
     "option auth.oauth2.token_url": HTTP + OAUTH2,
     'option key_format = "text" (the default; set "json" to keep the keys of 0.2.0)': 'url = "kafka://127.0.0.1:9"\nkafka.topic = "t"\norder = "json:/id"',
     "the sslmode": 'url = "postgresql://127.0.0.1:9/db?sslmode=require"\npostgresql.table = "t"\nauth = { user = "u", password = "env:S" }',
@@ -312,7 +312,7 @@ def test_format_3_features_are_refused_until_the_last_0_2_member_is_upgraded(tmp
 
     try:
         restart("c", tmp_path / "released")
-        with_filter = FORMAT_3_CONSUMERS["option only"]
+        with_filter = FORMAT_3_CONSUMERS["option filter"]
         eventually("a is connected to c", lambda: blocker in apply(with_filter)[1])
         for feature, settings in FORMAT_3_CONSUMERS.items():
             status, output = apply(settings)

@@ -157,7 +157,7 @@ def test_why_reports_rejected_credentials(cluster, capsys):
 def test_why_reports_dead_letter(cluster, capsys):
     consumer = wait_for_reason(cluster, capsys, post(cluster, "/dead"), "dead")
     assert "rejected it: HTTP 422" in consumer["why"]
-    assert f"crowd dead replay {consumer['letter']}" in consumer["do"]
+    assert f"crowd dlq replay {consumer['letter']}" in consumer["do"]
     assert "no e-mail" in consumer["last"][-1]["said"]
 
 

@@ -1,4 +1,4 @@
-"""Invariants of ``only`` and ``unless``, including changes of a filter under any leader."""
+"""Invariants of ``filter`` and ``exclude``, including changes of a filter under any leader."""
 
 from __future__ import annotations
 

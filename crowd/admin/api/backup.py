@@ -354,7 +354,7 @@ class BackupStream:
             return
         self._abort(
             f"the message of dead letter {number} is not on this node or any reachable peer. "
-            f"Start a node that has it or, if it is lost, run `crowd dead purge {number}`"
+            f"Start a node that has it or, if it is lost, run `crowd dlq purge {number}`"
         )
 
     def _abort(self, reason: str) -> None:

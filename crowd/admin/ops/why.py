@@ -406,7 +406,7 @@ def _explain_retry_was_unsafe(
         f"{consumer_name} may have processed the message ({failure}) and has `idempotent = false`, so the message is not "
         f"retried. It is dead letter {letter.number}"
     )
-    do = f"Check whether {consumer_name} processed the message. If so, run `crowd dead purge {letter.number}`; if not, `crowd dead replay {letter.number}`"
+    do = f"Check whether {consumer_name} processed the message. If so, run `crowd dlq purge {letter.number}`; if not, `crowd dlq replay {letter.number}`"
     return WaitReason("dead", why, do)
 
 
@@ -421,8 +421,8 @@ def _explain_dead_letter(
         "age": f"delivery to {consumer_name} did not succeed within the time that `retry` allows; last error: {answer}",
     }.get(letter.reason, f"{consumer_name} rejected it: {answer}")
     do = (
-        f"Inspect the message and the response with `crowd dead show {letter.number}`, fix the cause, then run "
-        f"`crowd dead replay {letter.number}`"
+        f"Inspect the message and the response with `crowd dlq show {letter.number}`, fix the cause, then run "
+        f"`crowd dlq replay {letter.number}`"
     )
     return WaitReason("dead", f"{why}. It is dead letter {letter.number}", do)
 

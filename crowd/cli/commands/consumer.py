@@ -183,7 +183,7 @@ def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
         if missed:
             poller.print_progress(
                 f"{format_count(missed, 'message')} arrived before {name} was created, and no consumer has received "
-                f'them. To deliver them, run `crowd consumer remove {name}` and apply {file} with from = "beginning". '
+                f'them. To deliver them, run `crowd consumer remove {name}` and apply {file} with from = "earliest". '
                 "Do this soon: log compaction may delete them"
             )
         if expected["from"] not in {"now", starts.get(name, expected["from"])}:

@@ -195,7 +195,7 @@ def _format_data_losses(losses: DataLossReport) -> Iterator[str]:
     if losses.other_entries:
         yield (
             f"lost: {losses.other_entries} other log entries. They recorded either deliveries, which will be repeated, or operator "
-            "actions: check `crowd consumer list` and `crowd dead list`"
+            "actions: check `crowd consumer list` and `crowd dlq list`"
         )
     if losses.unknown_entries:
         yield (

@@ -230,7 +230,7 @@ def _report_replay_result(name: str, *, pending: int = 0, dead_letters: int = 0)
         print_error(f"{name} was stopped with {format_count(pending, 'message')} pending")
     elif dead_letters:
         count = format_count(dead_letters, "dead letter")
-        print_line(f"{name} finished with {count}; see `crowd dead list --consumer {name}`")
+        print_line(f"{name} finished with {count}; see `crowd dlq list --consumer {name}`")
     else:
         print_line(f"{name} finished")
     return 1 if pending or dead_letters else 0

@@ -83,7 +83,7 @@ def _suggest_url_for_cloud_service(text: str) -> SuggestedURL | None:
         advice = 'with auth.user = "$ConnectionString" and the connection string in auth.password'
         return SuggestedURL(f"kafka+ssl://{match[1]}:9093", advice)
     if _CLOUD_SQL.search(text):
-        advice = f"with the server's CA in tls.authority, and {_CREDENTIALS}"
+        advice = f"with the server's CA in tls.ca_file, and {_CREDENTIALS}"
         return SuggestedURL("postgresql://IP-ADDRESS/DATABASE?sslmode=verify-ca", advice)
     if "amqp+ssl://" in text:
         advice = "of a RabbitMQ broker, because ActiveMQ does not support AMQP 0-9-1"

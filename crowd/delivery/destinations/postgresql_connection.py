@@ -71,7 +71,7 @@ def build_tls_context(
         else:
             context.verify_mode = ssl.CERT_NONE
     except OSError as error:
-        raise _tls_file_error("authority", tls_config.authority, error) from None
+        raise _tls_file_error("ca_file", tls_config.authority, error) from None
     try:
         if tls_config.certificate is not None:
             context.load_cert_chain(tls_config.certificate, tls_config.private_key, password="")

@@ -164,7 +164,7 @@ EVENT_CONVERTER_BY_FORM: Final = {
     "cloudevents-binary": to_binary_event,
     "cloudevents-structured": to_structured_event,
 }
-"""The conversion for each value of a consumer's ``form`` option, except ``request``."""
+"""The conversion for each value of a consumer's ``format`` option, except ``request``."""
 
 
 def _headers_to_keep(message: Message) -> list[tuple[bytes, bytes]]:

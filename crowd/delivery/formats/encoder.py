@@ -1,6 +1,6 @@
 """Construction of outgoing requests according to a consumer's definition.
 
-The steps are pure and run in this order: convert to an event, apply ``pass_headers``, compress, sign
+The steps are pure and run in this order: convert to an event, apply ``forward_headers``, compress, sign
 the final bytes, replace the producer's credentials with crowd's, and build the request head. A
 consumer that enables none of them gets the original request (I9).
 """
@@ -38,7 +38,7 @@ _ALWAYS_PASSED: Final = frozenset({
     b"content-type", b"content-encoding", b"content-range", b"host", b"via", b"x-forwarded-host",
     b"x-forwarded-proto", b"if-match", b"if-none-match", b"if-unmodified-since",
 })  # fmt: skip
-"""Headers that ``pass_headers`` need not list: they describe the body or the route, not the user.
+"""Headers that ``forward_headers`` need not list: they describe the body or the route, not the user.
 Without its precondition, a conditional write would overwrite a newer version and report success.
 """
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import RetryPolicy
 
 DEFAULT_MAX_AGE_US: Final = 86_400_000_000
-"""The default of `retry.for`. The log does not record whether it was set explicitly."""
+"""The default of `retry.max_elapsed_time`. The log does not record whether it was set explicitly."""
 
 RetryLimit: TypeAlias = Literal["attempts", "age"]
 
@@ -91,7 +91,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
 
 class RetryDurationStopwatch:
-    """Stopwatch that measures how long messages have been retried, for the `retry.for` limit.
+    """Stopwatch that measures how long messages have been retried, for the `retry.max_elapsed_time` limit.
 
     It stops while the consumer is paused or suspended, or its circuit breaker is open.
 

@@ -4,7 +4,7 @@ One client can open the breaker: twelve wrong passwords get 429, or one bad orde
 again. Other clients must still reach the API. An API that fails for everybody must still be
 shielded. The failures since the last success separate the two cases:
 
-- No connection, or a status in `answers.hold`: nobody bypasses the breaker.
+- No connection, or a status in `on_status.open_breaker`: nobody bypasses the breaker.
 - 502, 503, 504, a timeout or a broken connection: that client does not bypass it. Once
   `CLIENTS_FOR_OUTAGE` clients have failed this way, nobody does.
 - Any other failure, such as 429 or 500: clients bypass it, but each failure takes a token from the

@@ -35,7 +35,7 @@ tried, so more would add no information; a single failure may be transient.
 """
 
 RATIO_SAMPLES: Final = 50
-"""Sample size for the failure ratio, if `breaker.ratio` is configured."""
+"""Sample size for the failure ratio, if `breaker.failure_ratio` is configured."""
 
 PROBE_SKIP_MAX: Final = 256
 """Maximum number of messages by which a second probe advances."""

@@ -180,7 +180,7 @@ def retry_time_before_dead_letter_s(
 ) -> float | None:
     """Return how long a message that gets this error is retried before it is dead-lettered.
 
-    None leaves that to `retry.for`. A redelivered dead letter has failed before, and the operator
+    None leaves that to `retry.max_elapsed_time`. A redelivered dead letter has failed before, and the operator
     wants a quick result: it fails at once on a content error, and after a minute on an
     authentication or routing error.
     """

@@ -47,13 +47,13 @@ class EgressFilter:
         effective = mapped or address
         if self._allow:
             if _containing_network(self._allow, effective) is None:
-                return f"{address} is not allowed by reach.allow"
+                return f"{address} is not allowed by egress.allow"
             return None
         for candidate in (effective, *_embedded_addresses(effective)):
             network = _containing_network(self._deny, candidate)
             if network is not None:
                 within = "" if candidate == address else f" (as {candidate})"
-                return f"{address}{within} is blocked by reach.deny ({network})"
+                return f"{address}{within} is blocked by egress.deny ({network})"
         return None
 
 

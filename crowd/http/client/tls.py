@@ -123,7 +123,7 @@ class ConsumerTLS:
         self._clock = clock
         self._host = host
         paths = {
-            "tls.authority": files.authority,
+            "tls.ca_file": files.authority,
             "tls.certificate": files.certificate,
             "tls.private_key": files.private_key,
         }
@@ -152,7 +152,7 @@ class ConsumerTLS:
             return
         self._connection_creator = None
         self._file_stats = file_stats
-        authorities = self._parse_pem_file("tls.authority", read_certificates)
+        authorities = self._parse_pem_file("tls.ca_file", read_certificates)
         chain = self._parse_pem_file("tls.certificate", read_certificates)
         key = self._parse_pem_file("tls.private_key", read_private_key)
         if chain and not key_matches_certificate(key, chain[0]):

@@ -16,8 +16,8 @@ PARSE_BYTES_MAX: Final = 16 * 1024
 class HTTPServerLimits(msgspec.Struct, frozen=True):
     """Size limits and timeouts for producers' connections.
 
-    `body_bytes_max`, `in_flight_bytes_max` and `idle_s` come from the options ``limits.body``,
-    ``limits.in_flight`` and ``limits.idle``. The others are fixed, for the reasons given with them.
+    `body_bytes_max`, `in_flight_bytes_max` and `idle_s` come from the options ``limits.max_body_size``,
+    ``limits.in_flight`` and ``limits.idle_timeout``. The others are fixed, for the reasons given with them.
     """
 
     body_bytes_max: int = 1024 * 1024

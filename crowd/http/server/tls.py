@@ -39,7 +39,7 @@ CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 
 _KEY: Final = "node.tls.private_key"
 _CERTIFICATE: Final = "node.tls.certificate"
-_AUTHORITY: Final = "node.tls.client_authority"
+_AUTHORITY: Final = "node.tls.client_ca_file"
 
 
 def _read_pem_file(path: str) -> bytes:

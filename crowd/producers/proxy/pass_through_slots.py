@@ -28,8 +28,8 @@ DESCRIPTORS_PER_SLOT: Final = 8
 class ConnectionLimitKind(enum.StrEnum):
     """Which limit a connection counts against. The value is its key in ``[limits]``."""
 
-    REQUEST = "pass_through"
-    STREAM = "streams"
+    REQUEST = "max_proxy_requests"
+    STREAM = "max_streams"
 
 
 class InFlightPassThroughRequest(Protocol):

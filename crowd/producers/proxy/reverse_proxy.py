@@ -152,7 +152,7 @@ class ProxiedRequest:
     def acquire_slot_or_reject(self, stream: ResponseStream) -> bool:
         """Acquire a concurrency slot until the stream closes, or respond 503 and return False."""
         if self._upstream.is_at_concurrency_limit:
-            self.fail(stream, AttemptFailedError(FailureKind.BUSY, "limits.reads is reached"))
+            self.fail(stream, AttemptFailedError(FailureKind.BUSY, "limits.max_reads is reached"))
             return False
         self._started_s = self._upstream.record_request_start()
         return True

@@ -89,7 +89,7 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
     except PermissionError as error:
         detail = f"user {os.geteuid()} has no write permission for the data directory"
         raise DataDirectoryError(
-            f"{directory}: {detail}; change its owner or set `node.directory`"
+            f"{directory}: {detail}; change its owner or set `node.data_dir`"
         ) from error
     except OSError as error:
         raise DataDirectoryError(f"{directory}: cannot use the data directory: {error}") from error

@@ -31,7 +31,7 @@ from pathlib import Path
 
 from crowd.cli.admin_client import endpoints_from_config_directory
 from crowd.cli.cluster_status import select_leader_or_freshest_node
-from crowd.cli.commands import dead
+from crowd.cli.commands import dlq
 from crowd.config.loader import load_file
 from tests.bench.answers.api import ANSWERS, FRAMEWORKS, GOOD
 from tests.bench.answers.figures import delays, done_again, processed_by_order
@@ -114,8 +114,8 @@ class Stage:
         endpoint = select_leader_or_freshest_node(
             endpoints_from_config_directory(self.nodes.directory / "nodes")
         )
-        found, _ = dead.fetch_dead_letters(
-            endpoint, dead.DeadLetterFilters(state="dead"), after=0, limit=len(self.orders)
+        found, _ = dlq.fetch_dead_letters(
+            endpoint, dlq.DeadLetterFilters(state="dead"), after=0, limit=len(self.orders)
         )
         return dict(sorted(Counter(letter["status"] for letter in found).items()))
 

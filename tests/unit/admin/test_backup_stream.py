@@ -119,7 +119,7 @@ def test_missing_payload_ends_the_stream_with_its_number_and_the_remedy():
     client = Client(cluster, "a")
     assert client.read_all(every_s=0.5) > PAYLOAD_TIMEOUT_S
     assert (client.closed, client.frames[-1][0]) == ("closed", "error")
-    assert "crowd dead purge 2" in client.frames[-1][1]
+    assert "crowd dlq purge 2" in client.frames[-1][1]
 
 
 def test_node_gives_no_backup_between_a_snapshot_and_the_entries_that_complete_it():

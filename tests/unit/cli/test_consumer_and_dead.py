@@ -1,4 +1,4 @@
-"""`crowd consumer` and `crowd dead`, run against a fake admin port over a real socket."""
+"""`crowd consumer` and `crowd dlq`, run against a fake admin port over a real socket."""
 
 from __future__ import annotations
 
@@ -346,7 +346,7 @@ def test_dead_letter_replay_waits_for_the_job_to_end(run, port):
     output = run("dead", "replay", "7", "--wait", "0 s", status=1)
     assert output == (
         f"timed out after 0 s: job 1 is still running on {port.admin}, 1 dead letter so far; "
-        "follow it with `crowd dead orders`\n"
+        "follow it with `crowd dlq jobs`\n"
     )
     port.jobs[0] |= {"ended": True, "problem": "stopped"}
     assert run("dead", "replay", "7", status=1) == "job 1 stopped after 1 dead letter: stopped\n"

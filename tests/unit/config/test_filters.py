@@ -1,4 +1,4 @@
-"""``only``, ``unless`` and selectors in ``order``: validation, and the log format they need."""
+"""``filter``, ``exclude`` and selectors in ``order``: validation, and the log format they need."""
 
 from __future__ import annotations
 

@@ -221,8 +221,8 @@ def test_option_from_a_newer_version_is_reported_and_defaults_apply(declare):
     options.CONSUMER.check_options_supported(audit)
     for pair, error in (
         (("later", "true"), "later: this version of crowd does not support this option"),
-        (("answers.done", '"all"'), "answers.done: found .* expects an array of statuses"),
-        (("answers.done", "no JSON"), "answers.done: found no JSON"),
+        (("answers.done", '"all"'), "on_status.success: found .* expects an array of statuses"),
+        (("answers.done", "no JSON"), "on_status.success: found no JSON"),
     ):
         later = msgspec.structs.replace(audit, options=(pair,))
         assert done.value_or_default(later) == ()

@@ -101,7 +101,7 @@ def test_queue_record_has_the_converted_body_and_the_original_key():
 
 def test_body_requires_log_format_3():
     define = ApplyConfig("a", bytes(32), (), (consumer('body = "json"'),))
-    assert required_log_format(define) == (3, "option body of consumer c")
+    assert required_log_format(define) == (3, "option transform of consumer c")
 
 
 @pytest.mark.parametrize(

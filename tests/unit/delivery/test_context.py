@@ -76,7 +76,7 @@ def test_pass_headers_keeps_configured_credentials():
 def test_pass_headers_requires_log_format_3_for_http(listed):
     """A 0.2.0 leader would ignore the option and send the cookies."""
     define = ApplyConfig("a", bytes(32), (), (consumer(f"pass_headers = {listed}"),))
-    assert required_log_format(define) == (3, "option pass_headers of consumer a")
+    assert required_log_format(define) == (3, "option forward_headers of consumer a")
 
 
 @pytest.mark.parametrize("producer", [(), (PRODUCER,)])

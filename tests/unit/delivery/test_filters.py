@@ -1,4 +1,4 @@
-"""Delivery with ``only`` and ``unless``, and the shared cache of decoded bodies."""
+"""Delivery with ``filter`` and ``exclude``, and the shared cache of decoded bodies."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ def test_only_the_filter_in_force_at_acceptance_drops_a_message(log_format, rest
     assert (stage.positions(), stage.outcomes()) == ([], ["dead", "filtered", "filtered"])
     assert stage.ledger.dead_letters[1].detail.endswith(
         "the filter changed after the message was accepted, and excludes it: "
-        'it does not match `only`: "json:/type" = "invoices.*"'
+        'it does not match `filter`: "json:/type" = "invoices.*"'
     )
     stage.cluster.define(crm(batch=batch))
     stage.cluster.append(ReplayDeadLetters(1, (1,)))

@@ -344,7 +344,7 @@ def test_configured_status_overrides_redirect_classification(reactor, consumer):
     (line,) = lines
     assert line.startswith("warn: ")
     assert line.endswith(
-        "not counted as delivered because this status is listed in one of the consumer's `answers` options"
+        "not counted as delivered because this status is listed in one of the consumer's `on_status` options"
     )
 
 

@@ -227,7 +227,7 @@ def test_attempt_that_waits_for_a_token_is_not_charged_when_sender_stops(provide
 def test_reach_applies_to_the_token_endpoint(provider):
     (result,) = provider.deliver(provider.sender('reach.deny = ["127.0.0.0/8"]'))
     assert (result.kind, provider.token_requests) == (FailureKind.TOKEN, [])
-    assert "blocked by reach.deny" in result.reason
+    assert "blocked by egress.deny" in result.reason
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Matching of ``only`` and ``unless``."""
+"""Matching of ``filter`` and ``exclude``."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ def test_only_passes_and_unless_excludes_what_matches(tables, matches):
 
 
 def test_exclusion_names_the_deciding_conditions():
-    assert exclusion(only=VOID | SHOP) == 'it does not match `only`: "json:/type" = "*.void"'
+    assert exclusion(only=VOID | SHOP) == 'it does not match `filter`: "json:/type" = "*.void"'
     assert exclusion(PAID, PAID | SHOP) == (
-        'it matches `unless`: "header:X-Shop" = "7" and "json:/type" = "*.paid"'
+        'it matches `exclude`: "header:X-Shop" = "7" and "json:/type" = "*.paid"'
     )
 
 

@@ -88,12 +88,12 @@ def test_own_certificate_key_and_ca_are_validated_at_startup():
     assert problems_of(certificate=b"x", private_key=b"y", authority=b"") == (
         "cluster.certificate: found no certificate; expected one or more in PEM format",
         "cluster.private_key: found no usable private key; expected an unencrypted key in PEM format",
-        "cluster.authority: found no certificate; expected one or more in PEM format",
+        "cluster.ca_file: found no certificate; expected one or more in PEM format",
     )
     (problem,) = problems_of(name="b")
     assert problem == "cluster.certificate: found a.leads.crowd; expected b.leads.crowd"
     (problem,) = problems_of(authority=create_cluster_ca("leads")[0])
-    assert "expected one issued by cluster.authority" in problem
+    assert "expected one issued by cluster.ca_file" in problem
     other = create_cluster_ca("leads")
     key = create_node_certificate(*other, "leads", "a")[1]
     (problem,) = problems_of(private_key=key)

@@ -520,7 +520,7 @@ class TestLimits:
         ) == (2, 0)
         for stream in (UPGRADE, [b"Accept: text/event-stream"]):
             (full,) = proxy.send(head(b"GET", b"/a", *stream)).answers
-            assert (full.status, b"limits.streams" in full.body) == (503, True)
+            assert (full.status, b"limits.max_streams" in full.body) == (503, True)
         assert [proxy.send(head(length=0)).statuses for _ in range(5)] == [[]] * 4 + [[503]]
         assert proxy.server.budget.used == 0
         lead = proxy.send(head(b"POST", b"/leads", length=0))

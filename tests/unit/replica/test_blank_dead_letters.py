@@ -159,7 +159,7 @@ def test_blank_replay_by_an_older_leader_does_not_destroy_the_intact_copies():
     cluster.crash(restarted)
     cluster.start(restarted).run(3)
     assert [cluster.read(name, 3) for name in cluster.names] == [ORDER] * 3
-    assert {each.command for each in alerts(cluster)} == {"crowd dead purge 3"}
+    assert {each.command for each in alerts(cluster)} == {"crowd dlq purge 3"}
 
     fail_replay_with(cluster, 3, ORDER).converge()
     assert alerts(cluster) == []

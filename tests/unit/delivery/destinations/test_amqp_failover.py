@@ -85,7 +85,7 @@ def test_failure_of_every_host_reports_each_error():
     assert (kinds(results), hosts(harness)) == (["misplaced"], [2, 3])
     reasons = results[0].reason.split("; ")
     assert reasons[0] == "127.0.0.2:5673: NOT_ALLOWED - no vhost"
-    assert "blocked by reach.deny" in reasons[1]
+    assert "blocked by egress.deny" in reasons[1]
     assert reasons[2].startswith("127.0.0.3:5672: ")
 
 

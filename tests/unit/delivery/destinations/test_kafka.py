@@ -203,7 +203,7 @@ def test_one_reachable_bootstrap_address_is_enough(reactor, brokers, sender):
 def test_denied_address_is_not_connected_to(reactor, sender):
     answer = attempt(reactor, sender(reach=EgressRules(deny=("127.0.0.0/8",))))
     assert answer.kind is FailureKind.CONNECT
-    assert "blocked by reach.deny (127.0.0.0/8)" in answer.reason
+    assert "blocked by egress.deny (127.0.0.0/8)" in answer.reason
 
 
 def test_nothing_is_written_without_a_lease(reactor, brokers, sender):

@@ -491,9 +491,9 @@ def test_denied_address_is_not_connected_to(harness):
         harness.sender('reach.deny = ["127.0.0.0/8", "::1"]', host="localhost")
     )
     assert answer.kind is FailureKind.CONNECT
-    assert "127.0.0.1 is blocked by reach.deny (127.0.0.0/8)" in answer.reason
+    assert "127.0.0.1 is blocked by egress.deny (127.0.0.0/8)" in answer.reason
     answer = harness.attempt(harness.sender('reach.allow = ["10.0.0.0/8"]'))
-    assert answer.reason == "127.0.0.1 is not allowed by reach.allow"
+    assert answer.reason == "127.0.0.1 is not allowed by egress.allow"
 
 
 @pytest.fixture
@@ -538,7 +538,7 @@ def test_tls_requires_the_right_ca_and_host_name(harness, secured, tmp_path):
     answer = harness.attempt(
         harness.sender(f'tls.authority = "{tmp_path}/none.pem"', host="localhost")
     )
-    assert answer.reason == f"tls.authority {tmp_path}/none.pem: No such file or directory"
+    assert answer.reason == f"tls.ca_file {tmp_path}/none.pem: No such file or directory"
 
 
 def test_client_certificate_authentication(harness, secured, guarded, tmp_path):

@@ -41,7 +41,7 @@ def denial_reason(bounds, text):
     ],
 )
 def test_link_local_and_metadata_addresses_are_denied_by_default(address):
-    assert " is blocked by reach.deny (" in denial_reason(DEFAULT, address)
+    assert " is blocked by egress.deny (" in denial_reason(DEFAULT, address)
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_address_in_allow_list_is_permitted(address):
 )  # fmt: skip
 def test_address_outside_allow_list_is_denied(address):
     """This includes translated and tunnelled forms of an allowed address."""
-    assert denial_reason(INSIDE, address) == f"{ip_address(address)} is not allowed by reach.allow"
+    assert denial_reason(INSIDE, address) == f"{ip_address(address)} is not allowed by egress.allow"
 
 
 def test_allow_list_overrides_default_deny_list():
@@ -90,10 +90,10 @@ def test_empty_deny_list_allows_everything():
 def test_denial_names_address_and_rule():
     assert (
         denial_reason(DEFAULT, "169.254.0.9")
-        == "169.254.0.9 is blocked by reach.deny (169.254.0.0/16)"
+        == "169.254.0.9 is blocked by egress.deny (169.254.0.0/16)"
     )
     words = denial_reason(DEFAULT, "64:ff9b::a9fe:9")
-    assert words == "64:ff9b::a9fe:9 (as 169.254.0.9) is blocked by reach.deny (169.254.0.0/16)"
+    assert words == "64:ff9b::a9fe:9 (as 169.254.0.9) is blocked by egress.deny (169.254.0.0/16)"
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.1", "0x7f000001", "2130706433", "1.2.3.4.", ""])

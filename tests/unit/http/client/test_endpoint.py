@@ -135,9 +135,9 @@ def attempt(reactor, url, **fields):
 @pytest.mark.parametrize(
     ("host", "named"),
     [
-        ("127.9.0.1", "127.9.0.1 is blocked by reach.deny (127.9.0.0/16)"),
+        ("127.9.0.1", "127.9.0.1 is blocked by egress.deny (127.9.0.0/16)"),
         ("[::ffff:7f09:1]", "(as 127.9.0.1)"),
-        ("[::1]", "::1 is blocked by reach.deny (::1/128)"),
+        ("[::1]", "::1 is blocked by egress.deny (::1/128)"),
     ],
 )
 def test_denied_ip_literal_fails_with_reason(reactor, host, named):
@@ -153,14 +153,14 @@ def test_hostname_resolving_to_denied_addresses_is_rejected(reactor, names):
     answer = attempt(reactor, "http://api.internal:1", reach=DENIED)
     assert answer == AttemptFailure(
         FailureKind.CONNECT,
-        "api.internal: 127.9.1.1 is blocked by reach.deny (127.9.0.0/16); ::1 is blocked by reach.deny (::1/128)",
+        "api.internal: 127.9.1.1 is blocked by egress.deny (127.9.0.0/16); ::1 is blocked by egress.deny (::1/128)",
     )
 
 
 def test_error_text_is_truncated_for_many_denied_addresses(reactor, names):
     names.known["api.internal"] = [[f"127.9.1.{n}" for n in range(200)]]
     answer = attempt(reactor, "http://api.internal:1", reach=DENIED)
-    assert answer.reason.endswith(" reach.deny (127.9.0.0/16); and 196 more")
+    assert answer.reason.endswith(" egress.deny (127.9.0.0/16); and 196 more")
     assert len(answer.reason) < 400
 
 
@@ -172,7 +172,7 @@ def test_allow_list_restricts_resolved_addresses(reactor, names, consumer):
     )
     answer = attempt(reactor, url, reach=EgressRules(allow=("10.0.0.0/8",)))
     assert answer == AttemptFailure(
-        FailureKind.CONNECT, "api.internal: 127.0.0.1 is not allowed by reach.allow"
+        FailureKind.CONNECT, "api.internal: 127.0.0.1 is not allowed by egress.allow"
     )
 
 
@@ -298,7 +298,7 @@ def test_addresses_returns_only_permitted_addresses(reactor, names, host, found)
         reactor, host, 1, EgressFilter(DENIED)
     ).resolve_allowed_addresses().addBoth(ended.append)
     if found is None:
-        assert "blocked by reach.deny (127.9.0.0/16)" in ended[0].value.detail
+        assert "blocked by egress.deny (127.9.0.0/16)" in ended[0].value.detail
     else:
         assert ended == [found]
 
@@ -545,7 +545,7 @@ def test_unusable_tls_file_fails_until_it_is_restored(reactor, files, consumer, 
     (answer,) = attempts(reactor, sender)
     assert isinstance(answer, AttemptFailure)
     assert answer.kind is FailureKind.TLS
-    assert answer.reason.startswith(f"tls.{which} {path}: ")
+    assert answer.reason.startswith(f"tls.{which.replace('authority', 'ca_file')} {path}: ")
     if flaw == "directory":
         path.rmdir()
     path.write_bytes(good)

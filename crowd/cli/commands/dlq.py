@@ -1,4 +1,4 @@
-"""`crowd dead`: list, show, replay and purge dead letters through ``/api/dead``."""
+"""`crowd dlq`: list, show, replay and purge dead letters through ``/api/dead``."""
 
 from __future__ import annotations
 
@@ -322,5 +322,5 @@ def _wait_for_dead_letter_job(
                 (progress.update if progress.is_shown else poller.print_progress)(text)
     raise AdminClientError(
         f"timed out after {poller.timeout_s:g} s: job {job_number} is still running on {endpoint.admin}, "
-        f"{format_count(done, 'dead letter')} so far; follow it with `crowd dead orders`"
+        f"{format_count(done, 'dead letter')} so far; follow it with `crowd dlq jobs`"
     )

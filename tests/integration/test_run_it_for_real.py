@@ -17,7 +17,7 @@ cluster/install ~/crowd && export PATH=~/crowd/bin:$PATH
 cat >leads.toml <<END
 [node]
 name = "leads"
-admin = "tcp:2106"
+admin = ":2106"
 [[consumer]]
 name = "api"
 url = "http://10.0.0.20:8080"
@@ -64,6 +64,7 @@ def test_replacing_machines_one_by_one_loses_no_message(machines, traffic):
     machines.type(same_address)
     machines.kill("c")
     traffic.wait_acknowledged(50, WITHIN_S)
+    machines.type(r"sed -i '/^\[nodes.c\]/,/^private_key/d' ~/leads/cluster.toml")
     machines.type(another_address)
     output = machines.type("crowd status --directory ~/leads")
     assert "members: a (voter), b (voter), d (voter)" in output
@@ -80,6 +81,7 @@ def test_a_single_node_becomes_three_and_keeps_its_messages(machines, traffic):
     with traffic.held():
         assert traffic.post(url, b'{"n": 1}')[0] == 200
         machines.type(PAGE["2. Install the nodes"][0].partition("\n}\n")[0] + "\n}")
+        machines.type("""sed -i '/^name = "leads"/d' leads.toml""")
         assert "c is now a voting member" in follow(machines, "Grow a single node to three")
         machines.kill("a")
         url = f"http://{machines.address('c')}:2104"
@@ -107,7 +109,7 @@ def test_cluster_is_restored_and_then_recovered_with_all_its_messages(machines, 
         "3. Set up the load balancer",
     ):
         follow(machines, heading)
-    machines.type("""sed -i 's|^retain = .*|retain = "1 GiB"|' ~/leads/?.toml""")
+    machines.type("""sed -i 's|^retain = .*|retain = "1 GiB"|' ~/leads/cluster.toml""")
     follow(machines, "Change the configuration")
     assert "1 GiB" in machines.type("ssh root@10.0.0.13 cat /etc/crowd/node.toml")
     new_shell = RECOVERY.read_text("utf-8").partition("```sh\n")[2].partition("```")[0]

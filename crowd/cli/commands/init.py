@@ -1,8 +1,9 @@
 """`crowd init`: generate a CA, and a configuration and certificate for each node.
 
 Nodes are named a, b, c and so on. Each uses three consecutive ports: for producers, for peers, and
-(on loopback) for the admin API. Nodes on the same host are ten ports apart. Existing files are
-never overwritten, except for certificates and keys by `--renew`. `--add` appends to a shared file.
+(on loopback, without `--admin`) for the admin API. Nodes on the same host are ten ports apart.
+Existing files are never overwritten, except for certificates and keys by `--renew`. `--add` appends
+to a shared file.
 
 Each node gets its own configuration file, which scripts rely on, unless `--single-file` asks for one
 that all nodes share. Never both: one copy would become stale.
@@ -71,12 +72,14 @@ class NewClusterSettings(msgspec.Struct, frozen=True):
     extra: dict[str, Any] = msgspec.field(default_factory=dict)
     stored_paths: tuple[str, ...] = ()
     is_single_file: bool = False
+    admin: str | None = None
 
 
 class NewNodeAddress(msgspec.Struct, frozen=True):
     name: str
     host: str
     port: int
+    admin: str | None = None
 
     @property
     def peer_address(self) -> str:
@@ -114,6 +117,11 @@ def add_arguments(command: CommandParser) -> None:
         type=parse_port,
         help="port for producers; the next two port numbers are used for peers and the admin API (default: 2104, or the next unused port with --add)",
     )
+    add(
+        "--admin",
+        metavar="ADDRESS",
+        help="address of each node's admin API, such as :2106; needs one --host per node (default: loopback only)",
+    )
     add("--upstream", metavar="URL", help="deliver messages and proxy other requests to this API")
     add(
         "--store",
@@ -147,7 +155,7 @@ def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
         (options.nodes, options.cluster, options.upstream, options.store, options.single_file)
     )
     if options.renew:
-        if options.add or options.host or describes_cluster:
+        if options.add or options.host or options.admin or describes_cluster:
             raise UsageError("--renew cannot be combined with other options")
         return renew_node_certificates(directory)
     hosts = tuple(options.host or ["127.0.0.1"])
@@ -155,8 +163,8 @@ def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
         if len(hosts) > 1:
             raise UsageError(f"--host: found {len(hosts)} values; expected 1")
         if describes_cluster:
-            raise UsageError("--add can be combined only with --host and --port")
-        path = write_new_node_files(directory, options.add, hosts[0], options.port)
+            raise UsageError("--add can be combined only with --host, --port and --admin")
+        path = write_new_node_files(directory, options.add, hosts[0], options.port, options.admin)
         content = read_toml_file(path)
         names = ", ".join(consumer["name"] for consumer in content.get("consumer", ()))
         if names and not node_names(content):
@@ -174,6 +182,7 @@ def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
         upstream=options.upstream,
         stored_paths=tuple(options.store or ()),
         is_single_file=options.single_file,
+        admin=options.admin,
     )
     try:
         paths = write_cluster_files(directory, settings, free_bytes=free_disk_bytes(directory))
@@ -197,10 +206,15 @@ def assign_node_names_and_ports(settings: NewClusterSettings) -> tuple[NewNodeAd
         raise ValueError(
             f"--port: found {settings.port}; expected a port that keeps all nodes' ports between 1 and 65535"
         )
+    if settings.admin is not None and len(set(settings.hosts)) < settings.nodes:
+        raise ValueError("--admin: found nodes on the same host; expected one --host per node")
     hosts = settings.hosts * settings.nodes if stride else settings.hosts
     return tuple(
         NewNodeAddress(
-            string.ascii_lowercase[number], hosts[number], settings.port + stride * number
+            string.ascii_lowercase[number],
+            hosts[number],
+            settings.port + stride * number,
+            settings.admin,
         )
         for number in range(settings.nodes)
     )
@@ -238,7 +252,7 @@ def _node_table(node: NewNodeAddress) -> dict[str, Any]:
         "data_dir": node.name,
         "listen": [node.listen_address(node.port)],
         "peer": node.listen_address(node.port + 1),
-        "admin": f"127.0.0.1:{node.port + 2}",
+        "admin": node.admin or f"127.0.0.1:{node.port + 2}",
         PEER_ADDRESS: node.peer_address,
         "certificate": f"{node.name}.pem",
         "private_key": f"{node.name}.key",
@@ -295,7 +309,9 @@ def write_cluster_files(
     return [directory / name for name in texts]
 
 
-def write_new_node_files(directory: Path, name: str, host: str, port: int | None) -> Path:
+def write_new_node_files(
+    directory: Path, name: str, host: str, port: int | None, admin: str | None = None
+) -> Path:
     """Write a new node's files to a cluster's `directory`; return its configuration's path.
 
     Its `cluster.peers` are the nodes configured in the directory, plus itself. Settings other than
@@ -312,7 +328,7 @@ def write_new_node_files(directory: Path, name: str, host: str, port: int | None
         port = _next_producer_port(peers, host)
     if not 1 <= port <= 65_535 - 2:
         raise ValueError(f"--port: found {port}; expected 1 to {65_535 - 2}")
-    node = NewNodeAddress(name, host, port)
+    node = NewNodeAddress(name, host, port, admin)
     if name in peers:
         raise DataDirectoryError(f"{directory}: node {name} already exists")
     for path in sorted(directory.glob("*.toml")):

@@ -142,6 +142,9 @@ class Cluster:
                 definition, chance, bent=plan.bent, messages=plan.messages,
                 body_bytes=plan.body_bytes,
             )  # fmt: skip
+            is_exact = random.Random(f"{plan.seed} {name} limits").random() < manners.EXACT_LIMITS
+            if is_exact and not (plan.mixed or plan.front):
+                definition = manners.with_exact_limits(definition)
         if plan.profile == "filters":
             definition = with_new_filter(definition, chance)
         return in_front(definition, plan) if plan.front else definition

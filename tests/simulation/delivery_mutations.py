@@ -8,10 +8,33 @@ from tests.simulation.mutation import Mutation
 BATCH_PLAN = "crowd/delivery/scheduling/batch_scheduler.py"
 OF_DISPATCHER = "tests/unit/delivery/test_dispatcher.py::"
 OF_BATCHES = "tests/unit/delivery/test_batches.py::"
+OF_EXACT_LIMITS = "tests/unit/delivery/scheduling/test_exact_limits.py::"
 OF_PLAN = "tests/unit/delivery/scheduling/test_scheduler.py::"
 
 DELIVERY = (
     *FRONT,
+    # --- retry.max_attempts and breaker.consecutive_failures --------------------------------------
+    Mutation(
+        "max_attempts ignores some responses", "every response counts toward retry.max_attempts",
+        "crowd/delivery/scheduling/scheduler.py", "if settings.counts_every_response:", "if False:",
+    ),
+    Mutation(
+        "max_attempts counts probes", "an outage uses up no attempts once the breaker is open",
+        "crowd/delivery/scheduling/dead_letter_policy.py",
+        "counts=not is_probe and (has_response or failure.counts)", "counts=has_response or failure.counts",
+    ),
+    Mutation(
+        "max_attempts counts failures to connect", "only a consumer's response uses up an attempt",
+        "crowd/delivery/scheduling/dead_letter_policy.py",
+        "has_response = http_status_or_equivalent(result) > 0", "has_response = True",
+        test=OF_EXACT_LIMITS + "test_old_option_probes_and_connection_failures_use_up_no_attempts",
+    ),
+    Mutation(
+        "consecutive_failures counts a message once", "10 counts like any other threshold",
+        "crowd/delivery/scheduling/circuit_breaker.py",
+        "counts_every_failure or settings.failures", "settings.failures",
+        test=OF_EXACT_LIMITS + "test_breaker_options_apply_at_the_old_defaults",
+    ),
     # --- Response classification ------------------------------------------------------------------
     Mutation(
         "treat a 503 as delivered", "only a 2xx counts as delivered",

@@ -30,6 +30,8 @@ TIMEOUT_US = 300_000
 ASKED_MOST_US = 1_500_000
 DEAD_FOR_US = 1_500_000
 REFUSES = ResponseStatusRules(dead=("400", "410", "422"))
+EXACT_LIMITS = 0.4
+"""Fraction of the consumers with random settings that use `with_exact_limits`."""
 ORDERS = ("all", "path", "header:X-Key", "json:/key")
 
 
@@ -83,6 +85,26 @@ def draw(plain_one, chance, *, bent="", messages, body_bytes):
         when_full=chance.choice(("refuse", "skip", "skip")),
         dead=_dead(chance, small, bent),
     )
+
+
+def with_exact_limits(definition):
+    """Return the definition with `retry.max_attempts` and `breaker.consecutive_failures`.
+
+    They keep the drawn values, and need the newest log format.
+    """
+    options = {"breaker.consecutive_failures": str(definition.breaker.failures)}
+    if definition.retry.attempts:
+        options["retry.max_attempts"] = str(definition.retry.attempts)
+    return msgspec.structs.replace(definition, options=tuple(sorted(options.items())))
+
+
+def counts_every_response(definition):
+    return "retry.max_attempts" in dict(definition.options)
+
+
+def counts_every_failure(definition):
+    is_set = "breaker.consecutive_failures" in dict(definition.options)
+    return is_set or definition.breaker.failures != BreakerSettings().failures
 
 
 def _retry(chance, bent):

@@ -14,6 +14,7 @@ from crowd.model.units import parse_rate_per_s
 from tests.simulation.check import Check
 from tests.simulation.destinations import LOGIN_FAILURES
 from tests.simulation.front import ROUTE
+from tests.simulation.manners import counts_every_failure
 
 TOLERANCE_S = 0.001
 USUAL_MAX = 256
@@ -261,7 +262,7 @@ class HoldsKept(Check):
         if not request.letter:
             says_more = request.position not in pace.failed
             says_more = says_more and not pace.poison_positions.issuperset(request.positions)
-            if says_more or pipeline.definition.breaker.failures != 10:
+            if says_more or counts_every_failure(pipeline.definition):
                 pace.new.add(request.position)
             pace.failed[request.position] = pace.failed.get(request.position, 0) + 1
             pace.together.update(request.positions)
@@ -280,7 +281,7 @@ class HoldsKept(Check):
 
     def _check_breaker(self, pace, pipeline, *, held):
         breaker, name = pipeline.definition.breaker, pipeline.definition.name
-        counts_all = breaker.failures != 10
+        counts_all = counts_every_failure(pipeline.definition)
         is_usual = not counts_all and breaker.ratio == 0.9
         most = breaker.failures if counts_all else min(USUAL_MAX, 10 * 2**pace.returns)
         if not held and len(pace.new) >= most:

@@ -18,6 +18,7 @@ from tests.simulation.check import Check
 from tests.simulation.destinations import LOGIN_FAILURES, status_of
 from tests.simulation.filters import verdict
 from tests.simulation.front import NOT_IDEMPOTENT
+from tests.simulation.manners import counts_every_response
 from tests.simulation.pace_checks import ends, is_delivered, is_fronted
 
 REPLICATED_AFTER_S = 1.2
@@ -59,7 +60,7 @@ class _Failures:
         self.failed = []
         """(term, time) of each failed attempt."""
         self.counted = []
-        """The failures that count toward `retry.attempts`."""
+        """The failures that count toward the attempt limit."""
         self.spent = None
         """Set once retries are exhausted: (pipeline, (term, time), reason)."""
         self.pipeline = None
@@ -80,6 +81,8 @@ class TrialsBounded(Check):
     A failure counts as replicated if the leader saw it more than `REPLICATED_AFTER_S` before appending an entry
     that was committed. A leader crash may therefore add one attempt for each failure in its last
     second, but never resets the count.
+
+    Under `retry.max_attempts`, every response must count, and no probe may.
     """
 
     def __init__(self, checks):
@@ -359,11 +362,15 @@ class TrialsBounded(Check):
             if not trial.shared:
                 trial.spent = request.pipeline, seen, f"status {status}"
             return
-        if status in MISPLACED or getattr(answer, "kind", None) in LOGIN_FAILURES:
+        if counts_every_response(request.definition):
+            trial.total += (bool(status) or is_own) and not request.probe
+            counts = bool(status) and not request.probe
+        elif status in MISPLACED or getattr(answer, "kind", None) in LOGIN_FAILURES:
             return
-        trial.total += is_there or bool(status) or is_own
-        counts = is_own and bool(status)
-        counts = counts or (is_there and not request.held and not is_first)
+        else:
+            trial.total += is_there or bool(status) or is_own
+            counts = is_own and bool(status)
+            counts = counts or (is_there and not request.held and not is_first)
         if not counts or _is_unbounded(request.definition.retry):
             return
         trial.counted.append(seen)

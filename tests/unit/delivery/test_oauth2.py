@@ -263,7 +263,7 @@ def test_reach_can_allow_the_api_but_not_the_token_endpoint(provider):
     provider.token_url = f"http://127.0.0.2:{port.getHost().port}/token"
     (result,) = provider.deliver(provider.sender('reach.allow = ["127.0.0.1/32"]'))
     assert (result.kind, provider.token_requests, provider.seen) == (FailureKind.TOKEN, [], [])
-    assert "reach.allow" in result.reason
+    assert "egress.allow" in result.reason
 
 
 def test_unreadable_client_secret_is_named(provider):

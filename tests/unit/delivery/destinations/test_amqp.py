@@ -351,7 +351,7 @@ def test_denied_address_is_not_connected_to():
     harness = Harness(reach=EgressRules(deny=("127.0.0.0/8",)))
     answers = harness.attempt()
     assert kinds(answers) == ["connect"]
-    assert "reach.deny" in answers[0].reason
+    assert "egress.deny" in answers[0].reason
     assert not harness.reactor.tcpClients
 
 

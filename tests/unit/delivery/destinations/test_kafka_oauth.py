@@ -92,7 +92,7 @@ def test_failing_token_endpoint_is_reported_without_contacting_the_broker(harnes
 def test_egress_filter_applies_to_the_token_endpoint(harness):
     failure = harness.attempt(harness.oauth_sender('reach.deny = ["127.0.0.0/8"]'))
     assert (failure.kind, harness.provider.token_requests) == (FailureKind.TOKEN, [])
-    assert "reach.deny" in failure.reason
+    assert "egress.deny" in failure.reason
 
 
 def test_rejection_that_arrives_after_abort_is_not_resent(harness):

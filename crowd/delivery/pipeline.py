@@ -576,11 +576,10 @@ class DeliveryPipeline:
             is_returned if relays else passthrough.client_may_receive_response(position)
         )
         is_logged = is_rejected and self._reporter.ensure_log_can_store_rejections()
-        # The state `rejected` promises that the write is logged as such, and that no other consumer
-        # gets it. If that cannot be promised, the write becomes a dead letter instead.
+        # The state `rejected` promises that the write is logged as such, never got a 200, and goes
+        # to no other consumer. If that cannot be promised, it becomes a dead letter instead.
         is_response_relayed = is_returned and (
-            not is_rejected
-            or (is_logged and not deps.may_have_reached_others(self.consumer, position))
+            not is_rejected or (is_logged and self._can_drop_rejected_write(position))
         )
         learns_outcome = is_returned or (awaited and not relays)
         outcome = scheduler.complete_attempt(
@@ -618,6 +617,11 @@ class DeliveryPipeline:
         elif awaited and relays:
             deps.waiters.ack_waiters_without_response(self.consumer, position, now_s)
         self._schedule_run_after_result(now_s, is_delivered=is_delivered)
+
+    def _can_drop_rejected_write(self, position: Position) -> bool:
+        if self._passthrough.may_be_acknowledged(position):
+            return False
+        return not self._deps.may_have_reached_others(self.consumer, position)
 
     def _schedule_run_after_result(self, now_s: float, *, is_delivered: bool) -> None:
         self.needs_poll = True

@@ -16,8 +16,8 @@ If the client has disconnected, no waiter registers, and the 422 is retried like
 A write that the client saw rejected did not happen, so an audit trail or a queue must not get it.
 Other consumers therefore wait until the API's outcome is in the log or the client gets its 200,
 which takes at most the route's `wait` plus one commit. A client can wait again later, with its key
-or through a new leader. If another consumer may have the write by then, a rejection makes it a dead
-letter, so the client gets the state ``dead`` and not ``rejected``.
+or through a new leader. If the write may have got a 200 or reached another consumer by then, a
+rejection makes it a dead letter, so the client gets the state ``dead`` and not ``rejected``.
 """
 
 from __future__ import annotations
@@ -275,6 +275,11 @@ class ResponseRelay:
     def may_have_waiting_client(self, position: Position) -> bool:
         """Return whether a message's client is waiting, or the message is too recent to know."""
         return position > self._old_through or self._waiters.is_waiting(self._consumer, position)
+
+    def may_be_acknowledged(self, position: Position) -> bool:
+        """Return whether an earlier wait for a message may have ended with crowd's own 200."""
+        is_inherited = position <= self.inherited_through
+        return is_inherited or self._waiters.may_be_acknowledged(self._consumer, position)
 
     def client_deadline_allows_response(self, position: Position) -> bool:
         """Return whether a message's client will wait at least `REMAINING_WAIT_MIN_S` longer."""

@@ -55,6 +55,9 @@ CACHED_BYTES_MAX: Final = 32 << 20
 WAITERS_MAX: Final = 4_096
 """Maximum number of waiters: four nodes at their limit (`crowd.node.response_waits.WAITS_MAX`)."""
 
+ACKNOWLEDGED_MAX: Final = 4_096
+"""Positions remembered per consumer as acknowledged without a response: about 300 KB."""
+
 POLL_EVERY_S: Final = 0.1
 """Interval for checking all of a consumer's waiters against the ledger: a millisecond at the limit.
 Most waiters are notified earlier, by the attempt itself.
@@ -123,6 +126,10 @@ class _ConsumerWaiters(msgspec.Struct):
     """Messages whose result awaits commit: only recent ones, or those in uncommitted proposals."""
     rejected: dict[Position, float] = {}
     """Those of `uncommitted` whose result is a rejection, with the time when that result expires."""
+    acknowledged: set[Position] = set()
+    """Recent messages whose clients were told to stop waiting, and so got crowd's own 200."""
+    forgotten_through: int = 0
+    """Any message up to here may have been in `acknowledged`."""
     poll_s: float = -math.inf
     is_poll_deferred: bool = False
 
@@ -160,6 +167,21 @@ class ClientsAwaitingDelivery:
             for position, until_s in table.rejected.items()
             if now_s < until_s
         }
+
+    def may_be_acknowledged(self, consumer: ConsumerId, position: Position) -> bool:
+        """Return whether this leader may have let a client of the message have crowd's own 200."""
+        table = self._by_consumer.get(consumer)
+        return table is not None and (
+            position <= table.forgotten_through or position in table.acknowledged
+        )
+
+    def _record_acknowledgement(self, consumer: ConsumerId, position: Position) -> None:
+        table = self._by_consumer[consumer]
+        table.acknowledged.add(position)
+        if len(table.acknowledged) > ACKNOWLEDGED_MAX:
+            oldest = sorted(table.acknowledged)[: ACKNOWLEDGED_MAX // 2]
+            table.acknowledged.difference_update(oldest)
+            table.forgotten_through = max(table.forgotten_through, oldest[-1])
 
     def has_waiter_for(self, position: Position) -> bool:
         """Return whether a client waits for any consumer's response to this message."""
@@ -217,6 +239,7 @@ class ClientsAwaitingDelivery:
         if should_ack_early:
             self.ack_waiters_without_response(consumer, position, now_s)
         if should_ack_early or self._is_full_after_dropping_expired(now_s):
+            self._record_acknowledgement(consumer, position)
             callback(UNKNOWN)
             return
         waiters = self._by_consumer[consumer].waiters.setdefault(position, {})
@@ -241,6 +264,7 @@ class ClientsAwaitingDelivery:
         waiter = None if table is None else table.waiters.get(position, {}).get(client_node)
         if table is not None and waiter is not None and position not in table.rejected:
             self.remove_waiter(consumer, position, client_node)
+            self._record_acknowledgement(consumer, position)
             waiter.callback(UNKNOWN)
 
     # --- Calls from pipelines ---
@@ -259,6 +283,7 @@ class ClientsAwaitingDelivery:
         table = self._by_consumer.get(consumer)
         if table is not None and position in table.uncommitted:
             return  # the API has responded, and the outcome is being committed
+        self._record_acknowledgement(consumer, position)
         self._cache_result(consumer, position, UNKNOWN, now_s, is_safe_to_report=True)
         self.end_waits(consumer, position, UNKNOWN)
         self._make_response_evictable(consumer, position)

@@ -297,9 +297,8 @@ class WaitingClientRegistry:
             pending.callback(None if result == UNKNOWN else result)
 
     def _on_wait_timeout(self, key: _WaitKey, result: Deferred[WaitingClientResult | None]) -> None:
-        is_last = not any(timer.active() for timer, _ in self._waiting[key].values())
-        if key in self._releasing or (is_last and self._may_be_rejected(key)):
-            self._end_wait(key)
+        if key in self._releasing or self._may_be_rejected(key):
+            self._end_wait(key)  # also for a retry with the same key, which shares the subscription
             return
         del self._waiting[key][result]
         self._unsubscribe_from_unawaited_delivery(key)

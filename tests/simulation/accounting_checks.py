@@ -25,9 +25,8 @@ class Accounting(Check):
         self._acknowledged = set()
         self._received = set()
         """(consumer name, position) of each success response."""
-        self._last_wait = {}
-        """How the last wait for a message ended, by position. Its client may have disconnected."""
-        self._saw_rejection = set()
+        self._got_plain_200 = set()
+        """Messages for which a wait ended without the consumer's result."""
         self._format_4_after = None
         """By consumer id: how often it had been redefined when the log reached format 4."""
         self._restored_position = 0
@@ -42,12 +41,7 @@ class Accounting(Check):
                 self._received.add((request.service.name, metadata.position))
 
     def acknowledged_after_wait(self, consumer, position):
-        self._last_wait[position] = "200"
-
-    def waited(self, process, consumer, position, ending):
-        if ending.state == "rejected":
-            self._saw_rejection.add(position)
-        self._last_wait[position] = ending.state
+        self._got_plain_200.add(position)
 
     def entry_applied(self, ledger):
         if self._format_4_after is None and ledger.format >= FILTER_HISTORY_SINCE:
@@ -93,7 +87,7 @@ class Accounting(Check):
         if fate == "delivered":
             is_right = (consumer.name, position) in self._received
         elif fate == "rejected":
-            is_right = position in self._saw_rejection or self._last_wait.get(position) != "200"
+            is_right = position not in self._got_plain_200  # its client got an error, or left
         elif fate == "full":
             is_right = any(each.when_full == "skip" for _, each in consumer.defined)
         else:  # the reference model derives the others from commands that name the message

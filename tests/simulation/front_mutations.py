@@ -61,7 +61,7 @@ FRONT = (
     ),
     Mutation(
         "reject what others received", "a write that another consumer may have is a dead letter", PIPELINE,
-        "not deps.may_have_reached_others(self.consumer, position)", "True", profile="rejections",
+        "not self._deps.may_have_reached_others(self.consumer, position)", "True", profile="rejections",
     ),
     Mutation(
         "release during a rejection", "other consumers wait until a rejection is committed",
@@ -155,6 +155,11 @@ FRONT = (
         "acknowledge an expired wait unasked", "a client never gets 200 for a rejected write",
         "crowd/node/response_waits.py", ".route) in self.upstream_routes", ".route) in ()",
         profile="front", seeds=150,
+    ),
+    Mutation(
+        "reject an acknowledged write", "a write that got a 200 becomes a dead letter instead",
+        "crowd/delivery/pipeline.py", "if self._passthrough.may_be_acknowledged(position):", "if False:",
+        test="tests/unit/delivery/test_rejections.py::test_write_that_may_have_got_a_200_is_kept_when_a_retry_gets_its_rejection",
     ),
     Mutation(
         "release a wait during its rejection", "a wait outlasts the commit of its rejection",

@@ -67,7 +67,9 @@ class Engine:
         self.membership = SimpleNamespace(
             is_voter=self.connected.__contains__, state=MembershipState.VOTER
         )
-        self.housekeeper = SimpleNamespace(relocator=SimpleNamespace(obstacle=None))
+        self.housekeeper = SimpleNamespace(
+            relocator=SimpleNamespace(obstacle=None), missing_hash=SimpleNamespace(is_missing=False)
+        )
         self.reconfiguration = SimpleNamespace(
             add_member=lambda *change: self.calls.append(("enroll", *change)),
             remove_member=lambda *change: self.calls.append(("expel", *change)),

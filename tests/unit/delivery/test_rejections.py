@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from crowd.config.replays import build_replay_consumer
 from crowd.delivery.client_response import TOO_LARGE
+from crowd.delivery.response_waiters import ACKNOWLEDGED_MAX, ClientsAwaitingDelivery
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.ledger.message_status import message_status_of
 from crowd.model.command import ReplayDeadLetters
@@ -133,14 +134,28 @@ def test_write_that_an_earlier_leader_may_have_released_is_reported_as_dead():
     assert resumed == [("dead", 402)]
 
 
-def test_write_that_no_other_consumer_takes_is_rejected_after_a_failover():
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_write_that_may_have_got_a_200_is_kept_when_a_retry_gets_its_rejection(fails_over):
+    front = Front(reject_after(4.0))
+    front.post(b"bad", within_s=3.0)
+    front.pass_s(3)
+    if fails_over:
+        front.fail_over()
+    else:
+        waiters = front.node.dispatcher.awaited
+        (node,) = waiters._by_consumer[API].waiters[1]
+        waiters.release_waiter(API, 1, node)
+    retry = front.wait(1)
+    front.pass_s(5)
+    assert (retry, len(front.ledger.dead_letters)) == ([("dead", 402)], 1)
+
+
+def test_write_that_no_other_consumer_takes_is_rejected():
     front = Front(reject_after(1.0))
-    front.post(b"bad")
+    got = front.post(b"bad")
     front.cluster.define(replace(consumer("audit"), from_="now"))
-    front.fail_over()
-    resumed = front.wait(1)
     front.pass_s(2)
-    assert (resumed, front.node.bodies("audit")) == ([("rejected", 402)], [])
+    assert (got, front.node.bodies("audit")) == ([("rejected", 402)], [])
 
 
 def test_write_that_the_other_consumer_filters_out_is_rejected():
@@ -183,3 +198,12 @@ def test_outcomes_that_end_during_a_commit_share_one_entry():
     front.pass_s(0.02)
     assert results == [[("delivered", 201)]] * 4
     assert front.cluster.settled("api") == [(1, 1), (2, 4)]
+
+
+def test_acknowledgements_are_remembered_exactly_and_then_conservatively():
+    waiters, odd = ClientsAwaitingDelivery(), range(1, 4 * ACKNOWLEDGED_MAX, 2)
+    for position in odd:
+        waiters.ack_waiters_without_response(API, position, 0.0)
+    assert all(waiters.may_be_acknowledged(API, position) for position in odd)
+    assert not waiters.may_be_acknowledged(API, odd[-1] - 1)
+    assert len(waiters._by_consumer[API].acknowledged) <= ACKNOWLEDGED_MAX

@@ -144,8 +144,7 @@ class WaitingClientRegistry:
         self, position: Position, consumer: ConsumerId, within_s: float
     ) -> Deferred[WaitingClientResult | None]:
         """Fire with the message's outcome for `consumer`, or None if a plain 200 is due."""
-        leader = self._engine.raft.leader
-        if self._closed or self.in_flight >= WAITS_MAX or leader is None:
+        if self._closed or self.in_flight >= WAITS_MAX:
             self.counters.unknown += 1
             return succeed(None)
         pending: Deferred[WaitingClientResult | None] = Deferred()
@@ -155,7 +154,7 @@ class WaitingClientRegistry:
         self.in_flight += 1
         if key in self._releasing or self._try_subscribe_to_delivery(key, within_s):
             return pending
-        if len(self._waiting[key]) > 1:  # the leader may have received an earlier subscription
+        if self._may_be_rejected(key):  # the leader may have an earlier wait with the same key
             self._end_wait(key)
         else:
             self._respond_to_clients(key, UNKNOWN)
@@ -248,7 +247,8 @@ class WaitingClientRegistry:
             )
             self._on_leader_result((position, consumer), result)
         elif not self._engine.raft.is_leader:
-            if message.within_ms / 1000 > _NO_TIME_LEFT_S:  # only a leader can release a wait
+            # Only a leader may allow a 200. Newer peers ask the next one, but older ones need this.
+            if not self._engine.formats.peer_supports_format(peer, RELEASE_SINCE):
                 self._send_response_to_peer(peer, position, consumer, UNKNOWN)
         elif message.within_ms:
             on_result = partial(self._send_response_to_peer, peer, position, consumer)

@@ -249,13 +249,15 @@ def test_stopping_node_still_returns_responses_that_arrive_soon(cluster):
     assert results == [[DONE], [None]]
 
 
-def test_follower_responds_unknown_to_a_wait_request(cluster):
+@pytest.mark.parametrize("version", [3, 4])
+def test_follower_responds_unknown_only_to_an_older_peer(cluster, version):
     one, two = cluster.followers
+    cluster.engines[two].formats.record_peer_format(one, version)
     cluster.engines[two].peers.on_peer_message(one, SubscribeToDelivery(1, 1, 1000))
     answers = [
         m for _, to, m in cluster.wires.sent if isinstance(m, DeliveryResultNotice) and to == one
     ]
-    assert answers == [DeliveryResultNotice(1, 1, "unknown", 0, (), b"")]
+    assert answers == [DeliveryResultNotice(1, 1, "unknown", 0, (), b"")] * (version == 3)
 
 
 def test_i7_waits_are_bounded(cluster):

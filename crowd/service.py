@@ -296,7 +296,7 @@ class Node(Service):
         tls, peer = self._tls, self._peer_certificates
         components = RunningNodeServices(
             self.engine, self.dispatcher, self.ingress, self._waits, self._history, self._config,
-            has_failed_reload=lambda: self._reload is not None and self._reload.problems > 0,
+            reload_failure=lambda: None if self._reload is None else self._reload.failure,
             http_certificate_expiry=None if tls is None else lambda: tls.expires,
             peer_certificate_expiry=None if peer is None else lambda: peer.security.expires,
         )  # fmt: skip

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.dispatcher import Dispatcher
+    from crowd.model.errors import ConfigurationError
     from crowd.node.config_sync import ConfigFileProposer
     from crowd.node.history import ThroughputHistory
     from crowd.node.response_waits import WaitingClientRegistry
@@ -57,7 +58,7 @@ class RunningNodeServices(NamedTuple):
     waits: WaitingClientRegistry
     history: ThroughputHistory
     config: ConfigFileProposer
-    has_failed_reload: Callable[[], bool]
+    reload_failure: Callable[[], type[ConfigurationError] | None]
     http_certificate_expiry: Callable[[], datetime] | None
     peer_certificate_expiry: Callable[[], datetime] | None
 
@@ -82,9 +83,7 @@ class AdminServer:
             delivery_progress=progress,
             config_warnings=config.warnings,
             own_routes=config.route_paths_in_file,
-            config_drift=lambda: config.describe_config_file_drift(
-                has_failed_reload=node.has_failed_reload()
-            ),
+            config_drift=lambda: config.describe_config_file_drift(node.reload_failure()),
             last_backup_s=last_backup.timestamp_s,
             http_certificate_expiry=node.http_certificate_expiry,
             peer_certificate_expiry=node.peer_certificate_expiry,

@@ -195,3 +195,7 @@ class ConfigurationError(CrowdError):
     def __init__(self, problems: tuple[str, ...]) -> None:
         super().__init__("\n".join(problems))
         self.problems = problems
+
+
+class UpgradeRequiredError(ConfigurationError):
+    """The configuration is valid, but a member is unreachable or too old to support it."""

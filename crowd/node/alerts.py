@@ -32,6 +32,11 @@ URGENT: Final = (
 )  # fmt: skip
 """Alerts that should page an operator, most severe first."""
 
+RELOAD_NEEDS_UPGRADE: Final = (
+    "the configuration file is valid, but at the last reload a member was unreachable or too old to "
+    "support it, so the node keeps its previous configuration"
+)
+
 STATE_DIVERGED: Final = "CrowdStateDiverged"
 LOG_PINNED: Final = "CrowdLogPinned"
 
@@ -160,8 +165,11 @@ def local_node_alerts(engine: RaftEngine, checks: Mapping[str, tuple[bool, str]]
     if (file := checks.get("configuration", (True, ""))[1]).startswith("WARNING"):
         title = f"Node {name} failed to reload its configuration file"
         why = file.removeprefix("WARNING: ")
-        do = "Fix the file, then send the node SIGHUP to reload it"
-        found.append(Alert(UNCLAIMED, name, title, why, do, "crowd check FILE"))
+        do, command = "Fix the file, then send the node SIGHUP to reload it", "crowd check FILE"
+        if why.startswith(RELOAD_NEEDS_UPGRADE):
+            do = "Once every member is upgraded and connected, send the node SIGHUP to reload the file"
+            command = "crowd status"
+        found.append(Alert(UNCLAIMED, name, title, why, do, command))
     if engine.repairs.corrupt_entry_count or engine.store.corruption_reports:
         title, detail = f"Corrupt data on the disk of node {name}", checks["damage"][1]
         do = "The node repairs the data from its peers automatically. If this recurs, replace the disk"

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS, KEY_FORMAT
 from crowd.ledger.route_warnings import ConfigWarning, abbreviate_names, config_warnings
-from crowd.model.errors import ConfigurationError
+from crowd.model.errors import ConfigurationError, UpgradeRequiredError
+from crowd.node.alerts import RELOAD_NEEDS_UPGRADE
 from crowd.node.config_edits import (
     build_command,
     consumers_in_force,
@@ -100,8 +101,10 @@ class ConfigFileProposer:
         """
         if configuration.file_hash == self.configuration.file_hash:
             return
-        if reason := self._engine.formats.rejection_reason(self._build_command(configuration)):
-            raise ConfigurationError((reason,))
+        formats, command = self._engine.formats, self._build_command(configuration)
+        if reason := formats.rejection_reason(command):
+            error = ConfigurationError if formats.exceeds_limits(command) else UpgradeRequiredError
+            raise error((reason,))
 
     def replace_configuration(self, configuration: Configuration) -> None:
         self.configuration = configuration
@@ -125,10 +128,12 @@ class ConfigFileProposer:
         """Return route and consumer warnings, and first one if the nodes' configurations differ."""
         return config_mismatch_warnings(self.configuration, self._engine.ledger) + self.warnings()
 
-    def describe_config_file_drift(self, *, has_failed_reload: bool) -> str:
+    def describe_config_file_drift(self, reload_failure: type[ConfigurationError] | None) -> str:
         """Describe how this node's file differs from the other nodes' and from the replicated state."""
         detail = describe_config_drift(self.configuration, self._engine.ledger)
-        return f"WARNING: {_RELOAD_FAILED}; {detail}" if has_failed_reload else detail
+        if reload_failure is UpgradeRequiredError:
+            return f"WARNING: {RELOAD_NEEDS_UPGRADE}; {detail}"
+        return f"WARNING: {_RELOAD_FAILED}; {detail}" if reload_failure else detail
 
     @property
     def _is_caught_up(self) -> bool:

@@ -51,8 +51,8 @@ class ConfigReloader:
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
         self._is_scheduled = False
-        self.problems = 0
-        """Number of problems found, and logged, by the last reload."""
+        self.failure: type[ConfigurationError] | None = None
+        """The type of error that the last reload logged, or None if it succeeded."""
 
     def start(self) -> None:
         """Install the SIGHUP handler. Call from the main thread, even before the reactor runs."""
@@ -87,11 +87,11 @@ class ConfigReloader:
             if read.file_hash != old.file_hash or has_secrets:
                 await self.apply(effective)
         except ConfigurationError as error:
-            self.problems = len(error.problems)
+            self.failure = type(error)
             for problem in error.problems:
                 self._log.error("configuration reload failed: {problem}", problem=problem)
             return
-        self.configuration, self.problems = effective, 0
+        self.configuration, self.failure = effective, None
         needs_restart = list(changed_keys_needing_restart(old, read))
         for key in needs_restart:
             self._log.warn(

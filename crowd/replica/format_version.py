@@ -147,6 +147,10 @@ class LogFormatNegotiator:
         blockers = self.describe_upgrade_blockers(version)
         return blockers and f"{feature} requires support from every member, but {blockers}"
 
+    def exceeds_limits(self, command: Command) -> bool:
+        """Return whether `command` defines more routes or consumers than any log format allows."""
+        return bool(self._route_or_consumer_limit_error(command))
+
     def filter_by_supported_log_format(self, commands: Iterable[Command]) -> list[Command]:
         """Return the commands to propose now, given the log's current format.
 

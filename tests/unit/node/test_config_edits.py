@@ -10,7 +10,8 @@ from twisted.logger import capturedLogs, formatEvent
 
 from crowd.config.key_format import unquotes_json_ordering_keys
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, UpgradeLogFormat
-from crowd.model.errors import ConfigurationError
+from crowd.model.errors import UpgradeRequiredError
+from crowd.node.alerts import local_node_alerts
 from crowd.node.config_edits import build_command, consumers_in_force
 from crowd.node.config_record import FILE_NAME, FILES_MAX, ConfigRecord
 from tests.unit.ledger.history import History
@@ -273,13 +274,26 @@ def test_only_an_edit_can_make_a_reload_wait_for_a_log_format():
     name, down = cluster.followers
     cluster.crash(down)
     proposer, waits = cluster.run(0.1).proposers[name], file(more="idempotent = false\n")
-    with pytest.raises(ConfigurationError, match=f"{down} is unreachable"):
+    with pytest.raises(UpgradeRequiredError, match=f"{down} is unreachable"):
         proposer.require_log_format_supports_config(parse(waits, name))
     cluster.restart(name, waits).run(2)
     cluster.proposers[name].require_log_format_supports_config(parse(waits, name))
     assert not cluster.is_applied(name)
     cluster.start(down).sync()
     assert cluster.warnings(name) == []
+
+
+def test_valid_file_that_a_member_cannot_support_is_not_reported_as_invalid():
+    cluster = ConfiguredCluster().start().sync()
+    name, down = cluster.followers
+    cluster.crash(down)
+    proposer, waits = cluster.run(0.1).proposers[name], file(more="idempotent = false\n")
+    with pytest.raises(UpgradeRequiredError) as refusal:
+        proposer.require_log_format_supports_config(parse(waits, name))
+    checks = {"configuration": (True, proposer.describe_config_file_drift(refusal.type))}
+    (alert,) = local_node_alerts(cluster.engines[name], checks)
+    assert alert.why.startswith("the configuration file is valid")
+    assert alert.do.startswith("Once every member is upgraded and connected, send the node SIGHUP")
 
 
 @pytest.mark.parametrize("seed", range(4))

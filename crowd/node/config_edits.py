@@ -10,7 +10,8 @@ Invariant: a file changes a definition that the cluster has, or had, only if its
 
 An edit is a difference from the *baseline*, the file that the ledger last applied for this node
 (`crowd.node.config_record`). A node on a new disk has no baseline. It cannot distinguish an edited
-table from an outdated one, so it proposes only what the cluster never had.
+table from an outdated one, so it proposes only what the cluster never had: consumers, routes, and
+subscriptions to those routes.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import msgspec
 from crowd.config.key_format import with_legacy_key_quoting
 from crowd.config.loader import hash_definitions
 from crowd.model.command import ApplyConfig
+from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.config_record import FileDigests
 from crowd.replica.format_version import required_log_format
 
@@ -105,8 +107,29 @@ def build_command(
     # A cluster without routes has no keys, and has only the default limits if it is new.
     sets_limits = _LIMITS in edited or not (has_baseline or ledger.routes)
     consumers = tuple(filter(is_proposed, config.consumers))
+    for table in () if has_baseline else config.consumers:
+        if (current := in_force.get(table.name)) is not None and not is_proposed(table):
+            widened = with_new_routes(current, table, config, ledger)
+            consumers += (widened,) if widened != current else ()
     limits = config.idempotency if sets_limits else None
     return ApplyConfig(node, config.file_hash, routes, consumers, limits)
+
+
+def with_new_routes(
+    current: ConsumerDefinition, table: ConsumerDefinition, config: Configuration, ledger: Ledger
+) -> ConsumerDefinition:
+    """Return `current`, also subscribed to the routes that `table` names and the cluster never had.
+
+    The node is about to accept messages on them, and no operator can have ended a subscription to
+    a route that never existed. The rest of the table may still be outdated. So may its subscription
+    to an existing route: the ledger does not record whether an operator ended that.
+    """
+    new_paths = {each.path for each in config.routes} - ledger.routes.keys() - {*current.routes}
+    routes = (*current.routes, *(path for path in table.routes if path in new_paths))
+    if not current.routes or routes == current.routes or len(routes) > LIST_ITEMS_MAX:
+        return current  # without `routes`, a consumer already has all of them
+    is_same = {*routes} == {*table.routes}
+    return msgspec.structs.replace(current, routes=table.routes if is_same else routes)
 
 
 def _unedited_route(

@@ -40,6 +40,16 @@ DEFINITIONS = (
         test=TESTS + "node_without_a_baseline_adds_only_what_the_cluster_never_had",
     ),
     Mutation(
+        "file adds a route without its subscribers", "a new route is delivered to the tables that name it",
+        EDITS, "(widened,) if widened != current else ()", "()",
+        test=TESTS + "node_without_a_baseline_subscribes_to_the_routes_that_it_adds",
+    ),
+    Mutation(
+        "file renews an ended subscription", "an unedited table subscribes only to routes that are new",
+        EDITS, " - ledger.routes.keys() - ", " - ",
+        test=TESTS + "node_without_a_baseline_subscribes_to_the_routes_that_it_adds",
+    ),
+    Mutation(
         "file is compared with the baseline only", "an edit that is undone may still be committed",
         EDITS, "for each in earlier)", "for each in earlier[:1])",
         test=TESTS + "edit_that_is_undone_before_it_commits_is_overwritten",

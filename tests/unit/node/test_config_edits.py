@@ -152,6 +152,31 @@ def test_node_without_a_baseline_adds_only_what_the_cluster_never_had(cluster, j
     assert cluster.sync().in_force() == {"crm": 3, "new": 7}
 
 
+def shop(routes, concurrency=1, served=("/old",)):
+    text = "".join(f'[[route]]\npath = "{path}"\n' for path in served)
+    text += f'[[consumer]]\nname = "shop"\nurl = "http://shop"\nconcurrency = {concurrency}\n'
+    return file(more=text + (f"routes = {routes}\n" if routes else ""))
+
+
+@pytest.mark.parametrize(
+    ("in_force", "table", "expected"),
+    [
+        (["/leads"], ["/leads", "/new"], ["/leads", "/new"]),
+        (["/leads"], ["/new"], ["/leads", "/new"]),  # never narrowed
+        (["/leads"], ["/leads", "/old", "/new"], ["/leads", "/new"]),  # an operator ended /old
+        (["/leads"], [], ["/leads"]),
+        ([], ["/new"], []),
+    ],
+)
+def test_node_without_a_baseline_subscribes_to_the_routes_that_it_adds(in_force, table, expected):
+    cluster = ConfiguredCluster()
+    cluster.files = dict.fromkeys(cluster.names, shop(["/leads", "/old"]))
+    cluster.start().sync().apply(shop(in_force, concurrency=9))
+    wipe_disk(cluster, shop(table, served=("/old", "/new")))
+    definition = consumers_in_force(cluster.sync().ledger)["shop"]
+    assert (sorted(definition.routes), definition.concurrency) == (expected, 9)
+
+
 def test_node_that_is_catching_up_does_not_take_a_consumer_for_new(cluster):
     """Its ledger stays at an entry before the consumer was created, while it can still propose."""
     name = cluster.followers[0]

@@ -26,6 +26,7 @@ from crowd.cli.terminal import (
     print_error,
     require_confirmation,
 )
+from crowd.model.command import FILTER_HISTORY_SINCE
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 
@@ -165,13 +166,13 @@ def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     tables = load_consumer_tables(file, lambda text: print_error(f"WARNING: {text}"))
     endpoint = select_leader_or_freshest_node(endpoints)
     token = endpoint.read_token()
-    starts = {
-        old["name"]: old["definition"]["from"] for old in _fetch_consumers_from_node(endpoint)
-    }
-    for table in tables:
-        definition = read_consumer(table, str(file), None)
-        name = definition.name
-        expected = msgspec.json.decode(msgspec.json.encode(config_struct_to_json(definition)))
+    existing = _fetch_consumers_from_node(endpoint)
+    starts = {old["name"]: old["definition"]["from"] for old in existing}
+    parsed = [config_struct_to_json(read_consumer(table, str(file), None)) for table in tables]
+    definitions = msgspec.json.decode(msgspec.json.encode(parsed))
+    _require_safe_filter_changes(endpoint, existing, definitions)
+    for table, expected in zip(tables, definitions, strict=True):
+        name = expected["name"]
         response = endpoint.request("POST", "/api/consumers", table, token=token)
         poller.wait_until(endpoint, partial(_is_definition_applied, endpoint, expected))
         missed, unserved = response.get("left_behind", 0), response.get("unserved", [])
@@ -191,6 +192,36 @@ def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
                 f"`from` applies only to a new consumer; use `crowd replay {name}` to deliver earlier messages"
             )
     return 0
+
+
+def _require_safe_filter_changes(
+    endpoint: AdminEndpoint, consumers: Sequence[JsonObject], definitions: Sequence[JsonObject]
+) -> None:
+    """Raise CrowdError if `endpoint` is an older node that would apply a new filter to a backlog.
+
+    It would drop the messages that the filter excludes. Choosing an upgraded node does not help:
+    that refuses the same change while the older one is connected (`crowd.replica.format_version`).
+    """
+    filters = {each["name"]: _filter_options(each) for each in definitions}
+    for consumer in consumers:
+        name = consumer.get("replay_of") or consumer["name"]
+        new = filters.get(name)
+        if not (consumer["backlog"] and new and new != _filter_options(consumer["definition"])):
+            continue
+        status = endpoint.request("GET", "/api/status")
+        node = status["name"]
+        if status.get("format", {}).get("members", {}).get(node, 1) < FILTER_HISTORY_SINCE:
+            raise CrowdError(
+                f"changing the filter of consumer {name} could drop its pending messages, because "
+                f"{node} runs an older version of crowd. Nothing was changed; upgrade every node "
+                "first, or wait until the backlog is delivered"
+            )
+
+
+def _filter_options(definition: JsonObject) -> JsonObject:
+    """Return ``filter`` and ``exclude``, if set, under their names in the admin API."""
+    options = definition.get("options", {})
+    return {name: options[name] for name in ("only", "unless") if name in options}
 
 
 def fetch_consumers(endpoints: Sequence[AdminEndpoint]) -> list[JsonObject]:

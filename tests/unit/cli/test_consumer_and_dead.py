@@ -230,6 +230,33 @@ def test_consumers_of_a_file_are_applied(run, port, tmp_path):
     ]
 
 
+@pytest.mark.parametrize(
+    ("newest_format", "facts", "table", "is_refused"),
+    [
+        (3, {}, 'filter = {"json:/t" = "typo"}', True),
+        (3, {}, 'filter = {"json:/t" = "order"}\nexclude = {"json:/u" = "x"}', True),
+        (3, {"name": "audit.replay-1", "replay_of": "audit"}, 'filter = {"json:/t" = "x"}', True),
+        (3, {"backlog": 0}, 'filter = {"json:/t" = "typo"}', False),
+        (3, {}, 'filter = {"json:/t" = "order"}\nconcurrency = 2', False),
+        (3, {}, "", False),
+        (4, {}, 'filter = {"json:/t" = "typo"}', False),  # the node decides
+    ],
+)
+def test_older_node_is_not_sent_a_new_filter_for_a_backlog(
+    run, port, tmp_path, newest_format, facts, table, is_refused
+):
+    old = {"name": "audit", "url": "http://h", "filter": {"json:/t": "order"}}
+    definition = config_struct_to_json(read_consumer(old, "t", None))
+    port.consumers = [consumer(definition=definition) | facts]
+    port.status = fake_admin.status(format={"members": {"a": newest_format}})
+    port.error_response = (409, {"title": "Received"})
+    file = tmp_path / "file.toml"
+    file.write_text(f'[[consumer]]\nname = "audit"\nurl = "http://h"\n{table}\n')
+    output = run("consumer", "apply", str(file), status=1)
+    assert ("because a runs an older version of crowd" in output) == is_refused
+    assert len(port.requests) == (not is_refused)
+
+
 def test_apply_warns_about_an_option_without_effect(port, tmp_path, capsys):
     file, token = tmp_path / "file.toml", tmp_path / "token"
     token.write_text(TOKEN)

@@ -29,6 +29,8 @@ FILES_MAX: Final = 8
 is applied, which is more than one only while the node has no quorum.
 """
 
+_READ_ERRORS: Final = (OSError, msgspec.MsgspecError, UnicodeDecodeError)
+
 
 class FileDigests(msgspec.Struct, frozen=True):
     """One version of a configuration file: its hash, and the digest of each table by its label."""
@@ -40,6 +42,36 @@ class FileDigests(msgspec.Struct, frozen=True):
 class _Contents(msgspec.Struct, frozen=True):
     files: tuple[FileDigests, ...] = ()
     logged_index: int = 0
+
+
+def _read(filesystem: FileSystem, directory: str) -> _Contents:
+    with closing(filesystem.open(f"{directory}/{FILE_NAME}")) as file:
+        return msgspec.json.decode(file.read(file.size(), 0), type=_Contents)
+
+
+def _write(filesystem: FileSystem, directory: str, contents: _Contents) -> None:
+    path = f"{directory}/{FILE_NAME}"
+    temporary = f"{path}.new"
+    with closing(filesystem.open(temporary, create=True)) as file:
+        file.write(msgspec.json.encode(contents), 0)
+        # Sync before the rename, so that a crash leaves either the old or the new record.
+        file.sync()
+    filesystem.rename(temporary, path)
+    # Make the name durable before the configuration is proposed.
+    filesystem.sync_directory(directory)
+
+
+def read_recorded_files(filesystem: FileSystem, directory: str) -> tuple[FileDigests, ...]:
+    """Return the files in a stopped node's record; none if it is missing or unreadable."""
+    try:
+        return _read(filesystem, directory).files
+    except _READ_ERRORS:
+        return ()
+
+
+def write_first_record(filesystem: FileSystem, directory: str, file: FileDigests) -> None:
+    """Durably replace a stopped node's record with one that has only `file`."""
+    _write(filesystem, directory, _Contents((file,)))
 
 
 class ConfigRecord:
@@ -59,11 +91,10 @@ class ConfigRecord:
     def load(self) -> None:
         """Read the record. A missing or unreadable one counts as empty."""
         try:
-            with closing(self._filesystem.open(self._path)) as file:
-                self._contents = msgspec.json.decode(file.read(file.size(), 0), type=_Contents)
+            self._contents = _read(self._filesystem, self._directory)
         except FileNotFoundError:
             pass
-        except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except _READ_ERRORS as error:
             self._log_file_error("read", error)
         self._submitted = self._contents
 
@@ -110,17 +141,8 @@ class ConfigRecord:
     def _submit_if_changed(self) -> None:
         if self._contents != self._submitted and not self._is_closed:
             self._submitted, self.is_saving = self._contents, True
-            self._executor.submit(partial(self._write, self._contents), self._on_written)
-
-    def _write(self, contents: _Contents) -> None:
-        temporary = f"{self._path}.new"
-        with closing(self._filesystem.open(temporary, create=True)) as file:
-            file.write(msgspec.json.encode(contents), 0)
-            # Sync before the rename, so that a crash leaves either the old or the new record.
-            file.sync()
-        self._filesystem.rename(temporary, self._path)
-        # Make the name durable before the configuration is proposed.
-        self._filesystem.sync_directory(self._directory)
+            write = partial(_write, self._filesystem, self._directory, self._contents)
+            self._executor.submit(write, self._on_written)
 
     def _on_written(self, error: BaseException | None) -> None:
         if error is not None:

@@ -17,6 +17,7 @@ from crowd.cli.offline import (
     summarize_restored_state,
 )
 from crowd.cli.output import print_json, text_printer
+from crowd.cli.restored_definitions import record_file_as_baseline, report_definitions
 from crowd.cli.terminal import ExitStatus, print_error, prompt_confirmation
 from crowd.config.loader import load_file
 from crowd.config.shared_file import NodeSelection
@@ -127,6 +128,7 @@ def recover_cluster_from_surviving_node(
             f"Entries up to {state.commit_index} are known to be committed."
         )
         report_undelivered_counts(summary, report)
+        summary |= report_definitions(configuration, state.ledger, report)
         _report_recovery_risks(state, report)
         if audit.has_losses:
             problem = f"{name} lacks {audit.summary}; it may have been catching up"
@@ -145,6 +147,7 @@ def recover_cluster_from_surviving_node(
         if not confirm():
             return summary
         tag = bootstrap_cluster_with_new_id(node, state, members, audit)
+        record_file_as_baseline(configuration, directory)
     print_startup_instructions(configuration, members, tag, report)
     return summary | {"tag": tag}
 

@@ -23,6 +23,7 @@ from crowd.cli.offline import (
     summarize_restored_state,
 )
 from crowd.cli.output import print_json, text_printer
+from crowd.cli.restored_definitions import record_file_as_baseline, report_definitions
 from crowd.config.loader import load_file
 from crowd.config.shared_file import NodeSelection
 from crowd.model.errors import CrowdError, UsageError
@@ -138,11 +139,13 @@ def restore_from_backup(
                 configuration, state, members_from_config=members_from_config
             )
             new_tag = bootstrap_cluster_with_new_id(node, state, members, audit)
+            record_file_as_baseline(configuration, part)
     report(f"Restored cluster {header.tag} as of {format_time(header.recovery_point_us)}.")
     summary = summarize_restored_state(state, audit)
     report_undelivered_counts(summary, report)
     if audit.has_losses:
         report(f"WARNING: the backup lacks {audit.summary}. The new cluster drops them.")
+    summary |= report_definitions(configuration, state.ledger, report)
     print_startup_instructions(configuration, members, new_tag, report)
     return summary | {
         "entries": entries,

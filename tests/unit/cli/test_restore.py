@@ -14,6 +14,7 @@ from crowd.cli.backup_file import read_backup_file_metadata
 from crowd.cli.commands import restore
 from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.offline import select_member_addresses
+from crowd.config.loader import from_text, load_file
 from crowd.model.command import (
     AcceptMessages,
     ApplyConfig,
@@ -24,7 +25,10 @@ from crowd.model.command import (
     Member,
     OpenProposalSession,
     PurgeDeadLetters,
+    RemoveConsumer,
 )
+from crowd.node.config_edits import digest_tables
+from crowd.node.config_record import read_recorded_files
 from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.repair.offline_node import OfflineNode
@@ -183,3 +187,59 @@ def test_recover_says_to_stop_a_running_node_and_rejects_an_empty_one(lost, caps
         assert "systemctl stop crowd" in capsys.readouterr().err
     assert main(["recover", "--yes", lost.file]) == 1
     assert "contains no cluster data" in capsys.readouterr().err
+
+
+def shop(more='routes = ["/orders"]', paths=("/orders", "/old")):
+    routes = "".join(f'[[route]]\npath = "{path}"\n' for path in paths)
+    return f'[node]\nname = "crowd"\ndata_dir = "a"\n{routes}[[consumer]]\nname = "shop"\nurl = "http://shop"\n{more}\n'
+
+
+def restore_shop(tmp_path, capsys, text, *commands):
+    """Restore a backup of `shop()`, which has one old dead letter, with `text` as the file."""
+    old, file = from_text(shop(), "old.toml"), tmp_path / "a.toml"
+    config = ApplyConfig("a", old.file_hash, old.routes, old.consumers)
+    log = [LOG[0], entry(3, config), *LOG[2:]]
+    log += [entry(index, command) for index, command in enumerate(commands, 10)]
+    put(tmp_path / "backup", "full", 2, len(log) + 1, entries=log)
+    file.write_text(text)
+    assert main(["restore", str(tmp_path / "backup"), str(file), "--json"]) == 0
+    out, err = capsys.readouterr()
+    return json.loads(out), err
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        (shop(), ""),
+        (shop('routes = ["/new", "/orders"]', ("/orders", "/new")), ""),  # the node subscribes it
+        (shop('routes = ["/old"]'), 'routes from ["/orders"] to ["/old"]'),
+        (shop('routes = ["/orders"]\nfilter = {"json:/t" = "a"}'), "filter from (not set) to"),
+        (shop().replace("//shop", "//moved/secret"), "url from"),
+    ],
+)
+def test_tables_that_will_not_be_in_force_are_reported(tmp_path, capsys, text, warning):
+    summary, restored = restore_shop(tmp_path, capsys, text)
+    assert summary["differing_consumers"] == (["shop"] if warning else [])
+    assert main(["recover", "--yes", str(tmp_path / "a.toml")]) == 0
+    for output in (restored, capsys.readouterr().out):
+        assert (f"shop differs; the file would change {warning}" in output) == bool(warning)
+        assert ("`crowd consumer apply FILE` BEFORE traffic returns" in output) == bool(warning)
+        assert "secret" not in output
+
+
+def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, capsys):
+    _, output = restore_shop(tmp_path, capsys, shop(), RemoveConsumer(1, "drop"))
+    assert "consumer shop is in the file, but was removed from the cluster" in output
+    assert "purge 1 dead letter of shop (removed)" in output
+
+
+def test_expired_dead_letters_are_reported_and_a_later_edit_counts(tmp_path, capsys):
+    summary, output = restore_shop(tmp_path, capsys, shop())
+    assert summary["expired_letters"] == {"shop": 1}
+    assert "raise dead_letter.max_age in the table of shop before you start the node" in output
+    file = tmp_path / "a.toml"
+    recorded = read_recorded_files(DiskFileSystem(), str(tmp_path / "a"))
+    assert recorded == (digest_tables(load_file(file)),)
+    file.write_text(shop('dead_letter.max_age = "365 d"'))
+    assert main(["recover", "--show", "--json", str(file)]) == 0
+    assert json.loads(capsys.readouterr().out)["differing_consumers"] == []

@@ -1,0 +1,120 @@
+"""Comparison of the consumers in restored or recovered data with the node's configuration file.
+
+The data may be older than the file, or the file older than the data. A node cannot determine which,
+so it keeps the data's definitions (`crowd.node.config_edits`), and the operator has to decide.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final
+
+from crowd.config.options import CONSUMER
+from crowd.model.units import format_count
+from crowd.node.config_edits import (
+    consumers_in_force,
+    digest_tables,
+    edited_tables,
+    with_new_routes,
+)
+from crowd.node.config_record import read_recorded_files, write_first_record
+from crowd.node.definition_diff import changed_options
+from crowd.storage.journal import DiskFileSystem
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+    from pathlib import Path
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.model.definition import ConsumerDefinition
+
+STARTUP_MARGIN_US: Final = 3_600_000_000
+"""Dead letters that expire within this time count as expired: the node is not started at once."""
+
+
+def record_file_as_baseline(configuration: Configuration, directory: Path) -> None:
+    """Make the node apply the tables that are edited between now and its start.
+
+    It does so before it delivers or purges anything. An existing record has the same effect.
+    """
+    disk = DiskFileSystem()
+    if not read_recorded_files(disk, str(directory)):
+        write_first_record(disk, str(directory), digest_tables(configuration))
+
+
+def report_definitions(
+    configuration: Configuration, ledger: Ledger, report: Callable[[str], None]
+) -> dict[str, Any]:
+    """Warn of tables that will not be in force, and of dead letters that will be purged.
+
+    Returns the same as fields of the command's summary.
+    """
+    at_startup = _definitions_at_startup(configuration, ledger)
+    differences = dict(_describe_differences(configuration, at_startup))
+    for name, difference in differences.items():
+        report(f"WARNING: consumer {name} {difference}.")
+    if differences:
+        report(
+            "The new cluster does not use these tables. If they are current, start the nodes and run "
+            "`crowd consumer apply FILE` BEFORE traffic returns, or consumers may miss messages; "
+            "`crowd replay NAME --since TIME` delivers any that were missed. "
+            "To apply a table before the first delivery, edit it before you start the node."
+        )
+    expired = _count_expired_dead_letters(ledger, at_startup)
+    for name, count in expired.items():
+        remedy = (
+            f"To keep them, raise dead_letter.max_age in the table of {name} before you start the node"
+            if name in at_startup
+            else "They cannot be kept, because the consumer was removed"
+        )
+        report(
+            f"WARNING: the node will purge {format_count(count, 'dead letter')} of {name} at startup "
+            f"or within an hour, because of the maximum age. {remedy}."
+        )
+    return {"differing_consumers": list(differences), "expired_letters": dict(expired)}
+
+
+def _definitions_at_startup(
+    configuration: Configuration, ledger: Ledger
+) -> dict[str, ConsumerDefinition]:
+    """Return the consumers that the new cluster has once it has applied this file."""
+    recorded = read_recorded_files(DiskFileSystem(), configuration.node.directory)
+    edited = edited_tables([*recorded[-1:], digest_tables(configuration)])
+    removed = {each.name for each in ledger.removed_consumers.values()}
+    definitions = consumers_in_force(ledger)
+    for table in configuration.consumers:
+        current = definitions.get(table.name)
+        if f"consumer {table.name}" in edited or (current is None and table.name not in removed):
+            definitions[table.name] = table
+        elif current is not None:
+            definitions[table.name] = with_new_routes(current, table, configuration, ledger)
+    return definitions
+
+
+def _describe_differences(
+    configuration: Configuration, definitions: Mapping[str, ConsumerDefinition]
+) -> Iterator[tuple[str, str]]:
+    for table in configuration.consumers:
+        if table.name not in definitions:
+            yield table.name, "is in the file, but was removed from the cluster"
+        elif changes := changed_options(CONSUMER, definitions[table.name], table):
+            yield table.name, f"differs; the file would change {', '.join(map(str, changes))}"
+
+
+def _count_expired_dead_letters(
+    ledger: Ledger, definitions: Mapping[str, ConsumerDefinition]
+) -> Counter[str]:
+    startup_us = max(ledger.log_time_us, time.time_ns() // 1_000) + STARTUP_MARGIN_US
+    expired: Counter[str] = Counter()
+    for number in ledger.expired_dead_letters(startup_us, len(ledger.dead_letters)):
+        letter = ledger.dead_letters[number]
+        if letter.consumer in ledger.removed_consumers:
+            expired[f"{ledger.removed_consumers[letter.consumer].name} (removed)"] += 1
+            continue
+        consumer = ledger.consumers[letter.consumer].definition
+        # An edit that the node has yet to apply may already have raised the maximum age.
+        if letter.created_us + definitions.get(consumer.name, consumer).dead.for_us <= startup_us:
+            expired[consumer.name] += 1
+    return expired

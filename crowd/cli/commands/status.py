@@ -8,6 +8,7 @@ from crowd.cli.admin_client import JsonObject, endpoints_from_options
 from crowd.cli.cluster_status import fetch_cluster_status, most_up_to_date_node
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize
+from crowd.delivery.scheduling.outcome import DETAILS_WITHHELD
 from crowd.model.units import format_count
 
 if TYPE_CHECKING:
@@ -115,7 +116,9 @@ def _format_alert(alert: JsonObject) -> list[str]:
         alert["title"], SeverityColor.BAD if alert["urgent"] else SeverityColor.WARNING
     )
     command_lines = [f"          {alert['command']}"] if alert["command"] else []
-    return ["", title, f"  cause:  {alert['why']}", f"  action: {alert['do']}", *command_lines]
+    # Alerts are public, so they refer to this command for an error's text. The consumer's line has it.
+    cause = alert["why"].replace(f"; {DETAILS_WITHHELD}", "").replace(f": {DETAILS_WITHHELD}", "")
+    return ["", title, f"  cause:  {cause}", f"  action: {alert['do']}", *command_lines]
 
 
 def _format_versions(nodes: Sequence[JsonObject]) -> list[str]:
@@ -128,7 +131,9 @@ def _format_versions(nodes: Sequence[JsonObject]) -> list[str]:
     if not formats:
         return []
     versions = ", ".join(f"{node['name']} {node.get('version', 'older')}" for node in reachable)
-    newest = max(formats, key=lambda state: state["log"])
+    # Each node reports a downgrade from its own version. At equal log formats, the newest version
+    # is the one that may still be downgraded.
+    newest = max(formats, key=lambda state: (state["log"], state["can_go_back"]))
     downgrade = "possible" if newest["can_go_back"] else "no longer possible"
     wait_reasons = sorted({state["waiting"] for state in formats} - {""})
     return [

@@ -15,6 +15,7 @@ from crowd.cli.cluster_status import (
 from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.commands.status import format_status
 from crowd.config.value_types import admin_url
+from crowd.delivery.scheduling.outcome import DETAILS_WITHHELD
 from crowd.model.errors import ConfigurationError
 from tests.unit.cli import fake_admin
 
@@ -125,6 +126,17 @@ def test_versions_and_downgrade_availability_are_reported():
     )
     assert versions.endswith("log format 2, a downgrade is no longer possible")
     assert waits == "  format upgrade pending: found x"
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_downgrade_in_a_mixed_cluster_is_judged_by_the_newest_version(step):
+    state = {"log": 3, "members": {}, "waiting": ""}
+    nodes = [
+        node("a", "leader", version="0.3.0", format=state | {"can_go_back": False}),
+        node("b", version="0.4.0", format=state | {"can_go_back": True}),
+    ]
+    lines = format_status(status_of(*nodes[::step]))
+    assert lines[-1].endswith("log format 3, a downgrade is possible")
 
 
 def test_unreachable_node_is_reported_with_the_reason():
@@ -239,6 +251,14 @@ def test_state_hashes_of_older_releases_are_compared_by_the_client(fields, named
     assert [(each["name"], each["who"]) for each in alerts] == [
         ("CrowdStateDiverged", name) for name in named
     ]
+
+
+@pytest.mark.parametrize("error", ["undeliverable:", "refused: SQLSTATE 22P02;"])
+def test_alert_does_not_advise_running_the_command_that_prints_it(error):
+    why = f"it failed ({error} {DETAILS_WITHHELD})"
+    status = status_of(node("a", "leader"))
+    status["alerts"] = [{"title": "", "why": why, "do": "", "urgent": True, "command": ""}]
+    assert f"  cause:  it failed ({error[:-1]})" in format_status(status)
 
 
 def test_alerts_are_printed_last_with_advice():

@@ -63,6 +63,8 @@ class NodeStatusReport(msgspec.Struct, frozen=True):
     """Corrupt log entries that an erasure had to skip."""
     storage: StorageReport | None = None
     """None from release 0.3 and earlier."""
+    superseded_entries: bool = False
+    """Whether the node's files have entries from before a snapshot, which an erasure may miss."""
 
 
 @dataclass(eq=False)
@@ -254,5 +256,6 @@ class ClusterOverview:
             disk_floor_bytes=engine.backpressure.reserved_disk_bytes(space),
             erasing=has_pending_erasure(engine),
             unerased_entries=engine.eraser.skipped_corrupt_entry_count,
+            superseded_entries=engine.installer.has_superseded_entries,
             storage=local_storage_report(engine),
         )

@@ -1,6 +1,8 @@
 """Restores the replicated state from a local checkpoint or from the leader's snapshot.
 
 This replaces pysyncobj's snapshot loading, which can lose acknowledged entries (defects D5, D10).
+
+A node never applies the erasures that a snapshot covers, so it deletes all entries below it.
 """
 
 from __future__ import annotations
@@ -26,8 +28,15 @@ class SnapshotInstaller:
         self._replica = replica
         self.in_progress: Checkpoint | None = None
         """The snapshot that is restored, but whose log entry is not yet known to be durable."""
+        self._installed_index = 0
         self.installed_hooks: list[Callable[[], None]] = []
         """Called when the leader's snapshot has replaced the ledger's state."""
+
+    @property
+    def has_superseded_entries(self) -> bool:
+        """Whether entries below an installed snapshot remain on disk until the next compaction."""
+        journal = self._replica.journal
+        return journal.first_index < self._installed_index or journal.holds_discarded_entries()
 
     def restore_checkpoint(self, checkpoint: Checkpoint, contents: CheckpointContents) -> None:
         """Replace the ledger's state. Raises CorruptDataError if the checkpoint is invalid."""
@@ -58,6 +67,7 @@ class SnapshotInstaller:
         call_hooks(self.installed_hooks)
         self.in_progress = checkpoint
         replica.raft.install_snapshot(contents.entry)
+        replica.journal.discard_entries_below(checkpoint.index)  # if Raft kept a matching log
         replica.reconfiguration.update_raft_config_from_ledger()
         replica.journal.flush()
         replica.scheduler.schedule_tick()
@@ -66,5 +76,5 @@ class SnapshotInstaller:
         """Mark the snapshot as installed once the log that starts with it is durable."""
         snapshot = self.in_progress
         if snapshot is not None and self._replica.journal.durable_index >= snapshot.index:
-            self.in_progress = None
+            self.in_progress, self._installed_index = None, snapshot.index
             self._replica.store.adopt_received_checkpoint(snapshot)

@@ -265,7 +265,8 @@ class LogCompactor:
         base = self._store.base
         if base is None:
             return
-        if base.index > self._journal.first_index:
+        # At equality, this deletes the segments that a snapshot's log reset has emptied.
+        if base.index >= self._journal.first_index:
             self._journal.deleteEntriesTo(
                 base.index - self._journal.first_index, segments_max=SEGMENTS_PER_STEP
             )

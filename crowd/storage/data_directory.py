@@ -122,6 +122,8 @@ def _align_log_with_checkpoint(
     index, term = checkpoint.index, checkpoint.term
     within = journal.first_index <= index <= journal.last_index
     if within and journal.term_at(index) == term:
+        if not checkpoint.installed:
+            journal.discard_entries_below(index)  # as `SnapshotInstaller.install` does
         return
     if not checkpoint.installed:
         # The node stopped after receiving the snapshot but before resetting the log.

@@ -80,6 +80,20 @@ ERASED = (
         ),),
     ),
     Mutation(
+        "reset the log within its segment", "entries that a snapshot replaces leave the disk",
+        "crowd/storage/journal/appender.py",
+        "        elif truncation and truncation.kind is RecordKind.RESET:\n", "        elif False:\n",
+        test="tests/unit/replica/test_erasure_by_snapshot.py"
+        "::test_member_that_skips_an_erasure_by_snapshot_deletes_its_old_log",
+    ),
+    Mutation(
+        "keep a matching log below a snapshot", "entries that a snapshot covers leave the disk",
+        "crowd/storage/journal/journal.py",
+        "        if index <= self.first_index:\n            return\n", "        return\n",
+        test="tests/unit/replica/test_erasure_by_snapshot.py"
+        "::test_matching_log_keeps_only_the_entries_from_the_snapshot_on",
+    ),
+    Mutation(
         "keep a replay's search text", "the search text is erased when its replay ends",
         "crowd/ledger/erasures.py",
         "                self._queue_search_text_erasure(each, each)\n", "                pass\n",

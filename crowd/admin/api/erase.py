@@ -38,7 +38,9 @@ def has_pending_erasure(engine: RaftEngine) -> bool:
     # After a start or a snapshot, the dead-letter store is reconciled with the ledger in the background.
     is_reconciled = letters.has_all_payloads or letters.not_stored_locally_count > 0
     is_durable = letters.is_durable_through(engine.ledger.applied_index)
-    return bool(engine.eraser.entries_left_to_scan) or not (is_reconciled and is_durable)
+    is_deleting = engine.installer.in_progress is not None or engine.journal.has_segments_to_delete
+    is_rewriting = bool(engine.eraser.entries_left_to_scan)
+    return is_rewriting or is_deleting or not (is_reconciled and is_durable)
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,7 @@ class EraseApi:
             "entries_left": self.engine.eraser.entries_left_to_scan,
             "done": is_applied and not has_pending_erasure(self.engine),
             "unreadable_entries": self.engine.eraser.skipped_corrupt_entry_count,
+            "superseded_entries": self.engine.installer.has_superseded_entries,
             "full": not self.engine.ledger.erasures.can_record_more_erasures,
             "empty_members": self._members_that_never_received_data(),
         })  # fmt: skip

@@ -213,11 +213,8 @@ def _wait_until_all_members_erased(
             if progress is not None:
                 reported_s[name] = time.monotonic()
             if progress is not None and progress["done"]:
-                if corrupt := progress.get("unreadable_entries"):
-                    problems.append(
-                        f"{name}: {format_count(corrupt, 'corrupt log record')} could not be erased; "
-                        "repair the node, then run the command again"
-                    )
+                if remains := _describe_unerased_entries(progress):
+                    problems.append(f"{name}: {remains}")
                 else:
                     admin = direct[name].admin if name in direct else None
                     report(
@@ -241,6 +238,21 @@ def _wait_until_all_members_erased(
         f"{name}: still erasing after {ERASE_TIMEOUT_S:g} s; erasure continues in the background"
         for name in remaining
     ]
+
+
+def _describe_unerased_entries(progress: JsonObject) -> str:
+    """Return why a member that has finished erasing may still have the messages; empty if not."""
+    if corrupt := progress.get("unreadable_entries"):
+        return (
+            f"{format_count(corrupt, 'corrupt log record')} could not be erased; "
+            "repair the node, then run the command again"
+        )
+    if progress.get("superseded_entries"):
+        return (
+            "its oldest log file has entries from before it installed a snapshot, which may contain the messages; "
+            "run the command again after the node has compacted its log, or replace its data directory"
+        )
+    return ""
 
 
 def _endpoints_by_member(
@@ -277,4 +289,5 @@ def _fetch_erase_progress(
     return {
         "done": is_applied and not status_seen_by_peer["erasing"],
         "unreadable_entries": status_seen_by_peer["unerased_entries"],
+        "superseded_entries": status_seen_by_peer.get("superseded_entries"),
     }

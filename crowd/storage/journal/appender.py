@@ -212,10 +212,17 @@ class Appender:
             # The truncated entries never reached the disk.
             batch, next_index = msgspec.structs.replace(batch, truncation=None), tail.next_index
         assert not batch.entries or batch.entries[0][1] == next_index, "a gap in the log"
+        number = tail.number
         data, offsets = encode_batch(tail.salt, tail.batch, batch)
         if self._file is None or tail.used_bytes + len(data) > self._segment_bytes:
             self._start_segment(len(data))
-            data, offsets = encode_batch(tail.salt, tail.batch, batch)  # with the new salt
+        elif truncation and truncation.kind is RecordKind.RESET:
+            # The discarded entries may hold erased messages, and only whole segments are deleted.
+            # On a full disk the reset must proceed anyway, since it is what frees space.
+            with suppress(NoSpaceError):
+                self._start_segment(len(data))
+        if tail.number != number:  # a new segment has a new salt
+            data, offsets = encode_batch(tail.salt, tail.batch, batch)
         assert self._file is not None
         start = tail.used_bytes
         try:

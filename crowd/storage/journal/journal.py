@@ -20,7 +20,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.model.disclosure import describe_exception
-from crowd.model.errors import FatalError, NoSpaceError, StorageFailedError
+from crowd.model.errors import CorruptEntryError, FatalError, NoSpaceError, StorageFailedError
 from crowd.model.histogram import LatencyHistogram
 from crowd.storage.journal.entry_store import ENTRY_OVERHEAD_BYTES, EntryStore, LogEntryRangeView
 from crowd.storage.journal.format import COMMAND_BYTES_MAX, LogWriteBatch
@@ -28,7 +28,7 @@ from crowd.storage.journal.hard_state import HardState
 from crowd.storage.journal.maintenance import SegmentMaintenance
 from crowd.storage.journal.reader import SegmentReader
 from crowd.storage.journal.stall_detector import StallDetectingIoExecutor
-from crowd.storage.journal.write_buffer import JournalWriteBuffer
+from crowd.storage.journal.write_buffer import BATCH_BYTES_MAX, JournalWriteBuffer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -122,7 +122,7 @@ class Journal:
         self._written_commit_index = recovered.commit_index
         self._confirmed = recovered.confirmed
         self._preallocating = self._checking_files = False
-        self._recreated_count = 0
+        self._recreated_count = self._deletions_in_flight = 0
         self._hard_state = HardState(
             metadata, appender, self._submit_writer_job, self._on_metadata_updated
         )
@@ -141,6 +141,25 @@ class Journal:
     def stored_bytes(self) -> int:
         """The log's size on disk, excluding preallocated space."""
         return sum(segment.used_bytes for segment in self._segment_table.segments)
+
+    @property
+    def has_segments_to_delete(self) -> bool:
+        """Whether segment files with only discarded or compacted entries are still on disk."""
+        oldest, *newer = self._segment_table.segments[:2]
+        return bool(self._deletions_in_flight or (newer and not oldest.count))
+
+    def holds_discarded_entries(self) -> bool:
+        """Return whether the oldest segment also has entries that a log reset discarded.
+
+        They cannot be read or overwritten, and remain until the segment is compacted. That happens
+        if the disk was full during the reset, or if release 0.3 or earlier wrote it.
+        """
+        oldest = self._segment_table.segments[0]
+        return (
+            oldest.count > 0
+            and oldest.base > oldest.header.next_index
+            and self._reader.first_written_index(oldest) < oldest.base
+        )
 
     @property
     def is_next_segment_reserved(self) -> bool:
@@ -264,6 +283,29 @@ class Journal:
         self.first_index = self.last_index + 1
         self.durable_index = self._flight_limit = 0
 
+    def discard_entries_below(self, index: int) -> None:
+        """Reset the log to its entries from `index` on, so that the old segments can be deleted.
+
+        Those entries may have been acknowledged, so they must be rewritten in one atomic batch.
+        Does nothing if they exceed a batch, or if one of them is corrupt.
+        """
+        if index <= self.first_index:
+            return
+        kept: list[Entry] = []
+        size_bytes = 0
+        while index + len(kept) <= self.last_index:
+            try:
+                entries = self.entries(index + len(kept), BATCH_BYTES_MAX - size_bytes)
+            except CorruptEntryError:
+                return
+            kept += entries
+            size_bytes += sum(len(command) for command, _, _ in entries)
+            if size_bytes > BATCH_BYTES_MAX:
+                return
+        self.clear()
+        for entry in kept:
+            self.add(*entry)
+
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
         """Truncate the log from the entry at offset `entryFrom` onwards (the first entry is 0).
 
@@ -296,9 +338,10 @@ class Journal:
         self._entry_store.uncache_below(self.first_index)
         self._terms.drop_below(self.first_index)
         self._first_entry = None
+        self._deletions_in_flight += 1
         self._submit_writer_job(
             partial(self._appender.remove_segments, numbers),
-            partial(self._maintenance.on_segments_deleted, numbers),
+            partial(self._on_segments_deleted, numbers),
         )
 
     # --- Commit index, term and vote ----------------------------------------------------------
@@ -526,6 +569,10 @@ class Journal:
             self._maintenance.write_missing_index_files()
         if self.durable_index > before:
             self.on_durable()
+
+    def _on_segments_deleted(self, numbers: range) -> None:
+        self._deletions_in_flight -= 1
+        self._maintenance.on_segments_deleted(numbers)
 
     def _on_log_files_found_present(self) -> None:
         self._checking_files = False

@@ -16,9 +16,14 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.model.errors import CorruptDataError, CorruptEntryError, StorageFailedError
-from crowd.storage.journal.format import RECORD_HEADER_BYTES, declared_record_size, decode_entry
+from crowd.storage.journal.format import (
+    RECORD_HEADER_BYTES,
+    RecordKind,
+    declared_record_size,
+    decode_entry,
+)
 from crowd.storage.journal.index_file import load_index
-from crowd.storage.journal.recovery import scan_segment
+from crowd.storage.journal.recovery import iter_valid_batches, scan_segment
 
 if TYPE_CHECKING:
     from array import array
@@ -70,6 +75,7 @@ class SegmentReader:
     def __post_init__(self) -> None:
         self._offsets: OrderedDict[int, array[int]] = OrderedDict()  # by segment number
         self._files: OrderedDict[int, File] = OrderedDict()
+        self._first_written = (0, 0)  # the segment number and result of `first_written_index`
         self.on_offsets_rebuilt: Callable[[], object] = lambda: None
         """Called after a segment was scanned, so that its index file can be rewritten."""
 
@@ -123,6 +129,24 @@ class SegmentReader:
         slot, offsets = index - segment.base, self._get_offsets(segment, index)
         following = offsets[slot + 1] if slot + 1 < len(offsets) else segment.used_bytes
         return RecordLocation(segment, offsets[slot], following)
+
+    def first_written_index(self, segment: Segment) -> int:
+        """Return the index of the first entry in a segment's file, even if it was discarded since.
+
+        The no-op at index 1 does not count. Returns 0 if no such entry can be read.
+        """
+        if self._first_written[0] != segment.number or not self._first_written[1]:
+            try:
+                indexes = (
+                    record.index
+                    for batch in iter_valid_batches(self._open_segment(segment), segment.header)
+                    for record in batch.records
+                    if record.kind == RecordKind.ENTRY and record.index > 1
+                )
+                self._first_written = segment.number, next(indexes, 0)
+            except OSError:
+                return 0
+        return self._first_written[1]
 
     def drop_page_cache(self, index: int) -> None:
         self._open_segment(self._segment_table.find_segment(index)).drop_page_cache()

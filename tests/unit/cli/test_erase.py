@@ -69,6 +69,7 @@ def test_members_without_a_known_admin_port_are_waited_for(erase, node, clock):
         (peer("c", applied=8), "c: still erasing after 600 s"),
         (peer("c", erasing=True), "c: still erasing after 600 s"),
         (peer("c", unerased_entries=1), "c: 1 corrupt log record could not be erased"),
+        (peer("c", superseded_entries=True), "c: its oldest log file has entries from before"),
     ],
 )
 def test_a_member_that_may_still_hold_the_data_is_named(erase, node, clock, report, problem):

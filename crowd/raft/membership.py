@@ -258,14 +258,21 @@ class Membership:
         )
 
     def try_adopt_config_from_handshake(
-        self, peer: str, hello: Hello, *, is_local_log_empty: bool = False
+        self,
+        peer: str,
+        hello: Hello,
+        *,
+        is_local_log_empty: bool = False,
+        awaits_entries: bool = False,
     ) -> bool:
         """Record a peer's handshake, and adopt its Raft configuration if this node needs one.
 
         Return True if its configuration was adopted; then persist `encoded_config`.
         `is_local_log_empty` means that this node has no entries and has not been contacted by a
         leader. Its configuration is then provisional: it may have come from a leftover node of an
-        earlier cluster, and is replaced by that of any peer that has data.
+        earlier cluster, and is replaced by that of any peer that has data. `awaits_entries` means that
+        it has no entries, but has been contacted. Its handshake then looks provisional, so a peer
+        of another cluster would wait in vain for it to switch.
 
         Raises MalformedError if the peer's configuration is invalid, and PeerRejectedError if it is
         another cluster's.
@@ -280,7 +287,7 @@ class Membership:
             is_peer_provisional = hello.empty and not theirs.has_voter_with_journal_id(
                 hello.journal_id
             )
-            if is_provisional == is_peer_provisional:
+            if awaits_entries or is_provisional == is_peer_provisional:
                 raise PeerRejectedError(FOREIGN_CLUSTER_ERROR)
             switches = is_provisional  # otherwise the peer switches or disconnects
         self._connected[peer] = hello.journal_id

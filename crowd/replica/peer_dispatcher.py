@@ -130,9 +130,10 @@ class PeerDispatcher:
             self._disconnect(peer, reason)
             return
         is_local_log_empty = replica.journal.last_index == 1 and not replica.raft.known_commit
+        awaits_entries = replica.journal.last_index == 1 and not is_local_log_empty
         try:
             has_adopted_config = membership.try_adopt_config_from_handshake(
-                peer, hello, is_local_log_empty=is_local_log_empty
+                peer, hello, is_local_log_empty=is_local_log_empty, awaits_entries=awaits_entries
             )
         except PeerRejectedError as error:
             self._log.warn("rejected peer {name}: {why}", name=peer, why=str(error))

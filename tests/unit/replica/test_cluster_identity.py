@@ -107,6 +107,15 @@ def test_empty_node_that_met_a_leftover_node_first_still_joins():
         )
 
 
+def test_empty_node_that_follows_a_leader_rejects_an_empty_node_of_another_cluster():
+    """Both handshakes look provisional, so each side would expect the other to switch."""
+    c = member("c", RESTORED, journal_id=journal("c3"))
+    foreign = hello("b", BOOTSTRAPPED, journal_id=journal("b3"))
+    with pytest.raises(PeerRejectedError):
+        c.try_adopt_config_from_handshake("b", foreign, awaits_entries=True)
+    assert not c.try_adopt_config_from_handshake("b", foreign), "accepted once it has entries"
+
+
 def test_link_between_two_empty_nodes_is_unverified_after_one_joins():
     c = member("c")
     c.try_adopt_config_from_handshake("b", hello("b"), is_local_log_empty=True)

@@ -414,4 +414,4 @@ def test_missing_pika_error_names_the_package_to_install(monkeypatch, tmp_path, 
     file = tmp_path / "a.toml"
     file.write_text('[[consumer]]\nname = "c"\nurl = "amqp://127.0.0.1"\namqp.queue = "leads"\n')
     main(["check", str(file)])
-    assert f"WARNING: consumer c: {lack}" in capsys.readouterr().err
+    assert f"WARNING: {file}: consumer c: {lack}" in capsys.readouterr().err

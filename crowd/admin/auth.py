@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from crowd.admin.api.routing import AdminRequestError, quote_untrusted_input
+from crowd.config.value_types import is_secret_reference
 from crowd.http.server.problems import BAD_CHANGE, FOREIGN_ORIGIN, NO_TOKEN, NOT_JSON
 from crowd.model.definition import url_origin
 
@@ -99,8 +100,8 @@ class AdminAuth:
 def _redact_consumer(consumer: dict[str, Any]) -> dict[str, Any]:
     """Return a consumer's JSON description without secrets and private text.
 
-    The URL is reduced to its origin, and the token URL loses its query. ``path``, ``auth.user``
-    and ``replay.text`` are replaced, and ``delivery.last_error`` is emptied.
+    The URL is reduced to its origin, and the token URL loses its query. ``path``, ``auth.user``,
+    ``replay.text`` and constant header values are replaced, and ``delivery.last_error`` is emptied.
     """
     redacted = dict(consumer)
     if "url" in redacted:
@@ -113,6 +114,12 @@ def _redact_consumer(consumer: dict[str, Any]) -> dict[str, Any]:
             definition["path"] = REDACTED
         for name in definition.get("options", {}).keys() & {"auth.user", "replay.text"}:
             definition["options"] = definition["options"] | {name: REDACTED}
+        if headers := definition.get("options", {}).get("headers"):
+            shown = {
+                name: value if is_secret_reference(value) else REDACTED
+                for name, value in headers.items()
+            }
+            definition["options"] = definition["options"] | {"headers": shown}
         if token_url := definition.get("options", {}).get(_TOKEN_URL):
             definition["options"] = definition["options"] | {
                 _TOKEN_URL: token_url.partition("?")[0]

@@ -15,6 +15,7 @@ from crowd.config.aliases import RENAMED_VALUES
 from crowd.config.schema import Option
 from crowd.config.successors import with_successors_restored
 from crowd.config.table_reader import format_toml, format_url_redacted
+from crowd.config.value_types import is_secret_reference
 from crowd.model.definition import ConsumerDefinition
 from crowd.model.units import DURATION_UNITS
 
@@ -100,8 +101,8 @@ def _with_unit(amount: int | tuple[int, ...], units: dict[str, int]) -> str | li
 def _redact(value: Any) -> Any:
     if isinstance(value, list):
         return list(map(_redact, value))
-    if isinstance(value, dict):
-        return {key: _redact(each) for key, each in value.items()}
+    if isinstance(value, dict):  # headers, whose constants are withheld even if they resemble URLs
+        return {key: each if is_secret_reference(str(each)) else "…" for key, each in value.items()}
     if isinstance(value, str) and value.startswith(_PUBLIC_PREFIXES):
         return value
     if isinstance(value, str) and _URL.match(value):

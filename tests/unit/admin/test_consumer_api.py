@@ -74,7 +74,7 @@ def test_consumers_are_listed_without_a_token(send):
     assert send("/api/consumers", "HEAD")[::2] == (200, b"")
 
 
-def test_url_paths_and_user_names_are_redacted_without_a_token(send, consumers):
+def test_url_paths_users_and_header_values_are_redacted_without_a_token(send, consumers):
     """URLs may contain secrets. This endpoint needs no token, so a wrong one counts as absent."""
     full = {
         "name": "hook",
@@ -82,7 +82,11 @@ def test_url_paths_and_user_names_are_redacted_without_a_token(send, consumers):
         "definition": {
             "url": "https://hooks.example:8443/T0/hush",
             "path": "/in?hush",
-            "options": {"auth.user": "hush", "auth.password": "env:P"},
+            "options": {
+                "auth.user": "hush",
+                "auth.password": "env:P",
+                "headers": {"X-Team": "hush", "X-Key": "env:K"},
+            },
         },
     }
     consumers.describe_consumers = lambda: [full]
@@ -91,6 +95,8 @@ def test_url_paths_and_user_names_are_redacted_without_a_token(send, consumers):
         assert "hush" not in json.dumps(seen)
         assert seen["url"] == seen["definition"]["url"] == "https://hooks.example:8443"
         assert seen["definition"]["options"]["auth.password"] == "env:P"
+        headers_seen = seen["definition"]["options"]["headers"]
+        assert headers_seen == {"X-Team": "… (requires the admin token)", "X-Key": "env:K"}
     assert json.loads(send("/api/consumers", headers=(BEARER,))[2]) == {"consumers": [full]}
 
 

@@ -110,6 +110,7 @@ def test_values_are_shown_as_in_the_file(old, new, expected):
     [
         'auth = { user = "hunter2", password = "env:P" }',
         'auth.oauth2 = { token_url = "https://t/hunter2?a=hunter2", client_id = "i", client_secret = "env:S" }',
+        'headers = { X-Team = "hunter2", X-Hook = "https://hunter2.example", X-To = "void:hunter2" }',
         'url = "postgresql://db/hunter2"\npostgresql.table = "t"',
     ],
 )

@@ -27,7 +27,7 @@ from twisted.logger import Logger
 from crowd.admin.server import AdminServer, RunningNodeServices
 from crowd.admin.token import load_or_create_token
 from crowd.config import options
-from crowd.config.loader import load_file
+from crowd.config.loader import load_with_defaults_and_warnings
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.config.value_types import admin_url, is_shareable_by_workers, parse_listener
 from crowd.delivery.dispatcher import Dispatcher
@@ -46,7 +46,7 @@ from crowd.node import gc_tuning, reactor_patch
 from crowd.node.config_record import ConfigRecord
 from crowd.node.config_sync import ConfigFileProposer, describe_overridden_consumers
 from crowd.node.engine_adapters import LocalMessageLog
-from crowd.node.file_warnings import startup_warnings
+from crowd.node.file_warnings import secret_warning, startup_warnings
 from crowd.node.history import ThroughputHistory
 from crowd.node.notifier import WebhookNotifier
 from crowd.node.notify_url import with_resolved_url
@@ -83,7 +83,7 @@ from crowd.workers.worker_handle import MainProcessServices
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.loader import Configuration
+    from crowd.config.loader import CheckedConfiguration, Configuration
     from crowd.delivery.secrets import SecretKeyring
     from crowd.peers.transport import PeerListener
     from crowd.peers.wire import Hello
@@ -109,12 +109,10 @@ def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's nam
     """Build the node from the options; exit the process if the configuration is invalid."""
     from twisted.internet import reactor  # noqa: PLC0415  installed by now, and not before
 
+    # SIGHUP would kill the process until the reload handler is installed.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        path = None
-        if options["config"] is not None:
-            # SIGHUP would kill the process until the reload handler is installed.
-            signal.signal(signal.SIGHUP, signal.SIG_IGN)
-            path = Path(options["config"]).absolute()
+        path = None if options["config"] is None else Path(options["config"]).absolute()
         checked = options.load_configuration()
         configuration = checked.configuration
         cluster, name = configuration.cluster, configuration.node.name
@@ -126,13 +124,12 @@ def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's nam
         producer_tls = None if tls is None else ProducerTLS(tls, utc_now)
         return Node(
             reactor,
-            configuration,
+            checked,
             peer_certificates,
             path,
             producer_tls,
             options.pid_file,
             selection=options.selection(),
-            warnings=tuple(startup_warnings(checked)),
         )
     except ConfigurationError as error:
         sys.stderr.write("".join(f"{problem}\n" for problem in error.problems))
@@ -174,26 +171,25 @@ class Node(Service):
     def __init__(
         self,
         reactor: Any,
-        configuration: Configuration,
+        checked: CheckedConfiguration,
         peer_certificates: PeerCertificates | None,
         path: Path | None = None,
         tls: ProducerTLS | None = None,
         pid_file: PidFile | None = None,
         *,
         selection: NodeSelection = NO_SELECTION,
-        warnings: tuple[str, ...] = (),
     ) -> None:
         """Assemble the node; nothing runs before `startService`.
 
         `path` is the configuration file, which is reloaded on SIGHUP with the same `selection`.
-        Its `warnings` are logged at startup. Raises ConfigurationError if a route is invalid, or the
+        Its warnings are logged at startup. Raises ConfigurationError if a route is invalid, or the
         configuration is too large to send to workers.
         """
-        self._reactor = reactor
+        self._reactor, configuration = reactor, checked.configuration
         self._configuration = configuration  # as at startup; `_config` has the reloaded one
         self._peer_certificates = peer_certificates
         self._pid_file = pid_file
-        self._selection, self._warnings = selection, warnings
+        self._selection, self._warnings = selection, tuple(startup_warnings(checked))
         self._rng = random.Random()  # noqa: S311  not for secrets: jitter, timeouts, ids
         # By default callLater follows the wall clock, so a backward step would delay every
         # heartbeat.
@@ -219,7 +215,7 @@ class Node(Service):
         )
         self._tls = tls
         self.ingress = self._make_ingress()
-        self._reload = None if path is None else self._make_reloader(path)
+        self._reload = self._make_reloader(path, checked)
 
     def privilegedStartService(self) -> None:  # noqa: N802  Twisted's name
         """Open the PID file before ``twistd --uid`` drops privileges."""
@@ -229,8 +225,7 @@ class Node(Service):
     def startService(self) -> None:  # noqa: N802  Twisted's name
         """Open the journal, join the cluster, and open the ports."""
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
-        if self._reload is not None:
-            self._reload.start()
+        self._reload.start()
         node = self._configuration.node
         install_log_filter(options.LOG_LEVEL.value_or_default(node))
         for warning in self._warnings:
@@ -269,8 +264,7 @@ class Node(Service):
     async def _stop(self) -> None:
         self._log.info("shutting down: no longer accepting requests")
         self._readiness_reporter.stop()
-        if self._reload is not None:
-            self._reload.stop()
+        self._reload.stop()
         if self._notifier is not None:
             self._notifier.stop()
         self._history.stop()
@@ -296,7 +290,7 @@ class Node(Service):
         tls, peer = self._tls, self._peer_certificates
         components = RunningNodeServices(
             self.engine, self.dispatcher, self.ingress, self._waits, self._history, self._config,
-            reload_failure=lambda: None if self._reload is None else self._reload.failure,
+            reload_failure=lambda: self._reload.failure,
             http_certificate_expiry=None if tls is None else lambda: tls.expires,
             peer_certificate_expiry=None if peer is None else lambda: peer.security.expires,
         )  # fmt: skip
@@ -406,12 +400,12 @@ class Node(Service):
             ),
         )
 
-    def _make_reloader(self, path: Path) -> ConfigReloader:
+    def _make_reloader(self, path: Path | None, checked: CheckedConfiguration) -> ConfigReloader:
         return ConfigReloader(
-            self._reactor, path, self._configuration, self._apply_configuration,
+            self._reactor, path, checked, self._apply_configuration,
             self._reload_credentials, self._run_in_thread,
             lambda: describe_overridden_consumers(self._config.configuration, self.engine.ledger),
-            load=partial(load_file, selection=self._selection),
+            load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
         )  # fmt: skip
 
     def _peer_transport_factory(

@@ -107,11 +107,15 @@ class Configuration(msgspec.Struct, frozen=True):
 
 
 class CheckedConfiguration(NamedTuple):
-    """A valid configuration with what ``crowd check`` reports about it."""
+    """A valid configuration with what ``crowd check`` reports about it.
+
+    ``essential_parts`` names what the file has, of the parts whose loss suggests a truncated file.
+    """
 
     configuration: Configuration
     effective_settings: tuple[EffectiveSetting, ...]
     warnings: tuple[str, ...]
+    essential_parts: tuple[str, ...] = ()
 
 
 def load_file(path: str | Path, selection: NodeSelection = NO_SELECTION) -> Configuration:
@@ -276,7 +280,21 @@ def _check(
     content = aliases.with_new_names(written)
     shared_file.select_node(content, selection, report)
     configuration = _parse_configuration(TableReader(content, "", report))
-    return CheckedConfiguration(configuration, tuple(report.settings), tuple(report.warnings))
+    return CheckedConfiguration(
+        configuration, tuple(report.settings), tuple(report.warnings), _essential_parts(written)
+    )
+
+
+def _essential_parts(written: dict[str, Any]) -> tuple[str, ...]:
+    """Name the parts of a valid file that defaults would silently replace, the widest first."""
+    is_present = {
+        "settings": bool(written),
+        "[[route]]": "route" in written,
+        "[cluster]": "cluster" in written,
+        "table for this node": "nodes" in written or "node" in written,
+        "name for this node": "nodes" in written or "name" in written.get("node", ()),
+    }
+    return tuple(part for part in is_present if is_present[part])
 
 
 def _parse_configuration(root: TableReader) -> Configuration:

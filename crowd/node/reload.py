@@ -1,7 +1,7 @@
 """Configuration reload on SIGHUP.
 
 Changes that are possible at run time are applied, and those that need a restart are logged. An
-invalid file changes nothing.
+invalid or truncated file changes nothing. A node without a file reloads only its credentials.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ import msgspec
 from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred
 from twisted.logger import Logger
 
-from crowd.config.loader import load_file
+from crowd.config.loader import load_with_defaults_and_warnings
 from crowd.model.errors import ConfigurationError
+from crowd.node.file_warnings import startup_warnings
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
     from pathlib import Path
 
-    from crowd.config.loader import Configuration
+    from crowd.config.loader import CheckedConfiguration, Configuration
 
 RESTART_ONLY_SECTIONS: Final = ("node", "cluster", "limits", "notify")
 
@@ -33,9 +34,10 @@ class ConfigReloader:
     _log = Logger()
 
     reactor: Any
-    path: Path
-    """Must be absolute, because a daemon changes its working directory."""
-    configuration: Configuration
+    path: Path | None
+    """Must be absolute, because a daemon changes its working directory. None if there is no file."""
+    loaded: CheckedConfiguration
+    """The configuration in use."""
     apply: Callable[[Configuration], Awaitable[None]]
     """Applies a configuration whose restart-only sections are unchanged. If it raises
     ConfigurationError, it must have changed nothing."""
@@ -45,7 +47,7 @@ class ConfigReloader:
     """Runs slow work, such as parsing a thousand routes."""
     overridden_consumers: Callable[[], str] = lambda: ""
     """Describes how the cluster's definitions differ from the applied file."""
-    load: Callable[[Path], Configuration] = load_file
+    load: Callable[[Path], CheckedConfiguration] = load_with_defaults_and_warnings
     """Loads the file as at startup, with the node's command-line flags."""
 
     def __post_init__(self) -> None:
@@ -76,9 +78,14 @@ class ConfigReloader:
 
     async def _reload(self) -> None:
         self.reload_files()
-        old = self.configuration
+        if self.path is None:
+            self._log.info("certificates and token reloaded; this node has no configuration file")
+            return
+        old = self.loaded.configuration
         try:
-            read = await self.run_in_thread(self.load, self.path)
+            checked = await self.run_in_thread(self.load, self.path)
+            _require_essential_parts(self.path, self.loaded, checked)
+            read = checked.configuration
             effective = msgspec.structs.replace(
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}
             )
@@ -91,7 +98,12 @@ class ConfigReloader:
             for problem in error.problems:
                 self._log.error("configuration reload failed: {problem}", problem=problem)
             return
-        self.configuration, self.failure = effective, None
+        self.loaded, self.failure = checked._replace(configuration=effective), None
+        for warning in startup_warnings(checked):
+            self._log.warn("configuration warning: {warning}", warning=warning)
+        self._log_changes(old, read)
+
+    def _log_changes(self, old: Configuration, read: Configuration) -> None:
         needs_restart = list(changed_keys_needing_restart(old, read))
         for key in needs_restart:
             self._log.warn(
@@ -109,6 +121,22 @@ class ConfigReloader:
             "configuration reloaded: {words}",
             words="; ".join(describe_changes(old, read)) or nothing,
         )
+
+
+def _require_essential_parts(
+    path: Path, old: CheckedConfiguration, new: CheckedConfiguration
+) -> None:
+    """Raise ConfigurationError if the file seems truncated.
+
+    Even an empty file is valid, but its default route would store every request, including logins.
+    """
+    for part in old.essential_parts:
+        if part not in new.essential_parts:
+            problem = (
+                f"{path}: found no {part}, so the file may be truncated; expected the complete file. "
+                "Nothing was changed. If the removal is intended, restart the node"
+            )
+            raise ConfigurationError((problem,))
 
 
 def changed_keys_needing_restart(old: Configuration, new: Configuration) -> Iterator[str]:

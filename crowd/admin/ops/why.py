@@ -11,6 +11,7 @@ attempt's ``said``, which ``crowd.admin.api.why`` withholds from clients without
 
 from __future__ import annotations
 
+import shlex
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -143,7 +144,7 @@ class MessageDeliveryExplainer:
             explanation |= {
                 "reason": "no_consumer",
                 "why": f"no consumer subscribes to route {route}",
-                "do": f"Deliver it to an existing consumer with `crowd replay CONSUMER --route {route}`, or add "
+                "do": f"Deliver it to an existing consumer with `crowd replay CONSUMER --route {shlex.quote(route or '')}`, or add "
                 "a consumer with `crowd consumer apply FILE` and set its `from` to include earlier messages",
             }
         return explanation

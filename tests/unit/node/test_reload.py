@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs
 
 from crowd import service
-from crowd.config.loader import load_file
+from crowd.config.loader import load_file, load_with_defaults_and_warnings
 from crowd.model.errors import ConfigurationError
 from crowd.node.reload import ConfigReloader
 
@@ -52,7 +52,9 @@ class Node:
         self.reactor = Reactor()
         self.used = []
         self.refusal = None
-        self.reload = ConfigReloader(self.reactor, file, load_file(file), self.use)
+        self.reload = ConfigReloader(
+            self.reactor, file, load_with_defaults_and_warnings(file), self.use
+        )
 
     async def use(self, configuration):
         if self.refusal is not None:
@@ -102,7 +104,7 @@ def test_unchanged_file_warns_about_operator_overrides(file):
     node.reload = ConfigReloader(
         node.reactor,
         file,
-        load_file(file),
+        load_with_defaults_and_warnings(file),
         node.use,
         overridden_consumers=lambda: "first was removed since",
     )
@@ -250,7 +252,8 @@ def test_repeated_sighups_schedule_one_reload(node, file):
         signal.signal(signal.SIGHUP, before)
 
 
-def test_sighup_during_startup_is_ignored():
+@pytest.mark.parametrize("path", ["node.toml", None])
+def test_sighup_during_startup_is_ignored(path):
     before, found = signal.getsignal(signal.SIGHUP), []
 
     class FakeOptions(dict):
@@ -260,7 +263,7 @@ def test_sighup_during_startup_is_ignored():
 
     try:
         with pytest.raises(SystemExit):
-            service.makeService(FakeOptions(config="node.toml"))
+            service.makeService(FakeOptions(config=path))
     finally:
         signal.signal(signal.SIGHUP, before)
     assert found == [signal.SIG_IGN]
@@ -275,7 +278,11 @@ def test_reloads_run_off_the_reactor_one_at_a_time(file):
         return calls[-1][0]
 
     node.reload = ConfigReloader(
-        node.reactor, file, load_file(file), node.use, run_in_thread=run_in_thread
+        node.reactor,
+        file,
+        load_with_defaults_and_warnings(file),
+        node.use,
+        run_in_thread=run_in_thread,
     )
     file.write_text(FILE + MORE)
     first, second = node.reload.reload(), node.reload.reload()
@@ -290,10 +297,62 @@ def test_reloads_run_off_the_reactor_one_at_a_time(file):
 
 
 def test_route_that_loses_its_authentication_logs_a_warning(file):
-    """An empty file is valid and accepts any request from any client."""
     key = "[[route.key]]\nname = 'x'\nsha256 = ['" + "a" * 64 + "']\n"
     file.write_text(FILE.replace("[[consumer]]", key + "[[consumer]]", 1))
     node = Node(file)
-    file.write_text("")
+    file.write_text(FILE)
     warned = [text for level, text in node.reload_and_log() if level == "warn"]
     assert "configuration reloaded: route /leads no longer requires authentication" in warned
+
+
+SHARED = {
+    "node": "[node]\nworkers = 0\n",
+    "nodes": '[nodes.a]\npeer_address = "h:1"\ncertificate = "c"\nprivate_key = "k"\n',
+    "cluster": '[cluster]\nname = "c"\nca_file = "a"\n',
+    "route": '[[route]]\npath = "/leads"\n',
+}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "lost"),
+    [
+        ("".join(SHARED.values()), "", "settings"),
+        (MORE, "# a comment", "settings"),
+        ("".join(SHARED.values()), "".join(SHARED.values()).removesuffix(SHARED["route"]), "[[route]]"),
+        ("".join(SHARED.values()), SHARED["route"], "[cluster]"),
+        (FILE, SHARED["route"], "table for this node"),
+        (FILE + "[nodes.a]", FILE, "name for this node"),
+    ],
+)  # fmt: skip
+def test_truncated_file_changes_nothing(file, before, after, lost):
+    file.write_text(before)
+    node = Node(file)
+    file.write_text(after)
+    for _ in range(2):
+        ((level, text),) = node.reload_and_log()
+        assert level == "error"
+        assert f"found no {lost}, so the file may be truncated" in text
+    assert (node.used, node.reload.failure) == ([], ConfigurationError)
+    file.write_text(before)
+    assert node.reload_and_log() == [("info", "configuration reloaded: no change")]
+
+
+def test_file_that_never_had_routes_is_reloaded(file):
+    file.write_text(MORE)
+    node = Node(file)
+    file.write_text(MORE + "concurrency = 3")
+    assert node.reload_and_log() == [("info", "configuration reloaded: consumer second changed")]
+
+
+def test_reload_logs_the_warnings_of_the_file(node, file):
+    file.write_text(FILE.replace("/leads", "/leads/*"))
+    level, text = node.reload_and_log()[0]
+    assert level == "warn"
+    assert text.startswith("configuration warning: route /leads/*: * is matched literally")
+
+
+def test_node_without_a_file_reloads_its_credentials(node):
+    reloads = []
+    node.reload.path, node.reload.reload_files = None, lambda: reloads.append(1)
+    assert [level for level, _ in node.reload_and_log()] == ["info"]
+    assert (reloads, node.used) == ([1], [])

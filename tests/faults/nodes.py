@@ -154,7 +154,7 @@ class Cluster:
         hosts = self.ground.hosts("abcd")
         if len(hosts) > 1:
             host = hosts["abcd".index(path.stem)]
-            text = path.read_text("utf-8").replace("interface=127.0.0.1", f"interface={host}")
+            text = path.read_text("utf-8").replace('admin = "127.0.0.1:', f'admin = "{host}:')
             path.write_text(text, "utf-8")
         node = self.nodes[path.stem] = Node(path)
         self.ground.prepare(node.name, node.directory)

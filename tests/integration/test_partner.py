@@ -176,7 +176,8 @@ def test_form_reaches_an_oauth2_api_as_json(deployment, capsys):
     post_form(node, gzip.compress(b"email=ann"))
     eventually("the second lead", lambda: len(partner.leads) == 2)
     assert (partner.leads[1][1]["Crowd-Attempt"], len(partner.tokens)) == ("1", 2)
-    eventually("the dead letter", lambda: "cannot be decompressed" in crowd("why", corrupt))
+    why = "why", corrupt, "--token-file", str(node.directory / "data" / "token")
+    eventually("the dead letter", lambda: "cannot be decompressed" in crowd(*why))
 
     visible = " ".join([node.log(), node.page("/api/status")[1], *outputs])
     for secret in ("outdated-secret", CLIENT_SECRET, *partner.tokens):

@@ -126,7 +126,7 @@ class PostgreSQLServer(Server):
         (self.directory / "password").write_text("...\n")
         consumer["url"] = f"postgresql://127.0.0.1:{self.port}/postgres"
         consumer["auth"] = {"user": "guide", "password": f"file:{self.directory}/password"}
-        consumer["tls"]["authority"] = authority.file
+        consumer["tls"]["ca_file"] = authority.file
         return "leads"
 
     def had(self, queue):

@@ -48,6 +48,9 @@ def with_successors_stored(table: TableReader, consumer: ConsumerDefinition) -> 
     stored, breaker, retry = dict(consumer.options), consumer.breaker, consumer.retry
     if (headers := options.FORWARD_HEADERS.value_or_default(consumer)) is not None:
         del stored[options.FORWARD_HEADERS.name]
+        if _has_wildcard(headers):
+            expected = "each header's full name, because wildcards are not supported; without this key, an HTTP consumer receives all headers"
+            table.add_problem(options.FORWARD_HEADERS.key, expected)
         if list(headers) != options.PASS_HEADERS.default:
             stored[options.PASS_HEADERS.name] = msgspec.json.encode(headers).decode()
         elif destination_of(consumer.url) is None:
@@ -68,7 +71,8 @@ def with_successors_stored(table: TableReader, consumer: ConsumerDefinition) -> 
 def with_successors_restored(consumer: ConsumerDefinition) -> ConsumerDefinition:
     """Undo `with_successors_stored`, for display. A predecessor without an equivalent remains."""
     stored, breaker, retry = dict(consumer.options), consumer.breaker, consumer.retry
-    if options.PASS_HEADERS.name in stored:
+    passed_headers = options.PASS_HEADERS.value_or_default(consumer)
+    if options.PASS_HEADERS.name in stored and not _has_wildcard(passed_headers):
         stored[options.FORWARD_HEADERS.name] = stored.pop(options.PASS_HEADERS.name)
     if breaker.ratio != _DEFAULT_BREAKER.ratio and breaker.ratio <= 1:
         stored[options.FAILURE_RATIO.name] = f"{breaker.ratio:.12g}"  # hides the smaller float
@@ -81,7 +85,16 @@ def with_successors_restored(consumer: ConsumerDefinition) -> ConsumerDefinition
     return replace(consumer, breaker=breaker, retry=retry, options=tuple(sorted(stored.items())))
 
 
+def _has_wildcard(header_names: tuple[str, ...]) -> bool:
+    """HTTP allows ``*`` in a header's name, but in a configuration it is meant as a pattern."""
+    return any("*" in name for name in header_names)
+
+
 def _warn_about_predecessors(table: TableReader, consumer: ConsumerDefinition) -> None:
+    if _has_wildcard(options.PASS_HEADERS.value_or_default(consumer)):
+        table.warn(
+            "pass_headers", "contains *, which is not a wildcard; list each header's full name"
+        )
     is_http = destination_of(consumer.url) is None
     if is_http and options.PASS_HEADERS.name not in dict(consumer.options):
         table.warn_no_effect(

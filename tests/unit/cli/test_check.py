@@ -59,6 +59,7 @@ def test_all_prints_every_setting_under_its_new_name(check):
         (CONSUMER + "breaker.ratio = 0.9", "use breaker.failure_ratio"),
         (CONSUMER + "breaker.failures = 10", "use breaker.consecutive_failures"),
         (CONSUMER + 'pass_headers = ["Content-Type"]', "use forward_headers"),
+        (CONSUMER + 'pass_headers = ["X-*"]', "not a wildcard"),
     ],
 )  # fmt: skip
 def test_warning_is_the_same_in_text_and_json_and_fails_strict(check, monkeypatch, text, warning):
@@ -85,6 +86,14 @@ def test_warning_is_the_same_in_text_and_json_and_fails_strict(check, monkeypatc
 def test_harmless_settings_and_old_names_get_no_warning(check, monkeypatch, line):
     monkeypatch.setenv("LINE", "s3cret\r\n")
     assert check(CONSUMER + line, "--strict")[::2] == (0, "")
+
+
+@pytest.mark.parametrize("names", ['"*"', '["*"]', '["Accept", "X-*"]'])
+def test_wildcard_in_forward_headers_is_an_error(check, names):
+    status, _, err = check(f"{CONSUMER}forward_headers = {names}")
+    assert status == 1
+    (problem,) = err.splitlines()
+    assert f"forward_headers: found {names}; expected each header's full name" in problem
 
 
 def test_every_node_of_a_shared_file_is_checked(check, capsys):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+from difflib import get_close_matches
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
@@ -54,6 +55,18 @@ RENAMED_COMMANDS: Final = {
 }
 """Old commands, which keep working, and their names in `--help`. Applied in this order."""
 
+_ADVICE_FOR_USUAL_COMMANDS: Final = {
+    **dict.fromkeys(("validate", "configtest", "test", "lint"), "did you mean `crowd check FILE`?"),
+    **dict.fromkeys(("start", "serve", "server"), "did you mean `crowd run`?"),
+    "version": "did you mean `crowd --version`?",
+    "reload": "to reload a node's configuration, send it SIGHUP: `kill -HUP PID`",
+    "stop": "to stop a node, send it SIGTERM: `kill PID`",
+}
+"""Commands of Caddy, nginx and similar programs, and how to do the same with crowd."""
+
+_SIMILARITY_MIN: Final = 0.75
+"""Accepts a typo in a command of four letters, but few unrelated words."""
+
 EXIT_INTERRUPTED: Final = 130
 """The shell's conventional exit status after SIGINT."""
 
@@ -63,7 +76,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is None and "_ARGCOMPLETE" in os.environ:
         _handle_shell_completion()
     argv = _with_new_command_names(sys.argv[1:] if arguments is None else arguments)
-    options = build_parser(_first_positional_argument(argv)).parse_args(argv)
+    command = _first_positional_argument(argv)
+    parser = build_parser(command)
+    if argv[:1] == [command] and command not in COMMANDS:
+        parser.error(f"unknown command {command!r}; {_advice_for_unknown_command(command)}")
+    options = parser.parse_args(argv)
     try:
         status: int = options.run(options)
     except (UsageError, ValueError) as error:  # invalid argument
@@ -100,6 +117,13 @@ def build_parser(only_command: str | None = None) -> CommandParser:
             package = "dev" if name in _DEV_COMMANDS else "commands"
             import_module(f"crowd.cli.{package}.{name}").add_arguments(command)
     return parser
+
+
+def _advice_for_unknown_command(command: str) -> str:
+    advice = {name: f"did you mean `crowd {name}`?" for name in COMMANDS}
+    advice |= _ADVICE_FOR_USUAL_COMMANDS
+    matches = get_close_matches(command.lower(), advice, 1, _SIMILARITY_MIN)
+    return advice[matches[0]] if matches else "`crowd --help` lists the commands"
 
 
 def _with_new_command_names(arguments: Sequence[str]) -> list[str]:

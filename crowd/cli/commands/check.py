@@ -13,7 +13,7 @@ from crowd.config.loader import load_with_defaults_and_warnings, node_selections
 from crowd.config.shared_file import NodeSelection
 from crowd.config.table_reader import REQUIRED
 from crowd.model.definition import url_origin
-from crowd.model.errors import ConfigurationError
+from crowd.model.errors import ConfigurationError, UsageError
 from crowd.model.units import format_count
 from crowd.node.file_warnings import all_warnings, secret_warning
 
@@ -40,7 +40,15 @@ def add_arguments(command: CommandParser) -> None:
         "crowd check --strict cluster.toml",
     )
     add = command.add_argument
-    add("files", metavar="FILE", nargs="+")
+    add("files", metavar="FILE", nargs="*")
+    add(
+        "-c",
+        "--config",
+        metavar="FILE",
+        action="append",
+        default=[],
+        help="a file to check, as for `crowd run`; repeatable",
+    )
     add("--strict", action="store_true", help="also fail if there is a warning")
     add("--all", action="store_true", help="print every effective setting, including defaults")
     add(
@@ -53,9 +61,12 @@ def add_arguments(command: CommandParser) -> None:
 
 
 def run_check(options: argparse.Namespace) -> ExitStatus:
+    files = [*options.config, *options.files]
+    if not files:
+        raise UsageError("found no file to check; expected `crowd check FILE`")
     problems: list[str] = []
     warning_count = 0
-    for file in options.files:
+    for file in files:
         verdict = check_file(file, options.node)
         problems += verdict.problems
         warning_count += len(verdict.warnings)

@@ -143,3 +143,26 @@ def test_old_command_names_keep_working(capsys, old, new):
     with pytest.raises(SystemExit, match="0"):
         main([*old.split(), "--help"])
     assert f"usage: crowd {new}" in capsys.readouterr().out
+
+
+def test_file_may_be_given_as_for_run(check, capsys):
+    expected = check(ROUTE)
+    for flag in ("--config", "-c"):
+        assert (main(["check", flag, "f"]), *capsys.readouterr()) == expected
+    assert main(["check", "--strict"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [
+        ("validate", "`crowd check FILE`"),
+        ("version", "`crowd --version`"),
+        ("reload", "SIGHUP"),
+        ("stauts", "`crowd status`"),
+        ("xyzzy", "`crowd --help`"),
+    ],
+)
+def test_unknown_command_gets_one_suggestion(capsys, command, advice):
+    with pytest.raises(SystemExit, match="2"):
+        main([command, "--config", "f"])
+    assert advice in capsys.readouterr().err

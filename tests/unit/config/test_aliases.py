@@ -245,6 +245,7 @@ def test_problem_names_the_key_as_it_was_written(key):
         ("[Node]", "node"),
         ("[[routes]]", "[[route]]"),
         ("[node]\nport = 1", "listen"),
+        ("[node]\nretention = '1 d'", "limits.retention"),
         ("[node]\ndata-dir = 'a'", "data_dir"),
         ("[node]\ndirectry = 'a'", "data_dir"),
         ("[limits]\nclient_max_body_size = 1", "max_body_size"),

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import CheckedConfiguration
     from crowd.delivery.formats.signing import Secret
 
-_FOREIGN_SYNTAX: Final = re.compile(r"\*|(?<=/):\w+|(?<!\$)\{.*?\}")
+_FOREIGN_SYNTAX: Final = re.compile(r"\*|(?<=/):\w+|(?<!\$)\{.*?\}|\$[A-Z_][A-Z0-9_]*\b")
 """Wildcard and parameter syntax of other frameworks' routes, which crowd matches literally."""
 
 
@@ -36,6 +36,11 @@ def startup_warnings(checked: CheckedConfiguration) -> Iterator[str]:
             yield (
                 f"route {route.path}: {match[0]} is matched literally; use <name> for one path "
                 "segment, or <path:rest> for the rest of the path"
+            )
+        if any(segment != segment.strip() for segment in route.path.split("/")):
+            yield (
+                f'route "{route.path}": a path segment begins or ends with whitespace, which '
+                "requests must contain too; remove it"
             )
 
 

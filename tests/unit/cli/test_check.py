@@ -52,6 +52,8 @@ def test_all_prints_every_setting_under_its_new_name(check):
     [
         (ROUTE, "consumer"),
         ('[[route]]\npath = "/*"\n' + CONSUMER, "is matched literally"),
+        ('[[route]]\npath = "/$TENANT"\n' + CONSUMER, "$TENANT is matched literally"),
+        ('[[route]]\npath = "/a "\n' + CONSUMER, "ends with whitespace"),
         ('[[route]]\npath = "/<path:p>"\nreads = "proxy"\nupstream = "http://a"\n' + CONSUMER, "login"),
         (CONSUMER + OAUTH2.format("http://login.example/t"), "token_url uses plain HTTP"),
         (CONSUMER + 'auth.bearer = "env:PADDED"', "env:PADDED, which begins or ends with whitespace"),

@@ -177,11 +177,11 @@ def _check_credentials(
         auth_keys.headers.value_or_default(definition),
     )
     both = f"{auth_keys.user.name} and {auth_keys.password.name}"
-    if (user is None) != (password is None):
-        missing = "password" if password is None else "user"
-        table.subtable(auth_keys.auth).add_problem(missing, f"both {both}, or neither")
+    auth = table.subtable(auth_keys.auth)
+    if auth.has("user") != auth.has("password"):  # an invalid value is missing from `definition`
+        auth.add_problem("password" if auth.has("user") else "user", f"both {both}, or neither")
     if bearer is not None and (user or password):
-        table.subtable(auth_keys.auth).add_problem("bearer", f"either a bearer token or {both}")
+        auth.add_problem("bearer", f"either a bearer token or {both}")
     names = {value_types.normalize_header_name(name) for name, _ in headers}
     if (user or password or bearer) and "authorization" in names:
         table.add_problem(

@@ -98,6 +98,13 @@ def test_wildcard_in_forward_headers_is_an_error(check, names):
     assert f"forward_headers: found {names}; expected each header's full name" in problem
 
 
+@pytest.mark.parametrize(("user", "password"), [("${UNSET}", "env:P"), ("a", "file:/${UNSET}")])
+def test_invalid_credential_is_not_also_reported_as_missing(check, user, password):
+    _, _, err = check(f'{CONSUMER}auth.user = "{user}"\nauth.password = "{password}"')
+    (problem,) = err.splitlines()
+    assert "UNSET is not set" in problem
+
+
 def test_every_node_of_a_shared_file_is_checked(check, capsys):
     assert main(["init", "made", "--single-file"]) == 0
     capsys.readouterr()

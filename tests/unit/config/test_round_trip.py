@@ -38,7 +38,7 @@ def load(tmp_path):
     ],
 )
 def test_printed_settings_give_the_same_configuration(load, table, content):
-    original, settings, _ = load(f"[[{table}]]\n{content}")
+    original, settings, *_ = load(f"[[{table}]]\n{content}")
     lines = [
         f"{each.key.partition('].')[2]} = {each.value}"
         for each in settings

@@ -44,7 +44,7 @@ from crowd.model.errors import (
 )
 from crowd.node import gc_tuning, reactor_patch
 from crowd.node.config_record import ConfigRecord
-from crowd.node.config_sync import ConfigFileProposer, describe_overridden_consumers
+from crowd.node.config_sync import ConfigFileProposer
 from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.file_warnings import secret_warning, startup_warnings
 from crowd.node.history import ThroughputHistory
@@ -404,7 +404,7 @@ class Node(Service):
         return ConfigReloader(
             self._reactor, path, checked, self._apply_configuration,
             self._reload_credentials, self._run_in_thread,
-            lambda: describe_overridden_consumers(self._config.configuration, self.engine.ledger),
+            self._config.describe_overridden_consumers,
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
         )  # fmt: skip
 

@@ -81,7 +81,7 @@ def _definitions_at_startup(
 ) -> dict[str, ConsumerDefinition]:
     """Return the consumers that the new cluster has once it has applied this file."""
     recorded = read_recorded_files(DiskFileSystem(), configuration.node.directory)
-    edited = edited_tables([*recorded[-1:], digest_tables(configuration)])
+    edited = edited_tables([*recorded[-1:], digest_tables(configuration, recorded)])
     removed = {each.name for each in ledger.removed_consumers.values()}
     definitions = consumers_in_force(ledger)
     for table in configuration.consumers:

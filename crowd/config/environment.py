@@ -10,7 +10,7 @@ refer to another variable.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -22,7 +22,18 @@ class InterpolationError(ValueError):
     """A value cannot be expanded. The arguments say what was found and what was expected."""
 
 
-def expand_variables(text: str, getenv: Callable[[str], str | None]) -> str:
+class VariableUse(NamedTuple):
+    """One expansion of a variable, and whether it gave the default."""
+
+    name: str
+    is_default: bool
+
+
+def expand_variables(
+    text: str,
+    getenv: Callable[[str], str | None],
+    on_use: Callable[[VariableUse], None] = lambda _: None,
+) -> str:
     """Return `text` with its variables replaced. Raises InterpolationError."""
 
     def value_of(match: re.Match[str]) -> str:
@@ -30,6 +41,7 @@ def expand_variables(text: str, getenv: Callable[[str], str | None]) -> str:
         if is_escaped:
             return match[0][1:]
         value = getenv(name)
+        on_use(VariableUse(name, is_default=default is not None and not value))
         if default is not None:
             return value or default
         if value is None:

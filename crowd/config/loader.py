@@ -35,6 +35,7 @@ from crowd.config import (
 )
 from crowd.config.destinations import destination_of
 from crowd.config.encoding import decode_text_file
+from crowd.config.environment import VariableUse  # noqa: TC001  needed to decode a Configuration
 from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed to decode a Configuration
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.config.table_reader import (
@@ -86,6 +87,8 @@ class Configuration(msgspec.Struct, frozen=True):
     Nodes compare ``file_hash`` to detect differing files. It covers only the routes of both kinds,
     consumers, ``idempotency`` and policies. ``legacy_file_hash`` is the hash that crowd 0.2.0
     computes for the same file, or empty if that is the same (see `crowd.config.key_format`).
+
+    ``consumer_variables`` has the environment variables of each consumer whose table uses any.
     """
 
     node: node_tables.NodeSettings
@@ -99,6 +102,7 @@ class Configuration(msgspec.Struct, frozen=True):
     notify: ConsumerDefinition | None = None
     pass_through: tuple[RouteDefinition, ...] = ()
     legacy_file_hash: bytes = b""
+    consumer_variables: tuple[tuple[str, tuple[VariableUse, ...]], ...] = ()
 
     @property
     def cluster_name(self) -> str:
@@ -241,11 +245,18 @@ def load_consumer_tables(
     report = _new_report(source, Path())
     root = TableReader(aliases.with_new_names({"consumer": contents}), "", report)
     tables = root.table_array("consumer")
-    names = [definition_tables.read_consumer(table, None).name for table in tables]
+    read = [_read_consumer_and_variables(table, None) for table in tables]
+    names = [consumer.name for consumer, _ in read]
     _report_duplicate_definitions(report, "consumer", "name", names)
     report.raise_if_invalid()
     for warning in report.warnings:
         on_warning(f"{source}: {warning}")
+    for consumer, variables in read:
+        for name in (each.name for each in variables if each.is_default):
+            on_warning(
+                f"{source}: consumer {consumer.name} uses the default of ${{{name}}}, "
+                f"because {name} is unset or empty in this shell"
+            )
     return [aliases.with_old_keys(table.canonical_content(), "consumer") for table in tables]
 
 
@@ -307,7 +318,7 @@ def _parse_configuration(root: TableReader) -> Configuration:
     if not limits.retention_us:
         root.subtable("node").warn_no_effect("retain", 'limits.retention is "0 s"')
     routes, pass_through, policies = _read_routes(root, limits.body_bytes, idempotency)
-    consumers = _read_consumers(root, routes, pass_through, limits)
+    consumers, variables = _read_consumers(root, routes, pass_through, limits)
     _check_routes_that_relay_responses(report, routes, policies, consumers)
     for name, count, maximum in (
         ("route", len(routes) + len(pass_through), ROUTES_MAX),
@@ -323,8 +334,9 @@ def _parse_configuration(root: TableReader) -> Configuration:
         tcp = "tcp6" if ":" in host else "tcp"
         node = msgspec.structs.replace(node, peer=f"{tcp}:{port}")
     parsed = Configuration(
-        node, cluster, limits, routes, consumers, idempotency, b"", policies, notify, pass_through
-    )
+        node, cluster, limits, routes, consumers, idempotency, b"", policies, notify, pass_through,
+        consumer_variables=variables,
+    )  # fmt: skip
     legacy_consumers = tuple(map(key_format.with_legacy_key_quoting, consumers))
     if legacy_consumers != consumers:
         legacy_hash = hash_definitions(parsed, legacy_consumers)
@@ -393,15 +405,29 @@ def _warn_if_logins_are_stored(
         )
 
 
+class _ParsedConsumerTables(NamedTuple):
+    consumers: tuple[ConsumerDefinition, ...]
+    variables: tuple[tuple[str, tuple[VariableUse, ...]], ...]
+
+
+def _read_consumer_and_variables(
+    table: TableReader, route_paths: frozenset[str] | None
+) -> tuple[ConsumerDefinition, tuple[VariableUse, ...]]:
+    start = len(table.report.variables)
+    consumer = definition_tables.read_consumer(table, route_paths)
+    return consumer, tuple(sorted(set(table.report.variables[start:])))
+
+
 def _read_consumers(
     root: TableReader, stored_routes: Sequence[RouteDefinition],
     pass_through_routes: Sequence[RouteDefinition], limits: node_tables.NodeResourceLimits,
-) -> tuple[ConsumerDefinition, ...]:  # fmt: skip
+) -> _ParsedConsumerTables:  # fmt: skip
     """Read all ``[[consumer]]`` tables, and check them against the routes and limits."""
     unstored = frozenset(route.path for route in pass_through_routes)
     paths = unstored.union(route.path for route in stored_routes)
     tables = root.table_array("consumer")
-    consumers = tuple(definition_tables.read_consumer(table, paths) for table in tables)
+    read = [_read_consumer_and_variables(table, paths) for table in tables]
+    consumers = tuple(consumer for consumer, _ in read)
     get_paths = [route.path for route in stored_routes if "GET" in route.methods]
     for table, consumer in zip(tables, consumers, strict=True):
         if not unstored.isdisjoint(consumer.routes):
@@ -413,7 +439,8 @@ def _read_consumers(
         if 0 < limits.backlog_messages < consumer.backlog_messages:
             table.warn_no_effect("backlog_messages", "limits.backlog_messages is smaller")
     _report_duplicate_definitions(root.report, "consumer", "name", [one.name for one in consumers])
-    return consumers
+    variables = tuple((consumer.name, uses) for consumer, uses in read if uses)
+    return _ParsedConsumerTables(consumers, variables)
 
 
 def _report_duplicate_definitions(

@@ -87,6 +87,7 @@ class ConfigReport:
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     settings: list[EffectiveSetting] = field(default_factory=list)
+    variables: list[environment.VariableUse] = field(default_factory=list)
 
     def add_problem(self, key: str, found: str, expected: str) -> None:
         self.problems.append(f"{self.source}: {key}: found {found}; expected {expected}")
@@ -186,7 +187,7 @@ class TableReader:
         return environment.map_strings(
             value,
             lambda text: (
-                environment.expand_variables(text, getenv)
+                environment.expand_variables(text, getenv, self.report.variables.append)
                 if _is_interpolated(text, where)
                 else text
             ),

@@ -42,8 +42,13 @@ _HASHED_TABLES_MAX: Final = 2_048
 """Maximum tables that `reconstruct_baseline` hashes in all, because it blocks the reactor."""
 
 
-def digest_tables(config: Configuration) -> FileDigests:
-    """Digest the parsed tables, so that comments, layout and spelling do not count as edits."""
+def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) -> FileDigests:
+    """Digest the parsed tables, so that comments, layout and spelling do not count as edits.
+
+    A consumer's table that falls back to the default of a variable that was set in the `earlier`
+    versions has *lost* that variable: probably the node was started from another shell. The table
+    keeps its previous digest, so the variable's return is not an edit either.
+    """
     tables = {
         **{f"route {each.path}": each for each in config.routes},
         **{f"consumer {each.name}": each for each in config.consumers},
@@ -53,20 +58,29 @@ def digest_tables(config: Configuration) -> FileDigests:
         label: hashlib.blake2b(msgspec.msgpack.encode(table), digest_size=12).digest()
         for label, table in tables.items()
     }
-    return FileDigests(config.file_hash, digests)
+    previous = earlier[-1] if earlier else FileDigests(b"", {})
+    variables, lost_variables = {}, {}
+    for name, uses in config.consumer_variables:
+        label = f"consumer {name}"
+        were_set = previous.variables.get(label, ())
+        if lost := tuple(each.name for each in uses if each.is_default and each.name in were_set):
+            lost_variables[label], digests[label] = lost, previous.tables[label]
+        variables[label] = (*lost, *(each.name for each in uses if not each.is_default))
+    return FileDigests(config.file_hash, digests, variables, lost_variables)
 
 
 def edited_tables(versions: Sequence[FileDigests]) -> set[str]:
     """Return the labels of the last version's tables that differ in any earlier version.
 
     Comparing with the first version is not enough: an edit that is undone at once may still be
-    committed, and the last version must then overwrite it.
+    committed, and the last version must then overwrite it. A table that lost a variable is omitted.
     """
     *earlier, last = versions
     return {
         label
         for label, digest in last.tables.items()
-        if any(each.tables.get(label) != digest for each in earlier)
+        if label not in last.lost_variables
+        and any(each.tables.get(label) != digest for each in earlier)
     }
 
 

@@ -33,10 +33,16 @@ _READ_ERRORS: Final = (OSError, msgspec.MsgspecError, UnicodeDecodeError)
 
 
 class FileDigests(msgspec.Struct, frozen=True):
-    """One version of a configuration file: its hash, and the digest of each table by its label."""
+    """One version of a configuration file: its hash, and the digest of each table by its label.
+
+    ``variables`` names the environment variables that were set for each consumer's table, and
+    ``lost_variables`` those of them that no longer are (see `config_edits.digest_tables`).
+    """
 
     file_hash: bytes
     tables: dict[str, bytes]
+    variables: dict[str, tuple[str, ...]] = {}
+    lost_variables: dict[str, tuple[str, ...]] = {}
 
 
 class _Contents(msgspec.Struct, frozen=True):

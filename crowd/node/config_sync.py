@@ -23,7 +23,7 @@ from crowd.node.definition_diff import changed_options
 from crowd.node.definition_log import DefinitionChangeLogger
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from crowd.config.loader import Configuration
     from crowd.delivery.dispatcher import Dispatcher
@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from crowd.model.command import ApplyConfig
     from crowd.node.config_record import ConfigRecord
     from crowd.replica.engine import RaftEngine
+
+    LostVariables = Mapping[str, tuple[str, ...]]
+    """The variables that each table has lost, by its label: see `digest_tables`."""
 
 CONFIG_SYNC_TIMEOUT_S: Final = 2.0
 """How long a new leader delays delivery until its configuration, proposed twice a second, commits."""
@@ -76,7 +79,7 @@ class ConfigFileProposer:
         else:
             self._may_be_upgrade = engine.journal.last_index > 1
         record.on_saved = self._propose_edits
-        record.add_newest(digest_tables(self.configuration))
+        record.add_newest(digest_tables(self.configuration, record.files))
         changes = DefinitionChangeLogger(engine.ledger, record, engine.journal.last_index)
         engine.applier.define_hooks.append(changes.on_command_applied)
         engine.applier.remove_hooks.append(changes.on_command_applied)
@@ -108,7 +111,7 @@ class ConfigFileProposer:
 
     def replace_configuration(self, configuration: Configuration) -> None:
         self.configuration = configuration
-        self._record.add_newest(digest_tables(configuration))
+        self._record.add_newest(digest_tables(configuration, self._record.files))
         self._propose_edits()
 
     def route_paths_in_file(self) -> list[str]:
@@ -121,7 +124,7 @@ class ConfigFileProposer:
         if not _is_configuration_committed(own, ledger):
             return []
         about_consumers = self._consumer_warnings.current_warnings(own)
-        overridden = overridden_table_warnings(own, ledger)
+        overridden = overridden_table_warnings(own, ledger, self.lost_variables)
         return [*config_warnings(ledger, own.routes), *about_consumers, *overridden]
 
     def warnings_including_config_drift(self) -> list[ConfigWarning]:
@@ -130,10 +133,20 @@ class ConfigFileProposer:
 
     def describe_config_file_drift(self, reload_failure: type[ConfigurationError] | None) -> str:
         """Describe how this node's file differs from the other nodes' and from the replicated state."""
-        detail = describe_config_drift(self.configuration, self._engine.ledger)
+        detail = describe_config_drift(self.configuration, self._engine.ledger, self.lost_variables)
         if reload_failure is UpgradeRequiredError:
             return f"WARNING: {RELOAD_NEEDS_UPGRADE}; {detail}"
         return f"WARNING: {_RELOAD_FAILED}; {detail}" if reload_failure else detail
+
+    def describe_overridden_consumers(self) -> str:
+        return describe_overridden_consumers(
+            self.configuration, self._engine.ledger, self.lost_variables
+        )
+
+    @property
+    def lost_variables(self) -> LostVariables:
+        files = self._record.files
+        return files[-1].lost_variables if files else {}
 
     @property
     def _is_caught_up(self) -> bool:
@@ -180,7 +193,8 @@ class ConfigFileProposer:
         else:
             # An older release or another disk applied a later file than any in the record.
             since_hash = self._startup_hash
-        versions = *self._record.files_since(since_hash), digest_tables(configuration)
+        newest = digest_tables(configuration, self._record.files)
+        versions = *self._record.files_since(since_hash), newest
         return build_command(
             configuration, ledger, edited_tables(versions), has_baseline=has_baseline,
             is_ledger_final=self._engine.housekeeper.is_only_unapplied_change(_PROPOSAL),
@@ -224,12 +238,14 @@ def _is_configuration_committed(local_config: Configuration, ledger: Ledger) -> 
     return ledger.config_hash_by_node.get(local_config.node.name) == local_config.file_hash
 
 
-def describe_config_drift(local_config: Configuration, ledger: Ledger) -> str:
+def describe_config_drift(
+    local_config: Configuration, ledger: Ledger, lost: LostVariables | None = None
+) -> str:
     """Describe whether the other members and the cluster match this node's configuration."""
     for found in config_mismatch_warnings(local_config, ledger):
         return f"{found.why}. {found.do}"
     detail = "all nodes have the same configuration"
-    if overridden := describe_overridden_consumers(local_config, ledger):
+    if overridden := describe_overridden_consumers(local_config, ledger, lost):
         detail += f", but {overridden}"
     named = {each.name for each in local_config.consumers}
     not_in_file = [
@@ -260,20 +276,24 @@ def config_mismatch_warnings(local_config: Configuration, ledger: Ledger) -> lis
         ConfigWarning(
             "The nodes have different configuration files",
             f"the configuration differs between these groups of nodes: {groups}",
-            "Give all nodes the same routes and consumers, then send each node SIGHUP to reload its file",
+            "Give all nodes the same routes and consumers, then send each node SIGHUP to reload its file. "
+            "If the files are the same, an environment variable in them differs: correct it and restart that node",
         )
     ]
 
 
-def describe_overridden_consumers(local_config: Configuration, ledger: Ledger) -> str:
+def describe_overridden_consumers(
+    local_config: Configuration, ledger: Ledger, lost: LostVariables | None = None
+) -> str:
     """Describe the tables of this node's applied file that are not in force; "" if there are none."""
     if not _is_configuration_committed(local_config, ledger):
         return ""
-    return "; ".join(each.one_line_text for each in overridden_table_warnings(local_config, ledger))
+    warnings = overridden_table_warnings(local_config, ledger, lost)
+    return "; ".join(each.one_line_text for each in warnings)
 
 
 def overridden_table_warnings(
-    local_config: Configuration, ledger: Ledger
+    local_config: Configuration, ledger: Ledger, lost: LostVariables | None = None
 ) -> Iterator[ConfigWarning]:
     """Warn of the tables in this node's applied file that differ from the cluster's definitions.
 
@@ -282,7 +302,17 @@ def overridden_table_warnings(
     """
     file, in_force = f"node {local_config.node.name}'s file", consumers_in_force(ledger)
     differing = [each for each in local_config.consumers if in_force.get(each.name, each) != each]
-    if differing:
+    lost = lost or {}
+    if defaulted := [each.name for each in differing if f"consumer {each.name}" in lost]:
+        variables = sorted({each for name in defaulted for each in lost[f"consumer {name}"]})
+        yield ConfigWarning(
+            "An environment variable of a consumer is no longer set",
+            f"node {local_config.node.name} was restarted without {abbreviate_names(variables)}, so "
+            f"its table of {abbreviate_names(defaulted)} is not applied and the cluster's definition stays in force",
+            "set the variable and restart the node; to use the default instead, "
+            "write it in place of the variable and reload",
+        )
+    if differing := [each for each in differing if each.name not in defaulted]:
         first = differing[0]
         changes = changed_options(CONSUMER, first, in_force[first.name])
         names = [f"{first.name} ({', '.join(each.name for each in changes)})"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 
+import msgspec
 import pytest
 
 from crowd.config import options
@@ -60,7 +61,8 @@ def test_variables_work_in_urls_addresses_names_users_and_paths():
         auth = { user = "${A}", password = "file:/run/${A}" }
     """
     literal = text.replace("${A}", "north").replace("${UNSET:-81}", "81")
-    assert from_text(text, "f") == from_text(literal.replace("${UNSET:-amqp}", "amqp"), "f")
+    expanded = msgspec.structs.replace(from_text(text, "f"), consumer_variables=())
+    assert expanded == from_text(literal.replace("${UNSET:-amqp}", "amqp"), "f")
 
 
 def test_unset_variable_is_one_error_that_names_it():
@@ -92,7 +94,7 @@ def test_variable_cannot_put_a_secret_into_the_log(monkeypatch, line):
 )
 def test_selectors_patterns_and_bodies_stay_literal_with_a_warning(tmp_path, text):
     (tmp_path / "f").write_text(text)
-    configuration, _, (warning,) = load_with_defaults_and_warnings(tmp_path / "f")
+    configuration, _, (warning,), _ = load_with_defaults_and_warnings(tmp_path / "f")
     assert "literal" in warning
     assert "north" not in repr(configuration)
 
@@ -107,6 +109,14 @@ def test_admin_api_does_not_reveal_the_environment_of_the_node():
 def test_applied_consumer_is_expanded_by_the_command(tmp_path):
     (tmp_path / "f").write_text(CONSUMER + 'path = "/${A}/$${A}"')
     assert load_consumer_tables(tmp_path / "f")[0]["path"] == "/north/${A}"
+
+
+def test_applied_consumer_names_the_defaults_that_it_used(tmp_path):
+    (tmp_path / "f").write_text(CONSUMER + 'path = "/${A:-x}/${CROWD_UNSET:-y}"')
+    warnings = []
+    load_consumer_tables(tmp_path / "f", warnings.append)
+    (warning,) = warnings
+    assert "uses the default of ${CROWD_UNSET}" in warning
 
 
 def test_notify_url_may_be_a_secret_that_only_the_node_reads(monkeypatch):

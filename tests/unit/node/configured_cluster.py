@@ -98,5 +98,6 @@ class ConfiguredCluster(Cluster):
         return {name: each.concurrency for name, each in consumers_in_force(self.ledger).items()}
 
     def warnings(self, name):
-        found = overridden_table_warnings(self.proposers[name].configuration, self.ledger)
+        node = self.proposers[name]
+        found = overridden_table_warnings(node.configuration, self.ledger, node.lost_variables)
         return [each.one_line_text for each in found]

@@ -345,3 +345,43 @@ def test_definition_in_force_is_the_last_edit_or_command(seed):
             load = rng.choice([cluster.reload, cluster.restart])
             load(node, file(**tables[node], reply=200 + value))
         assert cluster.sync().in_force() == expected, (value, action)
+
+
+API = '[[consumer]]\nname = "api"\nurl = "${API_URL:-http://default}"\n'
+
+
+@pytest.fixture
+def restart_with(monkeypatch):
+    """Start a cluster with API_URL set. Return it, and a function that restarts node b."""
+    monkeypatch.setenv("API_URL", "http://real")
+    cluster = ConfiguredCluster()
+    cluster.files = dict.fromkeys(cluster.names, file(more=API))
+    cluster.start().sync()
+
+    def restart(url, table=API):
+        monkeypatch.setenv("API_URL", url) if url else monkeypatch.delenv("API_URL", raising=False)
+        cluster.restart("b", file(more=table))
+        cluster.run_until(lambda: cluster.leader and cluster.is_applied("b"), 20)
+        return consumers_in_force(cluster.run(2).ledger)["api"].url
+
+    return cluster, restart
+
+
+def test_lost_variable_is_reported_instead_of_applied(restart_with):
+    cluster, restart = restart_with
+    for table in (API, API, API + "concurrency = 3"):
+        assert restart(None, table) == "http://real"
+        (warning,) = cluster.warnings("b")
+        assert "node b was restarted without API_URL, so its table of api is not applied" in warning
+    assert (
+        restart(None, API.replace("${API_URL:-http://default}", "http://default"))
+        == "http://default"
+    )
+
+
+def test_returning_variable_is_an_edit_only_with_another_value(restart_with):
+    cluster, restart = restart_with
+    cluster.apply(API.replace("${API_URL:-http://default}", "http://operator"))
+    assert restart(None) == "http://operator"
+    assert restart("http://real") == "http://operator"
+    assert restart("http://moved") == "http://moved"

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _VARIABLE: Final = re.compile(r"\$(\$?)\{([A-Za-z_][A-Za-z0-9_]*)(?::-([^{}]*))?\}")
+_ANY_VARIABLE: Final = re.compile(r"\$\{(\w*(?:[:.]\w+)*)")
+"""Also matches other programs' syntax, such as the OpenTelemetry Collector's ``${env:NAME}``."""
 
 
 class InterpolationError(ValueError):
@@ -60,9 +62,9 @@ def has_malformed_variable(text: str) -> bool:
 
 
 def first_variable(text: str) -> str | None:
-    """Return the first ``${NAME}`` in `text`, without its default, or None."""
-    match = _VARIABLE.search(text)
-    return None if match is None else f"${{{match[2]}}}"
+    """Return the first ``${...}`` of any syntax in `text`, without its default, or None."""
+    match = _ANY_VARIABLE.search(text)
+    return None if match is None else f"${{{match[1]}}}"
 
 
 def map_strings(value: Any, convert: Callable[[str], str]) -> Any:

@@ -200,7 +200,10 @@ class TableReader:
         for text in environment.strings_in(written):
             if not _is_interpolated(text, where):
                 if variable := environment.first_variable(text):
-                    self.warn(name, f"contains {variable}, which is used literally in this key")
+                    warning = f"contains {variable}, which is used literally in this key"
+                    if where is Interpolation.SECRET_PATHS:
+                        warning += '; to read a variable, write "env:NAME" as the whole value'
+                    self.warn(name, warning)
             elif environment.has_malformed_variable(text):
                 self.warn(name, "contains a literal ${; write ${NAME} or ${NAME:-default}")
         if where is not Interpolation.NOWHERE:

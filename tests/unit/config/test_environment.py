@@ -79,6 +79,7 @@ def test_variable_cannot_put_a_secret_into_the_log(monkeypatch, line):
         from_text(CONSUMER + line, "f")
 
 
+@pytest.mark.parametrize("variable", ["${A}", "${env:A}", "${env:A:-x}", "${A-x}"])
 @pytest.mark.parametrize(
     "text",
     [
@@ -92,11 +93,24 @@ def test_variable_cannot_put_a_secret_into_the_log(monkeypatch, line):
         '[[route]]\npath = "/a"\nresponse.body = "${A}"',
     ],
 )
-def test_selectors_patterns_and_bodies_stay_literal_with_a_warning(tmp_path, text):
-    (tmp_path / "f").write_text(text)
+def test_selectors_patterns_and_bodies_stay_literal_with_a_warning(tmp_path, text, variable):
+    (tmp_path / "f").write_text(text.replace("${A}", variable))
     configuration, _, (warning,), _ = load_with_defaults_and_warnings(tmp_path / "f")
     assert "literal" in warning
     assert "north" not in repr(configuration)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (CONSUMER + 'path = "/${env:A}"', "contains a literal ${"),
+        (CONSUMER + 'headers.X-Team = "${env:A:-hush}"', '${env:A}, which is used literally in this key; to read a variable, write "env:NAME"'),
+    ],
+)  # fmt: skip
+def test_likely_mistake_is_valid_with_one_warning(tmp_path, text, expected):
+    (tmp_path / "f").write_text(text)
+    (warning,) = load_with_defaults_and_warnings(tmp_path / "f").warnings
+    assert expected in warning
 
 
 def test_admin_api_does_not_reveal_the_environment_of_the_node():

@@ -490,7 +490,7 @@ KEEP_HOST: Final = CONSUMER.add_option("keep_host", FLAG, False, _KEEP_HOST, sin
 FORWARD_HEADERS: Final = CONSUMER.add_option("forward_headers", value_types.HEADER_NAMES, None, """
     Request headers that are [forwarded](../deliver.md#withhold-request-headers); others are withheld. By default, HTTP
     consumers receive all headers, and queues and tables only `Content-Type`. HTTP consumers always receive the headers
-    that describe the body, the route or a precondition.""")
+    that describe the body, the route or a precondition. Wildcards are not supported.""")
 PASS_HEADERS: Final = CONSUMER.add_superseded_key("pass_headers", value_types.HEADER_NAMES, ["Content-Type"], since_format=2)
 """Also the stored form of ``forward_headers`` (`crowd.config.successors`)."""
 BODY_CONVERSION: Final = CONSUMER.add_option("transform", value_types.BODY_CONVERSION, "original", """

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 _VARIABLE: Final = re.compile(r"\$(\$?)\{([A-Za-z_][A-Za-z0-9_]*)(?::-([^{}]*))?\}")
 _ANY_VARIABLE: Final = re.compile(r"\$\{(\w*(?:[:.]\w+)*)")
 """Also matches other programs' syntax, such as the OpenTelemetry Collector's ``${env:NAME}``."""
+_UNBRACED_VARIABLE: Final = re.compile(r"\$[A-Z_][A-Z0-9_]*\b|\{\$\w+(?::[^{}]*)?\}")
+"""The shell's ``$NAME`` and Caddy's ``{$NAME}``. Lower case is normal in URLs, as in ``/$batch``."""
 
 
 class InterpolationError(ValueError):
@@ -59,6 +61,19 @@ def expand_variables(
 def has_malformed_variable(text: str) -> bool:
     """Return whether `text` has something like ``${NAME-default}``, which stays literal."""
     return "${" in _VARIABLE.sub("", text)
+
+
+def has_unbraced_variable(text: str) -> bool:
+    """Return whether `text` has ``$NAME`` or ``{$NAME}``, which stay literal."""
+    return _UNBRACED_VARIABLE.search(text) is not None
+
+
+def empty_variables(text: str, getenv: Callable[[str], str | None]) -> Iterator[str]:
+    """Yield the names of the variables in `text` that are empty and have no default."""
+    for match in _VARIABLE.finditer(text):
+        is_escaped, name, default = match.groups()
+        if not is_escaped and default is None and getenv(name) == "":
+            yield name
 
 
 def first_variable(text: str) -> str | None:

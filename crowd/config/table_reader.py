@@ -172,7 +172,7 @@ class TableReader:
             self.add_problem(key_name, type_.expected, found=_describe_invalid(type_, value, error))
             return type_.placeholder
         if not is_default:
-            self._warn_about_strings(key_name, written, type_.interpolation)
+            self._warn_about_strings(key_name, written, type_)
         key = _join(self._prefix, key_name)
         setting = EffectiveSetting(
             key, format_toml(value), is_default, type_.expected, default, help_text
@@ -193,10 +193,13 @@ class TableReader:
             ),
         )
 
-    def _warn_about_strings(self, name: str, written: Any, where: Interpolation) -> None:
-        """Warn about variables that stay literal in a valid value, and about suspicious secrets."""
-        if self.report.getenv is None:
+    def _warn_about_strings(self, name: str, written: Any, type_: ValueType[Any]) -> None:
+        """Warn about literal or empty variables in a valid value, and about suspicious secrets."""
+        getenv, where = self.report.getenv, type_.interpolation
+        if getenv is None:
             return
+        if type_.is_local_path and self._canonical_values[name].partition("/")[0] == "~":
+            self.warn(name, "starts with ~, which is used literally; write ${HOME}")
         for text in environment.strings_in(written):
             if not _is_interpolated(text, where):
                 if variable := environment.first_variable(text):
@@ -206,11 +209,23 @@ class TableReader:
                     self.warn(name, warning)
             elif environment.has_malformed_variable(text):
                 self.warn(name, "contains a literal ${; write ${NAME} or ${NAME:-default}")
+            else:
+                self._warn_about_expansion(name, text, getenv)
         if where is not Interpolation.NOWHERE:
             for text in environment.strings_in(self._canonical_values[name]):
                 is_reference = text.startswith(("file:/", "env:"))
                 if is_reference and (warning := self.report.secret_warning(text)):
                     self.warn(name, warning)
+
+    def _warn_about_expansion(
+        self, name: str, text: str, getenv: Callable[[str], str | None]
+    ) -> None:
+        for variable in dict.fromkeys(environment.empty_variables(text, getenv)):
+            advice = f"set it, or write ${{{variable}:-}} if it may be empty"
+            self.warn(name, f"uses the environment variable {variable}, which is empty; {advice}")
+        with suppress(environment.InterpolationError):  # a table's keys are not expanded
+            if environment.has_unbraced_variable(environment.expand_variables(text, getenv)):
+                self.warn(name, "contains $NAME or {$NAME}, which is used literally; write ${NAME}")
 
     def subtable(self, name: str) -> TableReader:
         """Return the subtable `name`, empty if absent. Repeated calls return the same object."""

@@ -82,6 +82,7 @@ def test_warning_is_the_same_in_text_and_json_and_fails_strict(check, monkeypatc
     [
         OAUTH2.format("http://127.0.0.1:9/t"),
         'auth.bearer = "env:LINE"',
+        'path = "/~/$batch/${UNSET:-}$${LINE}?$filter=a"',
         'breaker = { ratio = 0.5, failures = 3, first = "2 s" }',
     ],
 )

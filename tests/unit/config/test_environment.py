@@ -26,6 +26,7 @@ CONSUMER = '[[consumer]]\nname = "a"\nurl = "http://a"\n'
 @pytest.fixture(autouse=True)
 def _environment(monkeypatch):
     monkeypatch.setenv("A", "north")
+    monkeypatch.setenv("EMPTY", "")
     monkeypatch.delenv("UNSET", raising=False)
 
 
@@ -105,6 +106,14 @@ def test_selectors_patterns_and_bodies_stay_literal_with_a_warning(tmp_path, tex
     [
         (CONSUMER + 'path = "/${env:A}"', "contains a literal ${"),
         (CONSUMER + 'headers.X-Team = "${env:A:-hush}"', '${env:A}, which is used literally in this key; to read a variable, write "env:NAME"'),
+        ('node.admin = "${EMPTY}:31002"', "node.admin uses the environment variable EMPTY, which is empty"),
+        ('node.data_dir = "${EMPTY}/crowd"', "write ${EMPTY:-} if it may be empty"),
+        ('node.data_dir = "~/crowd"', "write ${HOME}"),
+        ('node.data_dir = "${UNSET:-~/crowd}"', "write ${HOME}"),
+        ('node.data_dir = "$HOME/crowd"', "write ${NAME}"),
+        (CONSUMER + 'path = "/{$tenant}"', "write ${NAME}"),
+        (CONSUMER + 'auth.bearer = "file:/run/$A/token"', "write ${NAME}"),
+        ('notify.url = "http://a/$TOKEN"', "write ${NAME}"),
     ],
 )  # fmt: skip
 def test_likely_mistake_is_valid_with_one_warning(tmp_path, text, expected):

@@ -174,8 +174,10 @@ class TableReader:
         if not is_default:
             self._warn_about_strings(key_name, written, type_)
         key = _join(self._prefix, key_name)
+        # Variables stay unexpanded in a value that may be secret, because settings go to CI logs.
+        shown = written if type_.format_invalid else value
         setting = EffectiveSetting(
-            key, format_toml(value), is_default, type_.expected, default, help_text
+            key, format_toml(shown), is_default, type_.expected, default, help_text
         )
         self.report.settings.append(setting)
         return str(self.report.directory.absolute() / parsed) if type_.is_local_path else parsed

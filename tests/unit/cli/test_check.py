@@ -106,6 +106,21 @@ def test_invalid_credential_is_not_also_reported_as_missing(check, user, passwor
     assert "UNSET is not set" in problem
 
 
+@pytest.mark.parametrize("flag", ["--all", "--json"])
+def test_variables_are_not_expanded_in_settings_that_may_be_secret(check, monkeypatch, flag):
+    monkeypatch.setenv("T", "s3cret")
+    text = 'node.name = "${UNSET:-no}rth"\nnotify.url = "http://a/${T}"\n' + CONSUMER.replace(
+        "t0ken", "${T}"
+    )
+    status, out, err = check(
+        text + 'path = "/${T}"\nauth = { user = "${T}", password = "env:P" }', flag
+    )
+    assert status == 0
+    assert "s3cret" not in out + err
+    assert "http://a/${T}" in out
+    assert "north" in out
+
+
 def test_every_node_of_a_shared_file_is_checked(check, capsys):
     assert main(["init", "made", "--single-file"]) == 0
     capsys.readouterr()

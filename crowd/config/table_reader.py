@@ -160,6 +160,10 @@ class TableReader:
             self.add_problem(key_name, type_.expected)
             return type_.placeholder
         written: Any = self._content.get(key_name, default)
+        is_text = type_.json_schema.get("type") not in ("integer", "number", "boolean")
+        if not is_text and isinstance(written, str) and environment.first_variable(written):
+            self.add_problem(key_name, f"{type_.expected}; variables work only in text settings")
+            return type_.placeholder
         try:
             value = self._interpolate(written, type_.interpolation)
         except environment.InterpolationError as error:

@@ -122,6 +122,14 @@ def test_likely_mistake_is_valid_with_one_warning(tmp_path, text, expected):
     assert expected in warning
 
 
+@pytest.mark.parametrize(
+    "line", ['concurrency = "${UNSET:-4}"', 'concurrency = "${UNSET}"', 'keep_host = "${A}"']
+)
+def test_variable_in_a_number_or_boolean_is_explained(line):
+    with pytest.raises(ConfigurationError, match="variables work only in text settings"):
+        from_text(CONSUMER + line, "f")
+
+
 def test_admin_api_does_not_reveal_the_environment_of_the_node():
     table = {"name": "a", "url": "http://a/${A}", "auth": {"user": "${A}", "password": "env:P"}}
     consumer = read_consumer(table, "request body", None)

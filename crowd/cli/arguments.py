@@ -108,9 +108,13 @@ class CommandParser(argparse.ArgumentParser):
         )
         argument.completer = lambda **_: STATES
 
-    def add_node_option(self) -> None:
-        """Add `--node` to a command that reads one node's configuration."""
+    def add_node_options(self) -> None:
+        """Add the flags of `crowd run` that locate a stopped node's data."""
         self.add_argument("--node", metavar="NAME", help="the node, if FILE describes several")
+        self.add_argument(
+            "--data-dir", metavar="DIR",
+            help="data directory, instead of node.data_dir; needed if the node runs with this flag",
+        )  # fmt: skip
 
     def add_json_option(self, output: str = "a JSON object") -> None:
         self.add_argument("--json", action="store_true", help=f"print {output}")

@@ -15,7 +15,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from crowd.model.errors import DataDirectoryError
+from crowd.config.shared_file import NodeSelection
+from crowd.model.errors import DataDirectoryError, UsageError
 from crowd.model.message import Position
 from crowd.model.units import format_count
 from crowd.storage.dead_letters.sqlite import FILE_NAME as LETTERS
@@ -49,6 +50,13 @@ def chown_files_if_root(owner: Path, *folders: Path) -> None:
         for folder in folders:
             for path in (folder, *filter(Path.is_file, folder.iterdir())):
                 os.chown(path, state.st_uid, state.st_gid)
+
+
+def selection_from_options(options: argparse.Namespace) -> NodeSelection:
+    """Return `--node` and `--data-dir`, which is relative to the working directory."""
+    if options.data_dir == "":  # such as an unset shell variable; the default would be wrong
+        raise UsageError("--data-dir: found nothing; expected a value")
+    return NodeSelection(options.node, options.data_dir and str(Path(options.data_dir).absolute()))
 
 
 def lock_data_directory(directory: Path) -> Lock:

@@ -14,13 +14,14 @@ from crowd.cli.offline import (
     open_stopped_node_data,
     print_startup_instructions,
     report_undelivered_counts,
+    selection_from_options,
     summarize_restored_state,
 )
 from crowd.cli.output import print_json, text_printer
 from crowd.cli.restored_definitions import record_file_as_baseline, report_definitions
 from crowd.cli.terminal import ExitStatus, print_error, prompt_confirmation
 from crowd.config.loader import load_file
-from crowd.config.shared_file import NodeSelection
+from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
@@ -56,7 +57,7 @@ def add_arguments(command: CommandParser) -> None:
         action="store_true",
         help="recover even if the node lacks pending messages or dead letters, and drop those",
     )
-    command.add_node_option()
+    command.add_node_options()
     add_members_option(command, "the node's log")
     command.add_yes_option()
     command.add_json_option()
@@ -75,7 +76,7 @@ def run_recover(options: argparse.Namespace) -> ExitStatus:
         report,
         confirm,
         members_from_config=options.members == "file",
-        node_name=options.node,
+        selection=selection_from_options(options),
         allow_partial=options.partial,
     )
     if options.json:
@@ -92,7 +93,7 @@ def recover_cluster_from_surviving_node(
     confirm: Callable[[], bool] | None,
     *,
     members_from_config: bool,
-    node_name: str | None = None,
+    selection: NodeSelection = NO_SELECTION,
     allow_partial: bool = False,
 ) -> dict[str, Any]:
     """Describe a surviving node's log and, if `confirm` returns True, create a new cluster from it.
@@ -100,11 +101,12 @@ def recover_cluster_from_surviving_node(
     In the returned summary ``tag`` is None if nothing was changed. Raises CrowdError, before
     any change, if the node lacks pending messages or dead letters, unless `allow_partial`.
     """
-    configuration = load_file(config_file, NodeSelection(node_name))
+    configuration = load_file(config_file, selection)
     name, directory = configuration.node.name, Path(configuration.node.directory)
+    report(f"Data directory: {directory}")
     if not (directory / METADATA_FILE).is_file():
         raise CrowdError(
-            f"{directory} contains no node data. Use the configuration file that the surviving node ran with"
+            f"{directory} contains no node data. Use the configuration file and --data-dir that the surviving node ran with"
         )
     lock_data_directory(directory).close()
     with open_stopped_node_data(configuration, directory) as node:
@@ -115,6 +117,7 @@ def recover_cluster_from_surviving_node(
         audit = audit_node(node, state)
         summary = summarize_restored_state(state, audit) | {
             "node": name,
+            "data_dir": str(directory),
             "last_index": journal.last_index,
             "last_term": journal.last_term,
             "commit_index": state.commit_index,

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, Self
 import msgspec
 
 from crowd.admin.token import FILE_NAME as TOKEN
-from crowd.cli.offline import NODE_FILE, chown_files_if_root
+from crowd.cli.offline import NODE_FILE, chown_files_if_root, selection_from_options
 from crowd.cli.output import print_json, text_printer
 from crowd.cli.terminal import (
     ExitStatus,
@@ -35,8 +35,13 @@ from crowd.cli.terminal import (
     require_confirmation,
 )
 from crowd.config.loader import load_file
-from crowd.config.shared_file import NodeSelection
-from crowd.model.errors import CorruptDataError, CrowdError, DataDirectoryError, MalformedError
+from crowd.model.errors import (
+    CorruptDataError,
+    CrowdError,
+    DataDirectoryError,
+    MalformedError,
+    UsageError,
+)
 from crowd.model.units import format_count
 from crowd.raft.membership import decode_raft_config
 from crowd.storage.checkpoints.files import FILE_NAME_PATTERN, RECEIVED_SUFFIX
@@ -56,6 +61,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from crowd.cli.arguments import CommandParser
+    from crowd.config.shared_file import NodeSelection
 
 _NodeNameAndVoters = tuple[str, frozenset[str]]
 
@@ -107,7 +113,7 @@ def add_arguments(command: CommandParser) -> None:
     node = command.add_mutually_exclusive_group(required=True)
     node.add_argument("directory", metavar="DIR", nargs="?", help="the node's data directory")
     node.add_argument("--config", metavar="FILE", help="the node's configuration file")
-    command.add_node_option()
+    command.add_node_options()
     command.add_yes_option()
     add = command.add_argument
     add(
@@ -128,7 +134,10 @@ def add_arguments(command: CommandParser) -> None:
 def run_repair(options: argparse.Namespace) -> ExitStatus:
     target = NodeDirectory(options.directory)
     if options.config is not None:
-        target = load_node_directory(options.config, options.node)
+        target = load_node_directory(options.config, selection_from_options(options))
+        text_printer(options)(f"Data directory: {target.directory}")
+    elif options.data_dir is not None:
+        raise UsageError("--data-dir requires --config; specify the directory only once")
     with ProgressLine() as progress, DataDirectoryRepairer(target, progress.update) as repair:
         try:
             return _quarantine_or_drop_corrupt_data(options, repair, progress)
@@ -205,9 +214,9 @@ def _format_data_losses(losses: DataLossReport) -> Iterator[str]:
         )
 
 
-def load_node_directory(config: str, node_name: str | None = None) -> NodeDirectory:
+def load_node_directory(config: str, selection: NodeSelection) -> NodeDirectory:
     """Return the data directory and voters of a configuration file. Raises ConfigurationError."""
-    configuration = load_file(config, NodeSelection(node_name))
+    configuration = load_file(config, selection)
     cluster, node = configuration.cluster, configuration.node
     voters = frozenset(cluster.peers) if cluster is not None else frozenset({node.name})
     return NodeDirectory(node.directory, voters, node.name)

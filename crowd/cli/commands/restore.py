@@ -20,12 +20,13 @@ from crowd.cli.offline import (
     open_stopped_node_data,
     print_startup_instructions,
     report_undelivered_counts,
+    selection_from_options,
     summarize_restored_state,
 )
 from crowd.cli.output import print_json, text_printer
 from crowd.cli.restored_definitions import record_file_as_baseline, report_definitions
 from crowd.config.loader import load_file
-from crowd.config.shared_file import NodeSelection
+from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.model.errors import CrowdError, UsageError
 from crowd.storage.checkpoints.files import RECEIVED_SUFFIX
 from crowd.storage.journal import DiskFileSystem
@@ -70,7 +71,7 @@ def add_arguments(command: CommandParser) -> None:
         help="restore up to the first missing or corrupt backup file; if no backup has all its pending "
         "messages and dead letters, restore the latest without those",
     )
-    command.add_node_option()
+    command.add_node_options()
     add_members_option(command, "the backup")
     command.add_json_option()
     command.set_defaults(run=run_restore)
@@ -84,7 +85,7 @@ def run_restore(options: argparse.Namespace) -> ExitStatus:
         cluster_id=options.tag,
         allow_partial=options.partial,
         members_from_config=options.members == "file",
-        node_name=options.node,
+        selection=selection_from_options(options),
     )
     if options.json:
         print_json(summary)
@@ -99,15 +100,16 @@ def restore_from_backup(
     cluster_id: str | None = None,
     allow_partial: bool = False,
     members_from_config: bool = False,
-    node_name: str | None = None,
+    selection: NodeSelection = NO_SELECTION,
 ) -> dict[str, Any]:
     """Create a node's data directory from a backup; return a summary. Raises CrowdError.
 
     `cluster_id` and `allow_partial` are as in `select_backup_chain`, and `members_from_config` is
     as in `select_member_addresses`.
     """
-    configuration = load_file(config_file, NodeSelection(node_name))
+    configuration = load_file(config_file, selection)
     directory = Path(configuration.node.directory)
+    report(f"Data directory: {directory}")
     _require_no_node_data(directory)
     catalog = BackupFolder(Path(backup_folder))
     chain = select_backup_chain(catalog, cluster_id, allow_partial=allow_partial)
@@ -148,6 +150,7 @@ def restore_from_backup(
     summary |= report_definitions(configuration, state.ledger, report)
     print_startup_instructions(configuration, members, new_tag, report)
     return summary | {
+        "data_dir": str(directory),
         "entries": entries,
         "missing_entries": missing,
         "skipped": [str(path) for path in sorted(skipped)],

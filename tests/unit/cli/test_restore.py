@@ -180,6 +180,18 @@ def test_recover_gives_new_ids_only_to_messages_not_known_to_be_committed(
     assert ledger.format == log_format
 
 
+def test_data_dir_overrides_the_file_and_is_printed(lost, tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(lost.backup)
+    for command, status in (
+        (["restore", lost.backup], 0), (["recover", "--yes"], 0), (["repair", "--lose=9", "--config"], 1),
+    ):  # fmt: skip
+        assert main([*command, lost.file, "--data-dir", "../other"]) == status
+        assert f"Data directory: {lost.backup}/../other\n" in capsys.readouterr().out
+        assert main([*command, lost.file, "--data-dir", ""]) == 2
+    assert (tmp_path / "other" / "memory").is_file()
+    assert [each.name for each in lost.directory.iterdir()] == ["lost+found"]
+
+
 def test_recover_says_to_stop_a_running_node_and_rejects_an_empty_one(lost, capsys):
     assert main(["recover", "--yes", lost.file]) == 1
     with OfflineNode(str(lost.directory), cluster="crowd", node="a"):

@@ -11,6 +11,7 @@ The texts are defined here so that they are the same wherever they are shown. Fo
 
 from __future__ import annotations
 
+import shlex
 from functools import reduce
 from operator import attrgetter, or_
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -61,7 +62,7 @@ def config_warnings(
         yield ConfigWarning(
             "Recent messages have no consumer",
             f"messages recently arrived on {abbreviate_names(paths)}, to which no consumer subscribes",
-            f"run `crowd replay CONSUMER --route {paths[0]}` to deliver the messages that are still in the log",
+            f"run `crowd replay CONSUMER --route {shlex.quote(paths[0])}` to deliver the messages that are still in the log",
         )
     missing = {each.name: sorted({*each.routes} - served) for each in consumers}
     if affected := [name for name, paths in missing.items() if paths]:

@@ -127,7 +127,7 @@ class _ConsumerWaiters(msgspec.Struct):
     rejected: dict[Position, float] = {}
     """Those of `uncommitted` whose result is a rejection, with the time when that result expires."""
     acknowledged: set[Position] = set()
-    """Recent messages whose clients were told to stop waiting, and so got crowd's own 200."""
+    """Recent messages whose waits ended without a result, so their clients got crowd's own 200."""
     forgotten_through: int = 0
     """Any message up to here may have been in `acknowledged`."""
     poll_s: float = -math.inf

@@ -16,7 +16,7 @@ another node's proposal with it may be in flight.
 
 A request that was received before a rejection of its key is stale, and is never sent once this node
 has applied the rejection (`crowd.replica.recent_rejections`). If it is already in a proposal, the
-proposer replaces its session. The ledger then shows for good which proposals were accepted, and the
+proposer replaces its session. The ledger then shows definitively which proposals were accepted, and the
 other requests of the remaining ones are proposed again.
 
 Reactor thread only. `accept_message` is on the hot path and allocates only one Deferred and one

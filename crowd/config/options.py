@@ -107,7 +107,7 @@ NODE.add_field("name", NAME, lambda context: REQUIRED if context["in_cluster"] e
 NODE.add_field("data_dir", LOCAL_PATH, "crowd-data", """
     Data directory, which holds the log, checkpoints and [admin token](http-api.md#admin-token). Only one process can
     use it at a time.""", "directory")
-NODE.add_field("listen", value_types.LISTENERS, [":2104"], """
+NODE.add_field("listen", value_types.LISTENERS, ["tcp:2104"], """
     Addresses on which the node listens for producers.
 
     | Example | Meaning |
@@ -126,7 +126,7 @@ NODE.add_field("allowed_hosts", value_types.HOSTS, [], """
     get 421, which protects against DNS rebinding.""", "hosts")
 NODE.add_field("peer", value_types.ENDPOINT, None, """
     Address on which the node listens for other members. Defaults to this node's port in `cluster.peers`, on all interfaces.""")
-NODE.add_field("admin", value_types.ENDPOINT, "127.0.0.1:2106", """
+NODE.add_field("admin", value_types.ENDPOINT, "tcp:2106:interface=127.0.0.1", """
     Address of the [admin API](http-api.md#admin-port). Keep it on loopback or a private network.""")
 NODE.add_field("trusted_proxies", policy_types.TRUSTED_PROXIES, [], """
     Networks of reverse proxies that are trusted to report a producer's address, host and scheme. `"unix"` trusts all

@@ -65,7 +65,7 @@ def consumer_status_of(
     ledger: LedgerQueries, consumer: ConsumerId, position: Position
 ) -> PerConsumerStatus:
     name = ledger.consumers[consumer].definition.name
-    outcome = ledger.displayed_outcome(consumer, position)
+    outcome = ledger.final_outcome(consumer, position)
     number = ledger.dead_letters.find_dead_letter_number(consumer, position)
     if number is not None:
         return PerConsumerStatus(name, outcome or "retrying", ledger.dead_letters[number].attempts)

@@ -237,27 +237,6 @@ class LedgerQueries:
             return None
         if position in self._rejections:
             return "rejected"
-        return self._outcome_unless_rejected(known, position)
-
-    def displayed_outcome(self, consumer: ConsumerId, position: Position) -> FinalOutcome | None:
-        """Return `final_outcome`, corrected for a rejection that is another consumer's dead letter.
-
-        Such a write still goes to the consumers that existed then, but later ones skip it. Only a
-        consumer that started ``from = "now"`` is known to be older than its messages.
-        """
-        outcome = self.final_outcome(consumer, position)
-        if outcome != "rejected":
-            return outcome
-        letters, known = self.dead_letters, self.consumers[consumer]
-        owners = (*self.consumers, *self.removed_consumers)
-        numbers = (letters.find_dead_letter_number(each, position) for each in owners)
-        if not any(each is not None and letters[each].reason == "answer" for each in numbers):
-            return outcome
-        outcome = self._outcome_unless_rejected(known, position)
-        may_be_newer = parse_consumer_start_point(known.definition.from_).at != "now"
-        return "settled" if outcome == "delivered" and may_be_newer else outcome
-
-    def _outcome_unless_rejected(self, known: Consumer, position: Position) -> FinalOutcome:
         if position in known.filtered:
             return "filtered"
         known_after = max(
@@ -269,7 +248,7 @@ class LedgerQueries:
             is_own = position > known_after and known.is_recipient_of(position)
         except LookupError:
             return "settled"
-        counters = self.dead_letters.consumer_counters(known.id)
+        counters = self.dead_letters.consumer_counters(consumer)
         is_certain = is_own and not (
             known.is_filtered or known.skipped or counters.purged or counters.expired
         )

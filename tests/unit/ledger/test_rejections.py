@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from crowd.ledger import Ledger
-from crowd.ledger.message_status import message_status_of
 from crowd.ledger.rejections import ConsumerRejectedMessages
 from crowd.model.command import (
     AcceptMessages,
     AllowCompaction,
     ApplyConfig,
-    CreateDeadLetters,
-    DeadLetterPayload,
     MarkMessagesDelivered,
     RecordConsumerRejections,
     UpgradeLogFormat,
@@ -85,33 +81,6 @@ def test_rejection_of_a_delivered_write_has_no_effect(cluster):
     cluster.append(RecordConsumerRejections(1, (1, 2), False))
     assert [cluster.ledger.final_outcome(each, 1) for each in (1, 2)] == ["delivered", None]
     assert not accept(cluster, 1)
-
-
-def states(cluster):
-    return [each.state for each in message_status_of(cluster.ledger, 1).consumers]
-
-
-def dead_letter(cluster, consumer_id, reason):
-    payload = DeadLetterPayload(1, "dead", reason, 422, "no", 1, 0, 0, stored(b"x"))
-    cluster.append(CreateDeadLetters(consumer=consumer_id, letters=(payload,)))
-
-
-def test_rejection_kept_as_a_dead_letter_does_not_hide_the_states_of_other_consumers(cluster):
-    cluster.define(msgspec.structs.replace(consumer("copy"), from_="now"))
-    accept(cluster, 1)
-    dead_letter(cluster, 1, "answer")
-    cluster.append(RecordConsumerRejections(1, (1,), True))
-    assert states(cluster) == ["dead", "accepted", "accepted"]
-    cluster.append(MarkMessagesDelivered(3, ((1, 1),)))
-    cluster.define(consumer("late"))
-    assert states(cluster) == ["dead", "accepted", "delivered", "settled"]
-
-
-def test_rejection_is_reported_although_another_consumer_found_the_write_undeliverable(cluster):
-    accept(cluster, 1)
-    dead_letter(cluster, 2, "undeliverable")
-    cluster.append(RecordConsumerRejections(1, (1,), False))
-    assert states(cluster) == ["rejected", "dead"]
 
 
 def test_released_rejection_is_not_reported_as_delivered(cluster):

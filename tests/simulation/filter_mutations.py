@@ -68,7 +68,8 @@ FILTERS = (
     Mutation(
         "filter: a checkpoint forgets earlier ones", "earlier filters are part of a checkpoint",
         "crowd/ledger/consumers.py", "if earlier_filters := self.filter_history.snapshot_state():",
-        "if earlier_filters := []:", profile="filters", seeds=200,
+        "if earlier_filters := []:",
+        test=OF_FILTERS + "test_only_the_filter_in_force_at_acceptance_drops_a_message",
     ),
     Mutation(
         "filter: a change does not raise the format", "earlier filters are replicated if possible",

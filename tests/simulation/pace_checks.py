@@ -66,6 +66,7 @@ class _Pace:
         """First positions of the failed requests that count toward opening the breaker."""
         self.together = set()
         """All positions in requests that failed since the last delivery."""
+        self.delivered_s = 0.0
         self.poison_positions = set()
         """Messages that failed before a delivery. Their further failures need not open the breaker.
         """
@@ -243,6 +244,7 @@ class HoldsKept(Check):
             return
         if any(map(is_delivered, answers)) or any(ends(pipeline.definition, a) for a in answers):
             pace.poison_positions |= pace.together.union(request.positions)
+            pace.delivered_s = self.world.now
             for gathered in (pace.failed, pace.new, pace.together):
                 gathered.clear()
             pace.returns += pace.pauses > 0
@@ -266,6 +268,8 @@ class HoldsKept(Check):
                 pace.new.add(request.position)
             pace.failed[request.position] = pace.failed.get(request.position, 0) + 1
             pace.together.update(request.positions)
+            if request.started_s < pace.delivered_s:  # it failed while another was delivered
+                pace.poison_positions.update(request.positions)
         if any(getattr(answer, "kind", None) in LOGIN_FAILURES for answer in answers):
             if not (held or request.letter):
                 self.fail(f"{name} cannot log in, but its breaker is closed")

@@ -80,10 +80,10 @@ def main():
     }
     plan = NewClusterSettings(nodes=workload.nodes, port=options.port, extra=extra)
     twistd = [sys.executable, Path(sys.executable).with_name("twistd"), "-n", "--pidfile="]
-    commands = [
-        [*twistd, "crowd", "--config", config]
-        for config in write_cluster_files(options.directory / "nodes", plan)
-    ]
+    configs = write_cluster_files(options.directory / "nodes", plan)
+    for config in configs if options.revision else ():
+        released.use_old_names(config)
+    commands = [[*twistd, "crowd", "--config", config] for config in configs]
     if workload.api_is_up:
         commands.append([options.sink_python, SINK, str(options.port + 5)])
     signal.signal(signal.SIGTERM, signal.default_int_handler)

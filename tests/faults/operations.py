@@ -36,6 +36,10 @@ class Trees(Ground):
         released.unpack(self._released)
         self.upgraded: set[str] = set()
 
+    def prepare(self, name: str, directory: Path) -> None:
+        del directory
+        released.use_old_names(self.directory / f"{name}.toml")
+
     def environment(self, name: str) -> Mapping[str, str]:
         return {} if name in self.upgraded else {"PYTHONPATH": str(self._released)}
 

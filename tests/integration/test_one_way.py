@@ -52,6 +52,7 @@ def test_released_version_member_is_dialed_if_it_cannot_dial_out(cluster, caller
     if reason := released.lack():
         pytest.skip(reason)
     released.unpack(cluster.directory / "released")
+    released.use_old_names(cluster.nodes[caller].config)
     cluster.ground.older = caller
     cluster.ground.refuse_calls(caller, called)
     cluster.start()

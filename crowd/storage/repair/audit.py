@@ -79,7 +79,7 @@ class Audit(msgspec.Struct, frozen=True):
 
     @property
     def summary(self) -> str:
-        """The losses in words, such as ``20 pending messages and 1 dead letter``."""
+        """A summary of the losses, such as ``20 pending messages and 1 dead letter``."""
         positions = RangeSet()
         for each in self.messages.values():
             positions.union_update(each)

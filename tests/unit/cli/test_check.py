@@ -134,7 +134,7 @@ def test_every_node_of_a_shared_file_is_checked(check, capsys):
     assert "workers" not in check(text, "--node", "a")[2]
 
 
-def test_init_warns_unless_it_is_told_what_to_store(tmp_path, capsys):
+def test_init_warns_without_store(tmp_path, capsys):
     assert main(["init", str(tmp_path / "a"), "--upstream", "http://a"]) == 0
     assert "a wrong password gets 200" in capsys.readouterr().err
     assert main(["init", str(tmp_path / "b"), "--upstream", "http://a", "--store", "/a"]) == 0

@@ -27,7 +27,7 @@ def test_no_alert_without_a_current_difference(hashes):
 
 
 @pytest.mark.parametrize("different", [{1: "x", 2: "z"}, {1: "z"}], ids=["current", "lagging"])
-def test_minority_is_told_to_replace_its_data(different):
+def test_alert_advises_the_minority_to_replace_its_data(different):
     (alert,) = alerts_for(a=different, b={1: "x", 2: "y"}, c={1: "x", 2: "y"})
     assert (alert.name, alert.who) == ("CrowdStateDiverged", "a")
     assert "keep the data of b, c. Then stop a" in alert.do

@@ -99,10 +99,8 @@ class BatchPipeline(DeliveryPipeline):
         return found_any
 
     def _send_batch_if_due(self, sender: MessageSender, now_s: float) -> bool:
-        find_no_longer_pending = partial(
-            self._deps.ledger.select_non_pending_positions, self.consumer
-        )
-        batch = self.scheduler.next_batch(now_s, find_no_longer_pending)
+        select_settled = partial(self._deps.ledger.select_settled, self.consumer)
+        batch = self.scheduler.next_batch(now_s, select_settled)
         if batch:
             self._send_batch(batch, sender)
         return batch is not None

@@ -76,7 +76,7 @@ class ConsumerFilterApplier:
 
         Their removal from the backlog is proposed to Raft in batches, by this call or a later one.
         """
-        while self._proposed and self._are_all_removed_from_backlog(self._proposed[0]):
+        while self._proposed and self._are_settled(self._proposed[0]):
             self._uncommitted.difference_update(self._proposed.popleft())
         self._has_more = self._cursor < self._ledger.last_position
         excluded = (
@@ -115,15 +115,15 @@ class ConsumerFilterApplier:
         if not self._has_more or len(self._unproposed) >= SETTLE_AT:
             return False
         has_capacity = (
-            self._ledger.consumers[self._consumer].done_position_range_count < SETTLED_RANGES_MAX
+            self._ledger.consumers[self._consumer].settled_range_count < SETTLED_RANGES_MAX
         )
         return has_capacity or self._queued_through >= self._cursor
 
-    def _are_all_removed_from_backlog(self, positions: list[Position]) -> bool:
+    def _are_settled(self, positions: list[Position]) -> bool:
         # The last one alone proves nothing: an operator may have erased it.
         ledger, consumer = self._ledger, self._consumer
-        return ledger.is_done_with_message(consumer, positions[-1]) and len(positions) == len(
-            ledger.select_non_pending_positions(consumer, positions)
+        return ledger.is_settled(consumer, positions[-1]) and len(positions) == len(
+            ledger.select_settled(consumer, positions)
         )
 
     def _find_next_filtered_out(self, now_s: float) -> list[Position]:

@@ -197,7 +197,7 @@ class DeliveryPipeline:
     def _still_needs_delivery(self, retry: PendingMessage) -> bool:
         ledger, number = self._deps.ledger, dead_letter_number(retry.position)
         if not number:
-            return not ledger.is_done_with_message(self.consumer, retry.position)
+            return not ledger.is_settled(self.consumer, retry.position)
         letter = ledger.dead_letters.get(number)
         return letter is not None and letter.target == self.consumer
 
@@ -281,7 +281,7 @@ class DeliveryPipeline:
             scheduler.set_paused(now_s, paused=paused)
         scheduler.on_entries_applied(
             ledger.delivery_watermark(self.consumer),
-            lambda position: ledger.is_done_with_message(self.consumer, position),
+            lambda position: ledger.is_settled(self.consumer, position),
         )
         if state.skipped_positions is not self._skipped:
             self._skipped = state.skipped_positions
@@ -434,7 +434,7 @@ class DeliveryPipeline:
             or position <= scheduler.queue.watermark
             or ledger.was_rejected_by_consumer(position)
         )
-        return may_be and ledger.is_done_with_message(self.consumer, position)
+        return may_be and ledger.is_settled(self.consumer, position)
 
     def _start_attempt(
         self, attempt: ScheduledAttempt, sender: MessageSender, now_s: float

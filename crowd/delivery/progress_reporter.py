@@ -287,7 +287,7 @@ class DeliveryResultProposer:
         is_unapplied = self._uncommitted.is_being_dead_lettered
         self._proposals = [each for each in self._proposals if is_unapplied(each.last_position)]
         if self._proposals and self._proposals[0].since_s + LETTERS_TIMEOUT_S <= now_s:
-            is_settled = partial(self._ledger.is_done_with_message, self._consumer)
+            is_settled = partial(self._ledger.is_settled, self._consumer)
             self._scheduler.requeue_unstored_dead_letters(is_settled)
             self._proposals = [each for each in self._proposals if is_unapplied(each.last_position)]
             for proposal in self._proposals:

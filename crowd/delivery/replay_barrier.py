@@ -100,7 +100,7 @@ class SameKeyReplayBarrier:
             if not keys.is_complete:
                 return replay
             positions = keys.positions.get(ordering_key, [])
-            while positions and ledger.is_done_with_message(replay, positions[-1]):
+            while positions and ledger.is_settled(replay, positions[-1]):
                 positions.pop()
             if positions:
                 return replay

@@ -224,7 +224,7 @@ class ResponseRelay:
         api = self._consumer_that_responds_to_client(position)
         if api is None or api == self._consumer or api not in self._ledger.consumers:
             return False
-        if self._ledger.is_done_with_message(api, position):
+        if self._ledger.is_settled(api, position):
             return False
         may_register = is_recent and not self._waiters.has_final_result_for_client(api, position)
         return may_register or self._waiters.is_waiting(api, position, now_s)

@@ -329,9 +329,7 @@ class ClientsAwaitingDelivery:
         if table.waiters and not table.is_poll_deferred:
             table.poll_s = now_s + POLL_EVERY_S
             positions = table.uncommitted | table.waiters.keys()
-        for position in (
-            ledger.select_non_pending_positions(consumer, positions) if positions else ()
-        ):
+        for position in ledger.select_settled(consumer, positions) if positions else ():
             if (state := ledger.final_outcome(consumer, position)) is not None:
                 cached = self._cached_result(consumer, position)
                 result = (

@@ -196,7 +196,7 @@ class Consumer:
         return Position(self._subscriptions[0].after)
 
     @property
-    def highest_done_position(self) -> Position:
+    def highest_settled_position(self) -> Position:
         return Position(max(self.watermark, self.settled.end_of_last_range_below(INTEGER_MAX) or 0))
 
     @property
@@ -216,7 +216,7 @@ class Consumer:
         return self.total_count - self.settled_count
 
     @property
-    def done_position_range_count(self) -> int:
+    def settled_range_count(self) -> int:
         return len(self.settled)
 
     def add_batch_to_backlog(
@@ -262,7 +262,7 @@ class Consumer:
                 unsettled.add(first, last)
         if unsettled:
             before = self.settled_count
-            self.remove_from_backlog(unsettled)
+            self.settle(unsettled)
             self.skipped += self.settled_count - before
             if self.settled_count > before:
                 self._skipped_positions = None
@@ -270,7 +270,7 @@ class Consumer:
     def skip_range(self, first: Position, last: Position) -> None:
         """Drop the pending messages from `first` to `last` and count them as skipped."""
         before = self.settled_count
-        self.remove_from_backlog([(first, last)])
+        self.settle([(first, last)])
         self.skipped += self.settled_count - before
 
     def drop_filtered_out_messages(
@@ -284,9 +284,9 @@ class Consumer:
                 if count:
                     self.filtered.count += count
                     self.filtered.add_range(a, b)
-        self.remove_from_backlog(position_ranges)
+        self.settle(position_ranges)
 
-    def remove_from_backlog(self, position_ranges: Iterable[tuple[int, int]]) -> None:
+    def settle(self, position_ranges: Iterable[tuple[int, int]]) -> None:
         """Remove the messages in the inclusive `position_ranges` from the backlog.
 
         Positions that do not exist yet are ignored, since they cannot have been delivered.
@@ -358,7 +358,7 @@ class Consumer:
             self._scanned_range = (first, self._index.last)
         return found
 
-    def is_done_with_message(self, position: Position) -> bool:
+    def is_settled(self, position: Position) -> bool:
         """Return whether the consumer is done with the message at `position`, or never gets it."""
         return (
             position <= self.watermark
@@ -366,12 +366,12 @@ class Consumer:
             or not self._is_on_subscribed_route(position)
         )
 
-    def select_non_pending_positions(self, positions: Collection[Position]) -> list[Position]:
+    def select_settled(self, positions: Collection[Position]) -> list[Position]:
         """Return those of `positions` (non-empty, all this consumer's) that are not pending."""
         first, last = min(positions), max(positions)
         if first > self.watermark and not self.settled.overlaps(first, last):
             return []  # the usual case
-        return [position for position in positions if self.is_no_longer_pending(position)]
+        return [position for position in positions if self.is_own_settled(position)]
 
     def is_recipient_of(self, position: Position) -> bool:
         """Return whether the message at `position`, delivered or not, is for this consumer.
@@ -391,7 +391,7 @@ class Consumer:
             return position <= self._index.last
         return next(self._subscribed_position_ranges(position, position), None) is not None
 
-    def is_no_longer_pending(self, position: Position) -> bool:
+    def is_own_settled(self, position: Position) -> bool:
         """Return whether a message of this consumer is delivered, dead, filtered out or skipped."""
         return position <= self.watermark or position in self.settled
 

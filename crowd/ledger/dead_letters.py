@@ -159,7 +159,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
                 break
             older = table.number_by_position.get(payload.position)
             if older is None:
-                if consumer is None or consumer.is_done_with_message(payload.position):
+                if consumer is None or consumer.is_settled(payload.position):
                     continue
             elif payload.state == "parked" or table.state_and_delivery_target(older)[1] != target:
                 continue
@@ -192,7 +192,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
             if record.number not in blank:
                 self._added.append((record.number, payload.message))
         if consumer is not None:
-            consumer.remove_from_backlog(positions)
+            consumer.settle(positions)
 
     def _track_blank_dead_letters(self, blank: Mapping[int, DeadLetterRecord | None]) -> None:
         """Record new blank dead letters, and cancel the deletion of the payloads they replace."""
@@ -448,7 +448,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
                 before_us <= record.created_us <= header.applied.log_time_us,
                 record.number <= self.last,
                 record.position <= header.accepted.last_position,
-                owner is None or owner.is_no_longer_pending(record.position),
+                owner is None or owner.is_own_settled(record.position),
                 part="dead letters",
             )
             table = self._by_consumer[record.consumer]

@@ -200,7 +200,7 @@ class Ledger(LedgerQueries):
             consumer.skip_ranges(self.erasures.positions)
             if consumer.id > last_consumer:
                 rejected = self._rejections.rejected_ranges_after(consumer.watermark)
-                consumer.remove_from_backlog(rejected)
+                consumer.settle(rejected)
                 self.relocations.restart_copying_after(consumer.watermark)
 
     def _record_consumer_rejections(self, command: RecordConsumerRejections) -> None:
@@ -217,12 +217,12 @@ class Ledger(LedgerQueries):
             if command.as_letters:
                 if not self.dead_letters.has_message(rejecter.id, position):
                     continue
-            elif rejecter.is_done_with_message(position):
+            elif rejecter.is_settled(position):
                 continue
             else:
                 for consumer in self.consumers.values():
-                    if not consumer.is_done_with_message(position):
-                        consumer.remove_from_backlog([(position, position)])
+                    if not consumer.is_settled(position):
+                        consumer.settle([(position, position)])
             rejecter.change_count += 1
             self._rejections.add(position)
             self.idempotency.delete_idempotency_key_of(position)
@@ -236,7 +236,7 @@ class Ledger(LedgerQueries):
         if isinstance(command, MarkMessagesFilteredOut):
             consumer.drop_filtered_out_messages(command.ranges)
         elif isinstance(command, MarkMessagesDelivered):
-            consumer.remove_from_backlog(command.ranges)
+            consumer.settle(command.ranges)
         elif isinstance(command, StoreRetryStates):
             self._retry_states.save(command)
         elif isinstance(command, ReplayDeadLetters):

@@ -212,8 +212,8 @@ class LedgerQueries:
         """
         return self.consumers[consumer].pending_positions(after, limit)
 
-    def is_done_with_message(self, consumer: ConsumerId, position: Position) -> bool:
-        return self.consumers[consumer].is_done_with_message(position)
+    def is_settled(self, consumer: ConsumerId, position: Position) -> bool:
+        return self.consumers[consumer].is_settled(position)
 
     def final_outcome(self, consumer: ConsumerId, position: Position) -> FinalOutcome | None:
         """Return a message's final outcome for a consumer; None if pending or not yet applied.
@@ -233,7 +233,7 @@ class LedgerQueries:
         if number is not None:
             return "dead" if self.dead_letters[number].state == "dead" else None
         known = self.consumers[consumer]
-        if position > self.last_position or not known.is_done_with_message(position):
+        if position > self.last_position or not known.is_settled(position):
             return None
         if position in self._rejections:
             return "rejected"
@@ -254,10 +254,10 @@ class LedgerQueries:
         )
         return "delivered" if is_certain else "settled"
 
-    def select_non_pending_positions(
+    def select_settled(
         self, consumer: ConsumerId, positions: Collection[Position]
     ) -> Sequence[Position]:
-        return self.consumers[consumer].select_non_pending_positions(positions)
+        return self.consumers[consumer].select_settled(positions)
 
     def is_recipient_of(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether the consumer subscribes to a message; LookupError if it is compacted."""
@@ -276,7 +276,7 @@ class LedgerQueries:
             ConsumerId(0), definition, self.resolve_start_position
         )
         consumer.skip_ranges(self.erasures.positions)
-        consumer.remove_from_backlog(self._rejections.rejected_ranges_after(consumer.watermark))
+        consumer.settle(self._rejections.rejected_ranges_after(consumer.watermark))
         return consumer
 
     @property
@@ -312,7 +312,7 @@ class LedgerQueries:
         return self.last_position - self._watermark_excluding_replays
 
     @property
-    def total_bytes_removed_from_backlog(self) -> int:
+    def total_settled_bytes(self) -> int:
         """Total bytes that have left the cluster's backlog, for measuring its drain rate."""
         return self.position_index.bytes_total - self.backlog_bytes
 

@@ -47,7 +47,7 @@ class _ConsumerMessageTotalsOverTime(NamedTuple):
 
 class MessageRates(NamedTuple):
     accepted_per_s: float
-    accepted_and_finished_per_s_by_consumer: dict[ConsumerId, tuple[float, float]]
+    rates_by_consumer: dict[ConsumerId, tuple[float, float]]
 
 
 @dataclass(eq=False)

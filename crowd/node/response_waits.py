@@ -311,7 +311,7 @@ class WaitingClientRegistry:
         (position, consumer), ledger = key, self._engine.ledger
         if position > ledger.last_position or consumer not in ledger.consumers:
             return False
-        if ledger.is_done_with_message(consumer, position):
+        if ledger.is_settled(consumer, position):
             return False
         return ledger.route_path(ledger.log_span_containing(position).route) in self.upstream_routes
 

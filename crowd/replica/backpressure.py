@@ -103,7 +103,7 @@ class Backpressure:
         """Record how much of each backlog has been delivered, for estimating Retry-After."""
         now_s, ledger = self._clock.seconds(), self._ledger
         backlog = self._measure_backlog()
-        accepted_bytes = ledger.total_bytes_removed_from_backlog + ledger.backlog_bytes
+        accepted_bytes = ledger.total_settled_bytes + ledger.backlog_bytes
         drained = BacklogSize(*map(sub, (ledger.last_position, accepted_bytes), backlog))
         self._cluster.record_sample(now_s, drained, is_empty=not backlog.messages)
         for removed in self._consumers.keys() - ledger.consumers.keys():

@@ -144,9 +144,7 @@ class AtLeastOnce(Check):
         for _, metadata in request.items:
             if metadata.id != message_id(self._tag, metadata.position):
                 self.fail(f"position {metadata.position} has the wrong id {metadata.id}")
-            if not request.letter and ledger.is_done_with_message(
-                request.consumer, metadata.position
-            ):
+            if not request.letter and ledger.is_settled(request.consumer, metadata.position):
                 self.fail(f"{process.name} attempts {metadata.position}, which it knows is settled")
         for other in self.cluster.processes():
             if other is not request.process and other.engine.lease.is_valid():
@@ -225,7 +223,7 @@ class OrderKept(Check):
             if earlier >= position:
                 break
             is_held = holds and ledger.dead_letters.has_message(consumer.id, earlier)
-            if ledger.is_done_with_message(consumer.id, earlier) and not is_held:
+            if ledger.is_settled(consumer.id, earlier) and not is_held:
                 line.remove(earlier)  # almost always the first element
             elif is_held or not (earlier in delivered or self._is_excluded(request, earlier)):
                 what = "a blocking dead letter" if is_held else "not done"

@@ -745,7 +745,7 @@ DELIVERY = (
         "batch a settled message", "a message is checked for being settled before it is read",
         "crowd/delivery/batch_pipeline.py",
         "if self._no_longer_needs_delivery(position, is_retry=retry.attempts > 0):",
-        "if retry.attempts and self._deps.ledger.is_done_with_message(self.consumer, position):",
+        "if retry.attempts and self._deps.ledger.is_settled(self.consumer, position):",
         test=OF_BATCHES + "test_message_settled_before_batching_is_not_read",
     ),
     Mutation(
@@ -795,8 +795,8 @@ DELIVERY = (
     Mutation(
         "report an unapplied message as settled",
         "a follower may have applied more than its leader", "crowd/ledger/queries.py",
-        "if position > self.last_position or not known.is_done_with_message(position):",
-        "if not known.is_done_with_message(position):",
+        "if position > self.last_position or not known.is_settled(position):",
+        "if not known.is_settled(position):",
         test="tests/unit/node/test_response_waits.py::"
         "test_a_message_that_the_leader_has_not_applied_yet_is_waited_for",
     ),

@@ -19,8 +19,8 @@ FILTERS = (
     ),
     Mutation(
         "filter: one settled position proves a commit", "a proposal is applied once all of it is settled",
-        SCANNER, "self._are_all_removed_from_backlog(self._proposed[0])",
-        "self._ledger.is_done_with_message(self._consumer, self._proposed[0][-1])",
+        SCANNER, "self._are_settled(self._proposed[0])",
+        "self._ledger.is_settled(self._consumer, self._proposed[0][-1])",
         test=OF_FILTERS + "test_erasing_one_filtered_message_does_not_release_the_uncommitted_others",
     ),
     Mutation(

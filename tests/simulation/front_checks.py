@@ -165,7 +165,7 @@ class OutagesKeepOrder(Check):
             return
         ledger = request.process.engine.ledger
         for position in self._unsent[pipeline]:
-            is_pending = not ledger.is_done_with_message(request.consumer, position)
+            is_pending = not ledger.is_settled(request.consumer, position)
             is_waiting = any(
                 trial.position == position for trial in pipeline.scheduler.queue.retries
             )

@@ -70,7 +70,7 @@ FRONT = (
     ),
     Mutation(
         "a rejected write is replayed", "replays and new consumers skip rejected writes", LEDGER,
-        "consumer.remove_from_backlog(rejected)", "pass",
+        "consumer.settle(rejected)", "pass",
         profile="front",
     ),
     Mutation(

@@ -246,7 +246,7 @@ class Story:
                 consumer.backlog_bytes += self.messages[position - 1][1]
             if not taken:
                 continue
-            is_skipped = ledger.is_done_with_message(consumer.id, taken[0])
+            is_skipped = ledger.is_settled(consumer.id, taken[0])
             self._listener.took(consumer, before_bytes, now_s, is_skipped)
             if is_skipped:
                 for position in taken:

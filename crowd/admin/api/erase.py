@@ -132,6 +132,6 @@ class EraseApi:
         return [
             known.definition.name
             for known in ledger.consumers.values()
-            if not ledger.is_done_with_message(known.id, position)
+            if not ledger.is_settled(known.id, position)
             or ledger.dead_letters.has_message(known.id, position)
         ][:_CONSUMERS_LISTED_MAX]

@@ -213,7 +213,9 @@ class ReplayAdmin:
             first = self._position_for_id_or_time(request.since)
         # Stop before the pending messages, which are delivered anyway, unless the routes are ones
         # that the consumer does not subscribe to.
-        last = int(ledger.last_position if is_subscribed == {0} else consumer.highest_done_position)
+        last = int(
+            ledger.last_position if is_subscribed == {0} else consumer.highest_settled_position
+        )
         if request.until is not None:
             last = min(last, self._position_for_id_or_time(request.until) - 1)
         if last < 1:
@@ -295,7 +297,7 @@ class ReplayAdmin:
         new = replayed - maybe_new if is_foreign else before_it_existed
         own_first = max(first, consumer.from_position + 1)
         had = self._count_replayable_messages(
-            consumer, consumer.definition.routes, own_first, consumer.highest_done_position
+            consumer, consumer.definition.routes, own_first, consumer.highest_settled_position
         )
         risks = ReplaySideEffects(
             new=new,

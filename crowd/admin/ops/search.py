@@ -480,7 +480,7 @@ class MessageSearch:
             return True
         current = self._ledger.consumers.keys() & set(self._consumers)
         return state == "waiting" and all(
-            self._ledger.is_done_with_message(consumer, letter.position) for consumer in current
+            self._ledger.is_settled(consumer, letter.position) for consumer in current
         )
 
     def _emit_matching_message(

@@ -173,11 +173,11 @@ class BatchScheduler(DeliveryScheduler):
     def next_batch(
         self,
         now_s: float,
-        find_no_longer_pending: Callable[[Collection[Position]], Sequence[Position]],
+        select_settled: Callable[[Collection[Position]], Sequence[Position]],
     ) -> list[ScheduledAttempt] | None:
         """Return a batch to send now and mark it as one request in flight, or return None.
 
-        `find_no_longer_pending` returns the messages that no longer need delivery, for example
+        `select_settled` returns the messages that no longer need delivery, for example
         because an operator skipped them. They are omitted, so the batch may be empty.
         """
         if not (
@@ -194,7 +194,7 @@ class BatchScheduler(DeliveryScheduler):
             message, size = carried
             self._batcher.count_message_if_it_fits(size, now_s)  # the first message always fits
             self._add_message_to_batch(message)
-        finished = find_no_longer_pending(batch)
+        finished = select_settled(batch)
         for position in finished:
             del batch[position]
         self.queue.unblock_ordered_successors(finished)

@@ -212,13 +212,13 @@ class DeliveryScheduler:
         self.uncommitted.delivered += [each for each in filtered_out if each <= queue.cursor]
 
     def on_entries_applied(
-        self, backlog_starts_after: Position, has_left_backlog: Callable[[Position], bool]
+        self, backlog_starts_after: Position, is_settled: Callable[[Position], bool]
     ) -> None:
         self.queue.watermark = backlog_starts_after
-        self._on_dead_lettered(self.uncommitted.drop_applied_proposals(has_left_backlog))
+        self._on_dead_lettered(self.uncommitted.drop_applied_proposals(is_settled))
 
-    def requeue_unstored_dead_letters(self, has_left_backlog: Callable[[Position], bool]) -> None:
-        self._on_dead_lettered(self.uncommitted.requeue_unstored_dead_letters(has_left_backlog))
+    def requeue_unstored_dead_letters(self, is_settled: Callable[[Position], bool]) -> None:
+        self._on_dead_lettered(self.uncommitted.requeue_unstored_dead_letters(is_settled))
 
     def _on_dead_lettered(self, positions: Sequence[Position]) -> None:
         """Release the ordering keys of new dead letters, or block them if `on_dead` is ``hold``."""

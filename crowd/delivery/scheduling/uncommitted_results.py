@@ -86,20 +86,18 @@ class UncommittedDeliveryResults:
         self._proposed_at_s |= dict.fromkeys(self.redelivered[:removed_count], now_s)
         del self.redelivered[:removed_count]
 
-    def drop_applied_proposals(
-        self, has_left_backlog: Callable[[Position], bool]
-    ) -> list[Position]:
+    def drop_applied_proposals(self, is_settled: Callable[[Position], bool]) -> list[Position]:
         """Forget the proposals that were applied; return the messages that became dead letters."""
         dead_lettered: list[Position] = []
-        while self._proposed and has_left_backlog(self._proposed[0][-1]):
+        while self._proposed and is_settled(self._proposed[0][-1]):
             positions = self._proposed.popleft()
             if self._proposed_letters and positions[-1] in self._proposed_letters:
                 dead_lettered += positions
         for position in dead_lettered:
             del self._proposed_letters[position]
-        if len(self._proposed) > 1 and has_left_backlog(self._proposed[1][-1]):
+        if len(self._proposed) > 1 and is_settled(self._proposed[1][-1]):
             # A later proposal took effect, so this one lacked capacity. Propose it again.
-            dead_lettered += self.requeue_unstored_dead_letters(has_left_backlog)
+            dead_lettered += self.requeue_unstored_dead_letters(is_settled)
         return dead_lettered
 
     def is_being_dead_lettered(self, position: Position) -> bool:
@@ -107,7 +105,7 @@ class UncommittedDeliveryResults:
         return position in self._proposed_letters
 
     def requeue_unstored_dead_letters(
-        self, has_left_backlog: Callable[[Position], bool]
+        self, is_settled: Callable[[Position], bool]
     ) -> list[Position]:
         """Requeue the messages that the oldest proposal failed to store as dead letters.
 
@@ -117,8 +115,8 @@ class UncommittedDeliveryResults:
             return []
         positions = self._proposed.popleft()
         dead = {position: self._proposed_letters.pop(position) for position in positions}
-        self.dead.extend(dead[position] for position in positions if not has_left_backlog(position))
-        return [position for position in positions if has_left_backlog(position)]
+        self.dead.extend(dead[position] for position in positions if not is_settled(position))
+        return [position for position in positions if is_settled(position)]
 
     def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> list[Position]:
         """Drop the results of skipped messages; return those that would have been dead-lettered."""

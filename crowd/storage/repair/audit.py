@@ -169,7 +169,7 @@ class Auditor:
             if position <= ledger.last_position
             and not _letters_of(ledger, position) - lost_letters
             and all(
-                each.is_done_with_message(position) or position in messages.get(each.id, ())
+                each.is_settled(position) or position in messages.get(each.id, ())
                 for each in ledger.consumers.values()
             )
         }
@@ -226,7 +226,7 @@ def _positions_to_check(
     while after < through and (page := consumer.pending_positions(after, PAGE_POSITIONS)):
         yield from (position for position in page if position <= through)
         after = page[-1]
-    yield from (p for p in damaged if p > through and not consumer.is_done_with_message(p))
+    yield from (p for p in damaged if p > through and not consumer.is_settled(p))
 
 
 def _log_locations(ledger: Ledger, position: Position) -> list[LogLocation]:

@@ -233,7 +233,7 @@ class _SalvagePlanner:
         for each in list(ledger.consumers.values()):
             if last_compacted > each.watermark:
                 # Settled by all consumers, or it would still be in the log.
-                self._drop_compacted_messages_from_backlog(each.id, last_compacted)
+                self._settle_compacted(each.id, last_compacted)
             if self.losses.other_entries and each.watermark:
                 # Record it so that a joining node reaches the same state from the log.
                 ranges = (Position(1), each.watermark), *each.settled
@@ -250,7 +250,7 @@ class _SalvagePlanner:
                 each.definition.name
                 for each in ledger.consumers.values()
                 if ledger.is_recipient_of(each.id, position)
-                and not ledger.is_done_with_message(each.id, position)
+                and not ledger.is_settled(each.id, position)
             )
             self.losses.messages.append(
                 LostMessage(position, ledger.ids.id_for_position(position), pending_for)
@@ -262,9 +262,7 @@ class _SalvagePlanner:
                 EraseMessages(tuple(lost_positions[start : start + ERASE_BATCH_MAX]))
             )
 
-    def _drop_compacted_messages_from_backlog(
-        self, consumer: ConsumerId, last_position: Position
-    ) -> None:
+    def _settle_compacted(self, consumer: ConsumerId, last_position: Position) -> None:
         """Append commands that remove messages up to `last_position` from a consumer's backlog.
 
         Compaction has deleted these messages, so no consumer needed them. Those that were first
@@ -308,9 +306,7 @@ class _SalvagePlanner:
             position
             for position in lost
             if position <= ledger.released_position
-            and not all(
-                ledger.is_done_with_message(consumer, position) for consumer in ledger.consumers
-            )
+            and not all(ledger.is_settled(consumer, position) for consumer in ledger.consumers)
         ]
 
     def _append_and_apply_to_ledger(self, command: bytes) -> None:

@@ -111,12 +111,12 @@ def test_order_and_limits_hold_and_every_message_is_settled(given_consumers, ste
     def check_attempt(definition, position):
         name = definition.name
         consumer_id = cluster.ledger.consumer_id(name)
-        assert not cluster.ledger.is_done_with_message(consumer_id, position)
+        assert not cluster.ledger.is_settled(consumer_id, position)
         if definition.order != "none" and position not in begun[name]:
             for earlier in range(1, position):
                 if definition.order == "all" or keys[earlier] == keys[position]:
                     ended = earlier in delivered[name]
-                    assert ended or cluster.ledger.is_done_with_message(consumer_id, earlier)
+                    assert ended or cluster.ledger.is_settled(consumer_id, earlier)
         begun[name].add(position)
         starts[name].append(cluster.clock.seconds())
         if definition.rate:

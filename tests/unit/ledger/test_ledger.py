@@ -424,7 +424,7 @@ def test_i3_the_watermark_stops_at_the_first_unsettled_message():
     assert ledger.pending_positions(1, 0, 9) == [1, 5, 8, 9, 10]
     assert ledger.pending_positions(1, 5, 2) == [8, 9]
     assert ledger.pending_message_count(1) == 5
-    assert [p for p in range(1, 11) if ledger.is_done_with_message(1, p)] == [2, 3, 4, 6, 7]
+    assert [p for p in range(1, 11) if ledger.is_settled(1, p)] == [2, 3, 4, 6, 7]
     history.settle(1, (1, 1))
     assert ledger.delivery_watermark(1) == 4
     changes_nothing(

@@ -494,21 +494,17 @@ def check(ledger: Ledger, model: Model) -> None:
         assert ledger.pending_positions(consumer_id, 0, tip + 1) == left
         assert ledger.pending_message_count(consumer_id) == len(left)
         assert ledger.delivery_watermark(consumer_id) == model.watermark(name)
-        assert [
-            p for p in range(1, tip + 1) if not ledger.is_done_with_message(consumer_id, p)
-        ] == left
+        assert [p for p in range(1, tip + 1) if not ledger.is_settled(consumer_id, p)] == left
         own = sorted(model.total_count[name])
         for some in filter(None, (own, own[::3], own[-2:])):
-            assert ledger.select_non_pending_positions(consumer_id, some) == [
-                p for p in some if p not in left
-            ]
+            assert ledger.select_settled(consumer_id, some) == [p for p in some if p not in left]
         check_ranges(ledger, consumer_id, left)
         check_bounds(ledger, model, name)
     lowest = min(map(model.watermark, model.total_count), default=model.beginning)
     assert ledger.lowest_delivery_watermark == lowest
     assert ledger.backlog_bytes == sum(model.sizes[lowest:])
     assert ledger.backlog_messages == len(model.sizes[lowest:])
-    assert ledger.total_bytes_removed_from_backlog == sum(model.sizes[:lowest])
+    assert ledger.total_settled_bytes == sum(model.sizes[:lowest])
     check_letters(ledger, model)
     counters, keys = ledger.idempotency.counters, model.keys
     assert ledger.idempotency.key_count == keys.stored

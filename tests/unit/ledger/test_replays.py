@@ -123,7 +123,7 @@ def test_replay_retains_messages_without_causing_backpressure(history):
     assert (
         ledger.backlog_messages,
         ledger.backlog_bytes,
-        ledger.total_bytes_removed_from_backlog,
+        ledger.total_settled_bytes,
     ) == (
         1,
         3,
@@ -151,7 +151,7 @@ def test_replay_survives_a_restore(history):
 
 def test_last_settled_is_the_highest_settled_position(history):
     known = history.ledger.consumers[1]
-    assert known.highest_done_position == 10
+    assert known.highest_settled_position == 10
     history.accept(history.session, 1, 1, 1, 1)
     history.settle(1, (13, 13))
-    assert (known.watermark, known.highest_done_position) == (10, 13)
+    assert (known.watermark, known.highest_settled_position) == (10, 13)

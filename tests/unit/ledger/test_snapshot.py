@@ -31,7 +31,7 @@ def query_results(ledger: Ledger) -> list[object]:
                 ledger.pending_message_count(consumer_id),
                 known.paused,
                 ledger.pending_positions(consumer_id, 0, ledger.last_position + 1),
-                [ledger.is_done_with_message(consumer_id, position) for position in positions],
+                [ledger.is_settled(consumer_id, position) for position in positions],
                 (known.backlog_bytes, known.skipped, known.is_backlog_full),
                 ledger.dead_letters.dead_letters_to_redeliver(consumer_id, 0, 999),
                 ledger.saved_retry_states(consumer_id),

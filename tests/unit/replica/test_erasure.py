@@ -80,9 +80,9 @@ def test_erased_message_is_settled_and_removed_from_every_disk():
         == 3
     )
     for engine in cluster.engines.values():
-        assert engine.ledger.is_done_with_message(1, position)
+        assert engine.ledger.is_settled(1, position)
         assert engine.ledger.erasures.is_erased(position)
-        assert not engine.ledger.is_done_with_message(1, position + 1)
+        assert not engine.ledger.is_settled(1, position + 1)
     cluster.converge()
 
 

@@ -27,7 +27,7 @@ import msgspec
 
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
-from crowd.ledger.relocations import CompactionCopyLocation
+from crowd.ledger.relocations import Relocation
 from crowd.ledger.snapshot_header import (
     DIGEST_EVERY,
     DIGESTS_KEPT,
@@ -49,7 +49,6 @@ from crowd.model.command import (
     BootstrapFromExistingLog,
     BootstrapFromUncommittedLog,
     Command,
-    CopyMessagesForCompaction,
     CreateDeadLetters,
     EraseMessages,
     IdempotentOperatorCommand,
@@ -60,6 +59,7 @@ from crowd.model.command import (
     PauseOrResumeConsumer,
     PurgeDeadLetters,
     RecordConsumerRejections,
+    RelocateMessages,
     RemoveConsumer,
     RemoveDeliveredDeadLetters,
     RemoveMember,
@@ -170,8 +170,8 @@ class Ledger(LedgerQueries):
             self._apply_membership_change(command)
         elif isinstance(command, AllowCompaction):
             self._allow_log_compaction_through(command.floor)
-        elif isinstance(command, CopyMessagesForCompaction):
-            self._apply_compaction_copies(command)
+        elif isinstance(command, RelocateMessages):
+            self._apply_relocation(command)
         elif isinstance(command, UpgradeLogFormat):
             self.format = max(self.format, command.version)
             self._enable_fair_key_eviction_by_format()
@@ -201,7 +201,7 @@ class Ledger(LedgerQueries):
             if consumer.id > last_consumer:
                 rejected = self._rejections.rejected_ranges_after(consumer.watermark)
                 consumer.settle(rejected)
-                self.relocations.restart_copying_after(consumer.watermark)
+                self.relocations.rewind_to(consumer.watermark)
 
     def _record_consumer_rejections(self, command: RecordConsumerRejections) -> None:
         """Record that a consumer rejected these messages, so that they are never replayed.
@@ -350,18 +350,18 @@ class Ledger(LedgerQueries):
             log_index, through
         ):
             self.released_index, self.released_position = log_index, through
-            self.relocations.forget_copied_messages_through(self.lowest_delivery_watermark)
+            self.relocations.discard_through(self.lowest_delivery_watermark)
             self._time_index.discard_through(through)
             self.erasures.forget_erasures_through(through)
             self._rejections.discard_through(through)
 
-    def _apply_compaction_copies(self, command: CopyMessagesForCompaction) -> None:
-        adopted = self._index_compaction_copies(command)
+    def _apply_relocation(self, command: RelocateMessages) -> None:
+        adopted = self._index_relocation(command)
         self.erasures.erase_copies_of_erased_messages(
             self.applied_index, command.positions, adopted, self.released_position
         )
 
-    def _index_compaction_copies(self, command: CopyMessagesForCompaction) -> Container[Position]:
+    def _index_relocation(self, command: RelocateMessages) -> Container[Position]:
         """Record the new log locations of the messages `command` copies; return their positions.
 
         The entry has no effect unless it starts from the oldest message or where the previous one
@@ -370,9 +370,7 @@ class Ledger(LedgerQueries):
         """
         after, through, positions = command.after, command.through, self.position_index
         count = len(command.positions)
-        if through > positions.last or not self.relocations.can_record_copied_messages(
-            after, through, count
-        ):
+        if through > positions.last or not self.relocations.can_record(after, through, count):
             return ()
         copied, pending = set(command.positions), set[Position]()
         for consumer in self.consumers.values():
@@ -389,10 +387,8 @@ class Ledger(LedgerQueries):
                 end = positions.total_bytes_through(position)
                 size = end - positions.total_bytes_through(position - 1)
                 time_us = command.accepted_us[offset]
-                records.append(
-                    CompactionCopyLocation(position, index, offset, route, end, size, time_us)
-                )
-        self.relocations.record_copied_messages(index, after, through, records)
+                records.append(Relocation(position, index, offset, route, end, size, time_us))
+        self.relocations.record(index, after, through, records)
         return pending
 
     def _accept_batch(self, batch: AcceptMessages) -> None:

@@ -29,7 +29,7 @@ from crowd.ledger.position_chunk import (
     compress_position_chunk,
     parse_position_chunk,
 )
-from crowd.ledger.relocations import CompactionCopyIndex
+from crowd.ledger.relocations import RelocationIndex
 from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 from crowd.model.command import Index
 from crowd.model.message import Position, RouteId
@@ -77,7 +77,7 @@ class PositionIndex:
         self.last = Position(0)
         self.bytes_total = 0
         """Bytes of all messages ever appended, including compacted ones."""
-        self.relocations = CompactionCopyIndex()
+        self.relocations = RelocationIndex()
         self._chunks: list[CompressedPositionChunk] = []
         self._open = UncompressedPositionChunk(last=0, bytes_before=0)
         self._decompressed = OrderedDict[int, UncompressedPositionChunk]()  # by first position
@@ -175,7 +175,7 @@ class PositionIndex:
         Raises LookupError if `position` is not indexed.
         """
         if not self.first <= position <= self.last:
-            if (copy := self.locate_compaction_copy(position)) is not None:
+            if (copy := self.locate_relocated(position)) is not None:
                 return copy
             raise LookupError(
                 f"position {position} is outside the indexed range {self.first}-{self.last}"
@@ -190,7 +190,7 @@ class PositionIndex:
             RouteId(chunk.routes[row]),
         )
 
-    def locate_compaction_copy(self, position: Position) -> MessageSpanInLogEntry | None:
+    def locate_relocated(self, position: Position) -> MessageSpanInLogEntry | None:
         """Return where a message was last copied to in the log, or None if it never was."""
         if (copy := self.relocations.get(position)) is None:
             return None

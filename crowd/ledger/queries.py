@@ -170,7 +170,7 @@ class LedgerQueries:
         result is valid until its entry may be compacted (`released_index`).
         """
         is_compactable = position <= self.released_position
-        copy = self.position_index.locate_compaction_copy(position) if is_compactable else None
+        copy = self.position_index.locate_relocated(position) if is_compactable else None
         return copy or self.position_index.log_span_containing(position)
 
     def resolve_start_position(self, consumer_from_option: str) -> Position:

@@ -2,14 +2,14 @@
 
 The log can only be truncated from its start, so one old pending message would keep every later
 entry on disk. As in the cleaner of a log-structured file system (Rosenblum and Ousterhout, 1992),
-the leader copies the live messages forward in `CopyMessagesForCompaction` entries, and the old
+the leader copies the live messages forward in `RelocateMessages` entries, and the old
 entries are then compacted. A copied message keeps its position and stays pending.
 
 Messages are copied in *passes*, in ascending order. For example:
 
     entry  10  AcceptMessages    position 1, for a consumer that is down
     ...        AcceptMessages    positions 2 to 9000, all delivered; entry 800 ends at position 7000
-    entry 901  CopyMessagesForCompaction of 1 covers positions 1 to 7000, and starts a pass
+    entry 901  RelocateMessages of 1 covers positions 1 to 7000, and starts a pass
     entry 990  AllowCompaction   up to 800: the pass has covered 7000, and started after entry 800
 
 Invariant: every pending message up to `cursor`, the last position that the pass has covered, has a
@@ -39,19 +39,19 @@ if TYPE_CHECKING:
 
 RECORDS_MAX: Final = 500_000
 """Maximum number of records: 20 MB, in memory and in each checkpoint. It is part of the log format,
-because it determines whether a `CopyMessagesForCompaction` takes effect."""
+because it determines whether a `RelocateMessages` takes effect."""
 
 RELOCATED_MAX: Final = 450_000
 """Maximum number of pending messages for which the leader relocates. A pass replaces the previous
 one's records as it advances, so the margin is only for messages that a new consumer adds."""
 
 _TYPE_CODES: Final = "QQHHQIQ"
-"""The `array` type of each field of `CompactionCopyLocation`."""
+"""The `array` type of each field of `Relocation`."""
 
 _RECORD_BYTES: Final = sum(array(code).itemsize for code in _TYPE_CODES)
 
 
-class CompactionCopyLocation(NamedTuple):
+class Relocation(NamedTuple):
     """Where an old pending message was copied to, so that its log entry could be compacted.
 
     ``total_bytes_through`` is the size of this and all earlier messages. With it, nodes compute the
@@ -67,7 +67,7 @@ class CompactionCopyLocation(NamedTuple):
     accepted_us: int
 
 
-class CompactionCopyIndex:
+class RelocationIndex:
     """Index of the pending messages that were copied to the end of the log to allow compaction.
 
     It also tracks the copying. Ranges are inclusive. A record may outlive its message's delivery.
@@ -84,9 +84,7 @@ class CompactionCopyIndex:
         self._positions, _, _, self._routes, _, self._sizes, _ = self._columns
         self._digest: bytes | None = None  # cached: hashing all records takes up to 60 ms
 
-    def can_record_copied_messages(
-        self, after_position: Position, through_position: Position, count: int
-    ) -> bool:
+    def can_record(self, after_position: Position, through_position: Position, count: int) -> bool:
         """Return whether there is room for `count` copies of the messages in a range of positions.
 
         The range must start with the oldest message, or where the previous range of copies ended.
@@ -94,12 +92,12 @@ class CompactionCopyIndex:
         replaced = len(self._rows_between(after_position + 1, through_position))
         return after_position in {0, self.cursor} and len(self) - replaced + count <= RECORDS_MAX
 
-    def record_copied_messages(
+    def record(
         self,
         log_index: Index,
         after_position: Position,
         through_position: Position,
-        copies: Sequence[CompactionCopyLocation],
+        copies: Sequence[Relocation],
     ) -> None:
         """Record that the entry at `log_index` has copies of the pending messages in a range.
 
@@ -110,17 +108,15 @@ class CompactionCopyIndex:
         self.last_index, self.cursor = log_index, through_position
         self._replace_records(self._rows_between(after_position + 1, through_position), copies)
 
-    def restart_copying_after(self, position: Position) -> None:
+    def rewind_to(self, position: Position) -> None:
         """Have the messages after `position` copied again before compaction, for a new consumer."""
         self.cursor = min(self.cursor, position)
 
-    def forget_copied_messages_through(self, position: Position) -> None:
+    def discard_through(self, position: Position) -> None:
         """Forget where messages up to `position` were copied to, as no consumer needs them."""
         self._replace_records(self._rows_between(0, position), ())
 
-    def _replace_records(
-        self, replaced_rows: range, copies: Sequence[CompactionCopyLocation]
-    ) -> None:
+    def _replace_records(self, replaced_rows: range, copies: Sequence[Relocation]) -> None:
         if replaced_rows or copies:
             for field, column in enumerate(self._columns):
                 values = array(column.typecode, (record[field] for record in copies))
@@ -133,17 +129,17 @@ class CompactionCopyIndex:
     def __contains__(self, position: int) -> bool:
         return bool(self._rows_between(position, position))
 
-    def count_copied_messages_through(self, position: Position) -> int:
+    def count_through(self, position: Position) -> int:
         return bisect_right(self._positions, position)
 
     def allows_compaction_through(self, log_index: Index, last_position: Position) -> bool:
         """Return whether all pending messages to `last_position` have a copy after `log_index`."""
         return last_position <= self.cursor and log_index < self.started_index
 
-    def get(self, position: int) -> CompactionCopyLocation | None:
+    def get(self, position: int) -> Relocation | None:
         if not (slots := self._rows_between(position, position)):
             return None
-        return CompactionCopyLocation._make(column[slots[0]] for column in self._columns)
+        return Relocation._make(column[slots[0]] for column in self._columns)
 
     def positions_on_routes(
         self, first: int, last: int, route_mask: int = -1

@@ -130,10 +130,10 @@ class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     rejected: tuple[_Position, bytes] | None = None
 
 
-class CompactionCopyProgressSnapshot(CborStruct, frozen=True):
+class RelocationSnapshot(CborStruct, frozen=True):
     """Snapshot of how far undelivered messages have been copied forward to allow log compaction.
 
-    The fields are those of `CompactionCopyIndex`. ``digest`` hashes the copies' locations.
+    The fields are those of `RelocationIndex`. ``digest`` hashes the copies' locations.
     """
 
     started_index: _Index
@@ -151,7 +151,7 @@ class LogCompactionLimitSnapshot(CborStruct, frozen=True):
 
     index: _Index
     position: _Position
-    relocation: CompactionCopyProgressSnapshot | None = None
+    relocation: RelocationSnapshot | None = None
 
 
 class ProposalSessionSnapshot(CborStruct, frozen=True):

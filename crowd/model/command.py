@@ -106,7 +106,7 @@ REJECT_BATCH_MAX: Final = 256
 """Maximum messages per `RecordConsumerRejections`. Each leaves every backlog."""
 
 RELOCATE_BATCH_MAX: Final = 1_024
-"""Maximum messages per `CopyMessagesForCompaction`, which takes a few milliseconds to apply."""
+"""Maximum messages per `RelocateMessages`, which takes a few milliseconds to apply."""
 
 RETRY_STATES_MAX: Final = 10_000
 """Maximum retry states per `StoreRetryStates`. Beyond that, the leader replicates a subset."""
@@ -429,7 +429,7 @@ class BootstrapFromUncommittedLog(BootstrapFromExistingLog, frozen=True, tag=25)
     through: Amount = 0
 
 
-class CopyMessagesForCompaction(CborStruct, frozen=True, tag=26):
+class RelocateMessages(CborStruct, frozen=True, tag=26):
     """Log command that copies old pending messages to the end of the log, to allow compaction.
 
     It covers the positions above ``after`` and up to ``through``. ``positions`` ascend, and each
@@ -486,7 +486,7 @@ Command: TypeAlias = (
     | BootstrapFromExistingLog
     | RecordConsumerRejections
     | BootstrapFromUncommittedLog
-    | CopyMessagesForCompaction
+    | RelocateMessages
     | MarkMessagesFilteredOut
     | IdempotentOperatorCommand
 )
@@ -615,8 +615,8 @@ def _validate_command(command: Command) -> None:
         _require_ascending(
             [(state.position, state.letter) for state in command.retry_states], "retry state"
         )
-    elif isinstance(command, CopyMessagesForCompaction):
-        _validate_compaction_copies(command)
+    elif isinstance(command, RelocateMessages):
+        _validate_relocation(command)
 
 
 def _validate_message_batch(command: AcceptMessages) -> None:
@@ -632,7 +632,7 @@ def _validate_message_batch(command: AcceptMessages) -> None:
         raise MalformedCommandError("the batch's idempotency keys do not match its messages")
 
 
-def _validate_compaction_copies(command: CopyMessagesForCompaction) -> None:
+def _validate_relocation(command: RelocateMessages) -> None:
     _require_ascending([command.after, *command.positions, command.through + 1], "position")
     if not len(command.positions) == len(command.accepted_us) == len(command.messages):
         raise MalformedCommandError(

@@ -17,9 +17,9 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from crowd.model.command import AcceptMessages, CopyMessagesForCompaction, CreateDeadLetters
+    from crowd.model.command import AcceptMessages, CreateDeadLetters, RelocateMessages
 
-_Batch = TypeVar("_Batch", "AcceptMessages", "CopyMessagesForCompaction")
+_Batch = TypeVar("_Batch", "AcceptMessages", "RelocateMessages")
 
 TOMBSTONE_UPPER_BOUND: Final = b"\1"
 """Sorts after every tombstone and before every stored message."""

@@ -13,12 +13,12 @@ from crowd.model.command import (
     ApplyConfig,
     BootstrapCluster,
     BootstrapFromExistingLog,
-    CopyMessagesForCompaction,
     DemoteVoter,
     IdempotentOperatorCommand,
     Index,
     PromoteLearner,
     RecordConsumerRejections,
+    RelocateMessages,
     RemoveConsumer,
     RemoveMember,
     Term,
@@ -139,5 +139,5 @@ class EntryApplier:
             reconfiguration.update_raft_config_from_ledger()
             self._housekeeper.is_due = True
             self._replica.proposer.on_leader_changed()  # proposals made before bootstrap are void
-        elif isinstance(command, AllowCompaction | CopyMessagesForCompaction | UpgradeLogFormat):
+        elif isinstance(command, AllowCompaction | RelocateMessages | UpgradeLogFormat):
             self._housekeeper.is_due = True

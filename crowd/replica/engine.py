@@ -43,7 +43,7 @@ from crowd.replica.peer_dispatcher import PeerDispatcher
 from crowd.replica.proposer import Proposer
 from crowd.replica.recent_rejections import RecentRejections
 from crowd.replica.reconfiguration import MembershipManager
-from crowd.replica.relocation import CompactionCopier
+from crowd.replica.relocation import Relocator
 from crowd.replica.scheduler import TICK_S, TickScheduler
 from crowd.replica.snapshot_installer import SnapshotInstaller
 from crowd.replica.state_hash import MissingHashDetector
@@ -127,7 +127,7 @@ class RaftEngine(Service):
         self.installer = SnapshotInstaller(self)
         self.peers = PeerDispatcher(self, self.installer)
         self.housekeeper = PeriodicMaintenance(
-            self, self.installer, CompactionCopier(self, self.reader),
+            self, self.installer, Relocator(self, self.reader),
             MissingHashDetector(self, self._start_leadership_transfer), rng,
         )  # fmt: skip
         self.applier = EntryApplier(self, self.reader, self.housekeeper, self.peers)
@@ -567,7 +567,7 @@ class RaftEngine(Service):
         self.applier.forget_unapplied_proposals()
         self.rejections.on_role_changed()
         self._last_forwarded.clear()
-        self.housekeeper.relocator.forget_in_flight_copy_command()
+        self.housekeeper.relocator.forget_in_flight()
         self.snapshots.cancel_all()
         call_hooks(self.leader_hooks)
         self._log.info(

@@ -28,10 +28,10 @@ from crowd.model.command import (
     REJECT_SINCE,
     RELOCATE_SINCE,
     ApplyConfig,
-    CopyMessagesForCompaction,
     EraseMessages,
     IdempotentOperatorCommand,
     RecordConsumerRejections,
+    RelocateMessages,
     UpgradeLogFormat,
 )
 from crowd.model.definition import CONSUMERS_MAX, FORMAT_1_LIMITS, ROUTES_MAX, STORED_GET_SINCE
@@ -59,7 +59,7 @@ def required_log_format(command: Command) -> FormatRequirement:
         return ERASE_SINCE, "message erasure"
     if isinstance(command, RecordConsumerRejections):
         return REJECT_SINCE, "recording a rejected write"
-    if isinstance(command, CopyMessagesForCompaction):
+    if isinstance(command, RelocateMessages):
         return RELOCATE_SINCE, "relocation of pending messages"
     features = (
         _features_needing_log_format_above_1(command) if isinstance(command, ApplyConfig) else ()

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.model.command import BootstrapCluster, Command
     from crowd.replica.components import RaftEngineInterface
-    from crowd.replica.relocation import CompactionCopier
+    from crowd.replica.relocation import Relocator
     from crowd.replica.snapshot_installer import SnapshotInstaller
     from crowd.replica.state_hash import MissingHashDetector
 
@@ -54,7 +54,7 @@ class PeriodicMaintenance:
 
     _replica: RaftEngineInterface
     _installer: SnapshotInstaller
-    relocator: CompactionCopier
+    relocator: Relocator
     missing_hash: MissingHashDetector
     _rng: random.Random
 
@@ -132,13 +132,11 @@ class PeriodicMaintenance:
         if replica.repairs.highest_corrupt_index > raft.commit_index:
             raft.step_down()  # the corrupt entry may exist nowhere else; let an election decide
         is_full = replica.backpressure.is_disk_full
-        can_copy_backlog_to_log_end = is_full and self.relocator.can_free_disk_by_copying_backlog(
-            replica.ledger.last_position
-        )
+        can_relocate = is_full and self.relocator.can_free_disk(replica.ledger.last_position)
         compaction.force_compaction_if_disk_low(
             replica.clock.seconds(),
             is_disk_low=is_full,
-            can_copy_backlog_to_log_end=can_copy_backlog_to_log_end,
+            can_relocate=can_relocate,
         )
         if self._installer.in_progress is None:
             compaction.compact_log()
@@ -184,7 +182,7 @@ class PeriodicMaintenance:
             if command is not None:
                 replica.try_propose(command)
         if replica.backpressure.can_append_as_leader:
-            relocation = self.relocator.next_command_to_unblock_compaction(
+            relocation = self.relocator.next_command(
                 compaction.compaction_goal_blocked_by_backlog()
             )
             if relocation is not None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.model.command import (
     AcceptMessages,
-    CopyMessagesForCompaction,
+    RelocateMessages,
     decode_logged_command,
     split_timestamp_and_command,
 )
@@ -40,9 +40,7 @@ class LogMessageReader:
 
     def read_timestamp_us_and_messages(self, log_index: int) -> tuple[int, tuple[bytes, ...]]:
         """Return the timestamp of the log entry at `log_index`, and the messages that it holds."""
-        log_time_us, command = self._read_command(
-            log_index, (AcceptMessages, CopyMessagesForCompaction)
-        )
+        log_time_us, command = self._read_command(log_index, (AcceptMessages, RelocateMessages))
         return log_time_us, command.messages
 
     def read_accept_command(self, log_index: int) -> AcceptMessages:

@@ -20,8 +20,8 @@ from crowd.ledger.relocations import RELOCATED_MAX
 from crowd.model.command import (
     RELOCATE_BATCH_MAX,
     RELOCATE_SINCE,
-    CopyMessagesForCompaction,
     Index,
+    RelocateMessages,
     UpgradeLogFormat,
 )
 from crowd.model.errors import CorruptEntryError
@@ -64,12 +64,12 @@ class RelocationObstacle(msgspec.Struct, frozen=True):
     do: str
 
 
-class _UndeliveredScanResult(NamedTuple):
-    undelivered: list[Position]
+class _PendingScan(NamedTuple):
+    pending: list[Position]
     last_scanned: Position
 
 
-class CompactionCopier:
+class Relocator:
     """Leader task that copies old undelivered messages to the end of the log.
 
     Otherwise a few of them would prevent compaction of everything after them.
@@ -89,22 +89,22 @@ class CompactionCopier:
         """What prevents a relocation that is due. Only the leader knows."""
         return self._obstacle if self._replica.is_leading else None
 
-    def forget_in_flight_copy_command(self) -> None:
+    def forget_in_flight(self) -> None:
         """Stop waiting for the last proposed message copies: a new leader may never commit them."""
         self._in_flight_index = 0
 
-    def can_free_disk_by_copying_backlog(self, last_position: Position) -> bool:
+    def can_free_disk(self, last_position: Position) -> bool:
         """Return whether copying the undelivered messages to the log's end would free disk space."""
-        messages, size_bytes = self._backlog_of_consumers_behind(last_position)
+        messages, size_bytes = self._backlog_behind(last_position)
         return (
             messages <= RELOCATED_MAX
-            and self._is_worth_copying(size_bytes)
+            and self._is_worth_relocating(size_bytes)
             and self._fits_on_disk(size_bytes)
         )
 
-    def next_command_to_unblock_compaction(
+    def next_command(
         self, compaction_target: Checkpoint | None
-    ) -> CopyMessagesForCompaction | UpgradeLogFormat | None:
+    ) -> RelocateMessages | UpgradeLogFormat | None:
         """Return the next step towards compacting the log up to a checkpoint, if there is one.
 
         The command copies undelivered messages from before the checkpoint to the end of the log, or
@@ -126,12 +126,12 @@ class CompactionCopier:
 
     def _next_step(
         self, compaction_target: Checkpoint
-    ) -> CopyMessagesForCompaction | UpgradeLogFormat | RelocationObstacle | None:
+    ) -> RelocateMessages | UpgradeLogFormat | RelocationObstacle | None:
         ledger, through = self._ledger, Position(compaction_target.last_position)
         if ledger.relocations.allows_compaction_through(Index(compaction_target.index), through):
             return None
-        messages, size_bytes = self._backlog_of_consumers_behind(through)
-        if not self._is_worth_copying(size_bytes):
+        messages, size_bytes = self._backlog_behind(through)
+        if not self._is_worth_relocating(size_bytes):
             return None
         if messages > RELOCATED_MAX:
             why = f"more than {RELOCATED_MAX:,} messages are pending, too many to copy to the end of the log"
@@ -140,20 +140,20 @@ class CompactionCopier:
             why = "the leader's disk has no space to copy them to the end of the log"
             return self._build_obstacle(through, why, "Free up disk space, or enlarge the disks")
         if ledger.format < RELOCATE_SINCE:
-            return self._upgrade_command_if_log_is_large(through)
-        return self._next_command_to_copy_backlog(compaction_target, messages)
+            return self._upgrade_if_needed(through)
+        return self._continue_pass(compaction_target, messages)
 
-    def _next_command_to_copy_backlog(
+    def _continue_pass(
         self, compaction_target: Checkpoint, message_count: int
-    ) -> CopyMessagesForCompaction | RelocationObstacle | None:
+    ) -> RelocateMessages | RelocationObstacle | None:
         ledger, through = self._ledger, Position(compaction_target.last_position)
-        after = self._last_position_copied_in_this_pass(compaction_target)
+        after = self._pass_cursor(compaction_target)
         try:
-            command = self._read_messages_into_copy_command(after, through)
+            command = self._build_command(after, through)
         except CorruptEntryError as error:
             self._replica.repairs.on_corrupt_entry(error)
             return None
-        if not ledger.relocations.can_record_copied_messages(
+        if not ledger.relocations.can_record(
             command.after, command.through, len(command.positions)
         ):
             why = "too many pending messages were already copied to the end of the log"
@@ -166,7 +166,7 @@ class CompactionCopier:
         self._in_flight_index = self._replica.last_proposed_log_index() + 1
         return command
 
-    def _last_position_copied_in_this_pass(self, compaction_target: Checkpoint) -> Position:
+    def _pass_cursor(self, compaction_target: Checkpoint) -> Position:
         """Return the position up to which undelivered messages have been copied to the log's end.
 
         Returns 0 if the copying must start over for this checkpoint.
@@ -177,14 +177,14 @@ class CompactionCopier:
         ):  # its copies would be released, too
             return Position(0)
         # A new pass drops the records of messages that were delivered since they were copied.
-        is_crowded = relocations.count_copied_messages_through(relocations.cursor) > RELOCATED_MAX
+        is_crowded = relocations.count_through(relocations.cursor) > RELOCATED_MAX
         return Position(0) if is_crowded else relocations.cursor
 
-    def _backlog_of_consumers_behind(self, last_position: Position) -> BacklogSize:
+    def _backlog_behind(self, last_position: Position) -> BacklogSize:
         lagging = self._consumers_behind(last_position)
         return BacklogSize(sum(c.backlog for c in lagging), sum(c.backlog_bytes for c in lagging))
 
-    def _is_worth_copying(self, size_bytes: int) -> bool:
+    def _is_worth_relocating(self, size_bytes: int) -> bool:
         ledger = self._ledger
         was_relocated = (
             ledger.lowest_delivery_watermark < ledger.released_position
@@ -201,7 +201,7 @@ class CompactionCopier:
     def _log_size_bytes(self) -> int:
         return self._ledger.position_index.bytes_after(self._ledger.released_position)
 
-    def _upgrade_command_if_log_is_large(
+    def _upgrade_if_needed(
         self, last_position: Position
     ) -> UpgradeLogFormat | RelocationObstacle | None:
         if (
@@ -219,11 +219,9 @@ class CompactionCopier:
         self._in_flight_index = self._replica.last_proposed_log_index() + 1
         return UpgradeLogFormat(RELOCATE_SINCE)
 
-    def _read_messages_into_copy_command(
-        self, after_position: Position, last_position: Position
-    ) -> CopyMessagesForCompaction:
+    def _build_command(self, after_position: Position, last_position: Position) -> RelocateMessages:
         """Build a command that copies undelivered messages in a position range to the log's end."""
-        pending, through = self._scan_for_undelivered_messages(after_position, last_position)
+        pending, through = self._scan_pending(after_position, last_position)
         entries: dict[Index, tuple[int, tuple[bytes, ...]]] = {}
         read_bytes = 0
         times_us: list[int] = []
@@ -245,13 +243,11 @@ class CompactionCopier:
             times_us.append(time_us if earlier is None else earlier.accepted_us)
             messages.append(message)
         positions = tuple(pending[: len(messages)])
-        return CopyMessagesForCompaction(
+        return RelocateMessages(
             after_position, through, positions, tuple(times_us), tuple(messages)
         )
 
-    def _scan_for_undelivered_messages(
-        self, after_position: Position, last_position: Position
-    ) -> _UndeliveredScanResult:
+    def _scan_pending(self, after_position: Position, last_position: Position) -> _PendingScan:
         """Find messages in a position range that a consumer still needs, up to one entry's worth."""
         found: set[Position] = set()
         through = last_position
@@ -267,7 +263,7 @@ class CompactionCopier:
         positions = sorted(position for position in found if position <= through)
         if len(positions) > RELOCATE_BATCH_MAX:
             through = Position(positions[RELOCATE_BATCH_MAX] - 1)
-        return _UndeliveredScanResult(positions[:RELOCATE_BATCH_MAX], through)
+        return _PendingScan(positions[:RELOCATE_BATCH_MAX], through)
 
     def _build_obstacle(self, last_position: Position, why: str, do: str) -> RelocationObstacle:
         return RelocationObstacle(self._format_consumers_behind(last_position), why, do)

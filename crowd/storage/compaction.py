@@ -124,12 +124,12 @@ class LogCompactor:
             self._take_checkpoint()
 
     def force_compaction_if_disk_low(
-        self, now_s: float, *, is_disk_low: bool, can_copy_backlog_to_log_end: bool = False
+        self, now_s: float, *, is_disk_low: bool, can_relocate: bool = False
     ) -> None:
         """Turn early checkpoints on or off, so that an idle node that is low on disk deletes its log.
 
         They are on while the disk is low, no messages arrive, and no consumer has a backlog (or
-        `can_copy_backlog_to_log_end`: the backlog can be copied to the end of the log). They end once the leader
+        `can_relocate`: the backlog can be copied to the end of the log). They end once the leader
         allows compaction past this node's last message, plus a few more rounds, because other
         nodes' checkpoints may be at later entries. `now_s` is monotonic.
         """
@@ -153,10 +153,7 @@ class LogCompactor:
         self._is_forced = (
             is_disk_low
             and bool(ledger.consumers)
-            and (
-                ledger.lowest_delivery_watermark >= ledger.last_position
-                or can_copy_backlog_to_log_end
-            )
+            and (ledger.lowest_delivery_watermark >= ledger.last_position or can_relocate)
             and now_s - self._idle_since_s >= IDLE_S
             and (target_index is None or ledger.released_index < target_index)
         )
@@ -200,7 +197,7 @@ class LogCompactor:
             if checkpoint.last_position <= lowest and self._is_past_retention(checkpoint):
                 return AllowCompaction(floor=Index(checkpoint.index)) if ledger.consumers else None
         blocked = self.compaction_goal_blocked_by_backlog()
-        if blocked is not None and self._is_backlog_copied_to_log_after(blocked):
+        if blocked is not None and self._is_relocated_past(blocked):
             return AllowCompaction(floor=Index(blocked.index))
         return None
 
@@ -225,7 +222,7 @@ class LogCompactor:
         usable = reversed(found if self._is_out_of_space else found[:-1])
         return [each for each in usable if each.index > self._ledger.released_index]
 
-    def _is_backlog_copied_to_log_after(self, checkpoint: Checkpoint) -> bool:
+    def _is_relocated_past(self, checkpoint: Checkpoint) -> bool:
         """Return whether the log can be deleted up to `checkpoint` despite undelivered messages.
 
         Each of them must have been copied to a later entry. A newer checkpoint must also record the

@@ -30,10 +30,10 @@ from crowd.config.replays import erase_replay_search_text
 from crowd.model.command import (
     AcceptMessages,
     ApplyConfig,
-    CopyMessagesForCompaction,
     CreateDeadLetters,
     IdempotentOperatorCommand,
     Index,
+    RelocateMessages,
     decode_logged_command,
     encode_command,
     encode_entry_timestamp,
@@ -128,7 +128,7 @@ class _LogErasurePass:
             value = erase_messages(
                 value, self._batch_offsets_of_messages_to_erase(value, index, ledger)
             )
-        elif isinstance(value, CopyMessagesForCompaction):
+        elif isinstance(value, RelocateMessages):
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
             value = erase_messages(value, erased | self._offsets_by_index.get(index, set()))
         elif isinstance(value, CreateDeadLetters):

@@ -10,9 +10,9 @@ from crowd.config.replays import erase_replay_search_text
 from crowd.model.command import (
     AcceptMessages,
     ApplyConfig,
-    CopyMessagesForCompaction,
     CreateDeadLetters,
     IdempotentOperatorCommand,
+    RelocateMessages,
     decode_logged_command,
     split_timestamp_and_command,
 )
@@ -32,7 +32,7 @@ def same_entry(one, other):
     first, second = decode_logged_command(first), decode_logged_command(second)
     if us != us_2 or type(first) is not type(second):
         return False
-    if not isinstance(first, AcceptMessages | CreateDeadLetters | CopyMessagesForCompaction):
+    if not isinstance(first, AcceptMessages | CreateDeadLetters | RelocateMessages):
         ours, theirs = _definitions(first), _definitions(second)
         is_same = [*map(erase_replay_search_text, ours)] == [*map(erase_replay_search_text, theirs)]
         return ours != theirs and first.request_id == second.request_id and is_same
@@ -113,7 +113,7 @@ class ErasedIsGone(Check):
                     self.fail(
                         f"{process.name} has a wrongly erased or kept letter of {letter.position} in entry {index}"
                     )
-        elif isinstance(value, CopyMessagesForCompaction):
+        elif isinstance(value, RelocateMessages):
             for position, message in zip(value.positions, value.messages, strict=True):
                 if position in story.erased and not is_tombstone(message):
                     self.fail(f"{process.name} has a copy of {position} in entry {index}")

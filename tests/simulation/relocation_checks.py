@@ -7,7 +7,7 @@ them.
 from __future__ import annotations
 
 from crowd.model.command import (
-    CopyMessagesForCompaction,
+    RelocateMessages,
     decode_logged_command,
     split_timestamp_and_command,
 )
@@ -43,10 +43,7 @@ class PendingMessagesStayReadable(Check):
         if run.index <= floor or entry[:1] != REGULAR:
             return False
         value = decode_logged_command(split_timestamp_and_command(entry, len(REGULAR))[1])
-        if (
-            not isinstance(value, CopyMessagesForCompaction)
-            or value.positions[run.offset] != position
-        ):
+        if not isinstance(value, RelocateMessages) or value.positions[run.offset] != position:
             return False
         copy = value.messages[run.offset]
         return copy == self.truth.positions[position][1] and not is_tombstone(copy)

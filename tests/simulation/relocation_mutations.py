@@ -41,7 +41,7 @@ RELOCATIONS = (
     ),
     Mutation(
         "a new consumer inside the pass", "a new consumer rewinds the pass", "crowd/ledger/ledger.py",
-        "                self.relocations.restart_copying_after(consumer.watermark)\n", "                pass\n",
+        "                self.relocations.rewind_to(consumer.watermark)\n", "                pass\n",
         test=LEDGER_TESTS + "test_a_new_consumer_rewinds_the_pass",
     ),
     Mutation(

@@ -5,7 +5,7 @@ catching up can lack them:
 
     entry  10  AcceptMessages             position 1, for a consumer that is down
     entry 800  the leader's snapshot      position 1 is pending; the node's log starts here
-    entry 901  CopyMessagesForCompaction  the only remaining copy of position 1
+    entry 901  RelocateMessages  the only remaining copy of position 1
     entry 990  AllowCompaction            up to 800; only now does delivery read the copy
 
 A log that ends before entry 901 has lost the message. One that ends before entry 990 has it, but
@@ -24,9 +24,9 @@ from crowd.ledger.position_index import LogLocation
 from crowd.ledger.ranges import RangeSet
 from crowd.model.command import (
     AcceptMessages,
-    CopyMessagesForCompaction,
     CreateDeadLetters,
     Index,
+    RelocateMessages,
     encode_command,
     encode_entry_timestamp,
 )
@@ -113,12 +113,12 @@ class Auditor:
             blank = (each.position for each in command.letters if is_tombstone(each.message))
             self._blank_letters.update(blank)
         elif (
-            isinstance(command, AcceptMessages | CopyMessagesForCompaction)
+            isinstance(command, AcceptMessages | RelocateMessages)
             and min(command.messages, default=TOMBSTONE_UPPER_BOUND) < TOMBSTONE_UPPER_BOUND
         ):
             offsets = {at for at, each in enumerate(command.messages) if is_tombstone(each)}
             self._blank_offsets[index] = offsets
-            if isinstance(command, CopyMessagesForCompaction):
+            if isinstance(command, RelocateMessages):
                 self._blank_copies.update(command.positions[at] for at in offsets)
 
     def add_corrupt_entry(self, index: int) -> None:

@@ -22,11 +22,11 @@ from crowd.model.command import (
     RELOCATE_SINCE,
     AcceptMessages,
     AllowCompaction,
-    CopyMessagesForCompaction,
     EraseMessages,
     Index,
     MarkMessagesDelivered,
     PurgeDeadLetters,
+    RelocateMessages,
     RemoveConsumer,
     SkipMessages,
     UpgradeLogFormat,
@@ -94,7 +94,7 @@ def _last_position_of_lost_prefix(consumer: Consumer, lost: RangeSet) -> int:
 
 def _relocate(
     node: OfflineNode, ledger: Ledger, audit: Audit, through: Position
-) -> Iterator[CopyMessagesForCompaction]:
+) -> Iterator[RelocateMessages]:
     """Yield a whole relocation pass over the readable messages up to position `through`."""
     after, size_bytes = Position(0), 0
     positions: list[Position] = []
@@ -105,7 +105,7 @@ def _relocate(
         if isinstance(source, LogLocation):
             if source.index != entry_index:
                 entry_us, command = decode_log_entry(node.journal.entry(source.index)[0])
-                assert isinstance(command, AcceptMessages | CopyMessagesForCompaction)
+                assert isinstance(command, AcceptMessages | RelocateMessages)
                 entry_index, entry_messages = source.index, command.messages
             time_us, message = entry_us, entry_messages[source.offset]
         else:
@@ -113,7 +113,7 @@ def _relocate(
         if positions and (
             len(positions) == RELOCATE_BATCH_MAX or size_bytes + len(message) > COPY_BYTES_MAX
         ):
-            yield CopyMessagesForCompaction(
+            yield RelocateMessages(
                 after, positions[-1], tuple(positions), tuple(times_us), tuple(messages)
             )
             after, size_bytes, positions, times_us, messages = positions[-1], 0, [], [], []
@@ -122,9 +122,7 @@ def _relocate(
         times_us.append(time_us if earlier is None else earlier.accepted_us)
         messages.append(message)
         size_bytes += len(message)
-    yield CopyMessagesForCompaction(
-        after, through, tuple(positions), tuple(times_us), tuple(messages)
-    )
+    yield RelocateMessages(after, through, tuple(positions), tuple(times_us), tuple(messages))
 
 
 def _read_letter(node: OfflineNode, number: int) -> bytes:

@@ -32,7 +32,6 @@ from crowd.model.command import (
     AllowCompaction,
     ApplyConfig,
     BootstrapFromExistingLog,
-    CopyMessagesForCompaction,
     EraseMessages,
     IdempotentOperatorCommand,
     Index,
@@ -40,6 +39,7 @@ from crowd.model.command import (
     Member,
     OpenProposalSession,
     PauseOrResumeConsumer,
+    RelocateMessages,
     RemoveConsumer,
     SessionId,
     UpgradeLogFormat,
@@ -238,7 +238,7 @@ class _SalvagePlanner:
                 # Record it so that a joining node reaches the same state from the log.
                 ranges = (Position(1), each.watermark), *each.settled
                 self._append_command(MarkMessagesDelivered(each.id, ranges[:RANGES_MAX]))
-        lost_copies = self._handle_lost_compaction_copies(last_compacted)
+        lost_copies = self._handle_lost_relocations(last_compacted)
         tombstones = (
             position
             for position in map(Position, self._tombstones)
@@ -281,7 +281,7 @@ class _SalvagePlanner:
                 MarkMessagesDelivered(consumer, tuple(ranges[start : start + RANGES_MAX]))
             )
 
-    def _handle_lost_compaction_copies(self, last_compacted: Position) -> list[Position]:
+    def _handle_lost_relocations(self, last_compacted: Position) -> list[Position]:
         """Return the undelivered messages that were lost with a corrupt entry that held their copies.
 
         Undelivered messages are copied to the end of the log, so that compaction can delete the
@@ -301,7 +301,7 @@ class _SalvagePlanner:
             if (copy := ledger.relocations.get(position)) is not None and copy.entry in self._lost
         ]
         if lost and lost[-1] > ledger.released_position:  # the originals remain: copy them again
-            self._append_command(CopyMessagesForCompaction(Position(0), Position(0), (), (), ()))
+            self._append_command(RelocateMessages(Position(0), Position(0), (), (), ()))
         return [
             position
             for position in lost

@@ -17,11 +17,11 @@ from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_manager import SEARCHES_MAX, SearchManager
 from crowd.model.command import (
     AllowCompaction,
-    CopyMessagesForCompaction,
     CreateDeadLetters,
     DeadLetterPayload,
     Index,
     MarkMessagesDelivered,
+    RelocateMessages,
     RemoveConsumer,
     encode_command,
     encode_entry_timestamp,
@@ -354,7 +354,7 @@ def test_a_relocated_message_is_found_after_its_entry_is_released(world):
     )
     world.cluster.append(MarkMessagesDelivered(ConsumerId(2), ((Position(1), Position(6)),)))
     copies = stored(b"x1"), stored(b"x3")
-    world.cluster.append(CopyMessagesForCompaction(0, 6, (2, 4), (5, 6), copies))
+    world.cluster.append(RelocateMessages(0, 6, (2, 4), (5, 6), copies))
     floor = world.ledger.locate_message(Position(6)).index
     world.cluster.append(AllowCompaction(floor))
     world.first_index = floor + 1

@@ -19,11 +19,11 @@ from crowd.model.command import (
     AllowCompaction,
     ApplyConfig,
     BootstrapCluster,
-    CopyMessagesForCompaction,
     CreateDeadLetters,
     DeadLetterPayload,
     MarkMessagesDelivered,
     OpenProposalSession,
+    RelocateMessages,
 )
 from crowd.model.errors import CrowdError
 from crowd.storage.checkpoints.format import CheckpointEncoder, LastIncludedEntry
@@ -43,9 +43,7 @@ def body(position):
 
 def copies(after, through, *positions):
     times_us = (1,) * len(positions)
-    return CopyMessagesForCompaction(
-        after, through, positions, times_us, tuple(map(body, positions))
-    )
+    return RelocateMessages(after, through, positions, times_us, tuple(map(body, positions)))
 
 
 def dead(position, payload):

@@ -6,7 +6,7 @@ import pytest
 
 from crowd.delivery.message_reader import CACHE_BYTES_MAX
 from crowd.delivery.scheduling.outcome import ConsumerResponse
-from crowd.model.command import AllowCompaction, CopyMessagesForCompaction
+from crowd.model.command import AllowCompaction, RelocateMessages
 from crowd.model.definition import BatchLimits
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
 
@@ -25,7 +25,7 @@ def test_a_retry_reads_the_copy_and_keeps_the_order(batch):
     node.pass_s(3)
     assert set(node.bodies("mailer")) == {b"1"}
     cluster.accept(b"3" * CACHE_BYTES_MAX, route=2)  # evicts the first entry from the cache
-    cluster.append(CopyMessagesForCompaction(0, 2, (1, 2), (1, 1), (stored(b"1"), stored(b"2"))))
+    cluster.append(RelocateMessages(0, 2, (1, 2), (1, 1), (stored(b"1"), stored(b"2"))))
     cluster.append(AllowCompaction(floor))
     del cluster.log[floor]
     node.attempts.clear()

@@ -13,8 +13,8 @@ from crowd.model.codec import pack, unpack
 from crowd.model.command import (
     AcceptMessages,
     AllowCompaction,
-    CopyMessagesForCompaction,
     EraseMessages,
+    RelocateMessages,
     RemoveConsumer,
     SkipMessages,
     UpgradeLogFormat,
@@ -23,7 +23,7 @@ from crowd.model.command import (
 )
 from crowd.model.errors import MalformedCommandError, MalformedError
 from crowd.replica.dependencies import DiskSpace
-from crowd.replica.relocation import CompactionCopier
+from crowd.replica.relocation import Relocator
 from tests.unit.ledger.history import History, consumer, route
 
 MAILER, SHOP = 1, 2
@@ -36,7 +36,7 @@ EMPTY_DISK = SimpleNamespace(
 
 def copies(after, through, *positions):
     count = len(positions)
-    return CopyMessagesForCompaction(after, through, positions, (7,) * count, (b"mmm",) * count)
+    return RelocateMessages(after, through, positions, (7,) * count, (b"mmm",) * count)
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def test_a_checkpoint_with_altered_records_is_rejected(history):
         copies(2, 5, 6),
         copies(0, 5, 3, 2),
         copies(5, 4),
-        CopyMessagesForCompaction(0, 5, (1,), (), (b"m",)),
+        RelocateMessages(0, 5, (1,), (), (b"m",)),
     ],
 )
 def test_an_inconsistent_command_is_rejected(command):
@@ -156,7 +156,7 @@ class Pair:
             limits=SimpleNamespace(format_upgrade_threshold_bytes=0),
             last_proposed_log_index=lambda: self.full.applied_index,
         )
-        self.relocator = CompactionCopier(replica, self)
+        self.relocator = Relocator(replica, self)
         self.sync()
 
     def read_timestamp_us_and_messages(self, index):
@@ -231,7 +231,7 @@ class Pair:
             last_position=self.full.position_index.first_position_at_or_after(floor + 1, 0) - 1,
         )
         if floor > self.full.released_index:
-            while command := self.relocator.next_command_to_unblock_compaction(pinned):
+            while command := self.relocator.next_command(pinned):
                 if self.rng.random() < 0.3:
                     self.rng.choice((self.accept, self.settle, self.define))()
                 self.history.apply(command)

@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from crowd.ledger.relocations import CompactionCopyIndex
+from crowd.ledger.relocations import RelocationIndex
 from crowd.model.command import AllowCompaction
 from crowd.replica.dependencies import DiskSpace
 from crowd.storage.checkpoints import Checkpoint
@@ -56,7 +56,7 @@ class State:
         self.applied_index, self.released_index, self.lowest_delivery_watermark = 100, 0, 0
         self.log_time_us, self.consumers, self.last_position = 1_000_000, {1: None}, 100
         self.released_position, self.can_compare_state_digest = 0, True
-        self.relocations = CompactionCopyIndex()
+        self.relocations = RelocationIndex()
         self.position_index = self
 
     def take_snapshot(self):

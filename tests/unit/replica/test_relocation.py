@@ -6,10 +6,10 @@ import pytest
 
 from crowd.admin.backlog_age import BacklogAgeCalculator
 from crowd.model.command import (
-    CopyMessagesForCompaction,
     EraseMessages,
     IdempotentOperatorCommand,
     MarkMessagesDelivered,
+    RelocateMessages,
     UpgradeLogFormat,
 )
 from crowd.replica.dependencies import DiskSpace
@@ -152,7 +152,7 @@ def test_erasure_removes_a_copy_that_was_in_flight(rounds):
     cluster = traffic(started(), rounds)
     leader = cluster.engines[cluster.leader]
     assert leader.try_propose(IdempotentOperatorCommand(bytes(16), EraseMessages((1,))))
-    assert leader.try_propose(CopyMessagesForCompaction(0, 2, (1, 2), (0, 0), (FIRST, SECOND)))
+    assert leader.try_propose(RelocateMessages(0, 2, (1, 2), (0, 0), (FIRST, SECOND)))
     for engine in cluster.run(1).fill(1).converge().engines.values():
         assert not is_in_log(engine, FIRST)
         assert pending(engine)[0] == SECOND

@@ -71,7 +71,7 @@ def node_metrics(
         "crowd_checkpoints": len(store.checkpoints),
         "crowd_checkpoints_damaged": len(store.corruption_reports),
         "crowd_snapshot_sent_bytes_total": engine.snapshots.sent_bytes,
-        "crowd_released_index": ledger.released_index,
+        "crowd_released_index": ledger.compactable_index,
         "crowd_relocated_messages": len(ledger.relocations),
         "crowd_relocation_blocked": engine.housekeeper.relocator.obstacle is not None,
         "crowd_state_hash": int.from_bytes(state_hash[:6]),  # a float holds 48 bits exactly

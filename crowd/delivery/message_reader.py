@@ -205,7 +205,7 @@ class MessageReader:
     def read_encoded_unless_corrupt(self, position: Position) -> bytes | None:
         """Return an encoded message. If its entry is corrupt, request a repair and return None."""
         run = self._run
-        is_stale = run is None or run.index <= self._ledger.released_index  # it may be relocated
+        is_stale = run is None or run.index <= self._ledger.compactable_index  # it may be relocated
         if run is None or is_stale or not run.first <= position <= run.last:
             run = self._run = self._ledger.log_span_containing(position)
         try:

@@ -478,7 +478,7 @@ class Consumer:
         require_consistent_snapshot(
             snapshot.from_position <= snapshot.watermark <= last_position,
             header.position_index.first <= snapshot.watermark + 1
-            or header.released.relocation is not None,
+            or header.compactable.relocation is not None,
             not settled or self.watermark + 1 < settled[0][0] <= settled[-1][1] <= last_position,
             self.skipped + self.filtered.count <= self.settled_count <= self.total_count,
             snapshot.total_count <= last_position - snapshot.from_position,

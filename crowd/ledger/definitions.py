@@ -77,7 +77,7 @@ class RoutesAndConsumers:
         self,
         config: ApplyConfig,
         log_format: int,
-        last_compactable_position: Position,
+        compactable_position: Position,
         member_names: Collection[str],
         resolve_start: StartPositionResolver,
     ) -> bool:
@@ -94,13 +94,13 @@ class RoutesAndConsumers:
         if self.file_hashes.get(config.node) == config.file_hash:
             return False
         routes, consumers = self.route_and_consumer_counts_with(
-            config, last_compactable_position, member_names
+            config, compactable_position, member_names
         )
         routes_max, consumers_max = max_routes_and_consumers(log_format)
         if routes > routes_max or consumers > consumers_max:
             return False
         if routes < len(self._route_paths_including(config)):
-            for path in self._unused_route_paths(config, last_compactable_position, member_names):
+            for path in self._unused_route_paths(config, compactable_position, member_names):
                 self._accepted_on_removed_routes += self.accepted.pop(self.routes.pop(path).id)
         for route in config.routes:
             known = self.routes.get(route.path)
@@ -142,13 +142,13 @@ class RoutesAndConsumers:
     def route_and_consumer_counts_with(
         self,
         config: ApplyConfig,
-        last_compactable_position: Position,
+        compactable_position: Position,
         member_names: Collection[str],
     ) -> tuple[int, int]:
         """Return the numbers of routes and consumers that the cluster would have with `config`.
 
         Above the route limit, routes that are in no member's file and have no message after
-        `last_compactable_position` are not counted, because merging would remove them.
+        `compactable_position` are not counted, because merging would remove them.
         """
         paths = self._route_paths_including(config)
         names = {consumer.name for consumer in config.consumers} | self.consumer_ids.keys()
@@ -156,7 +156,7 @@ class RoutesAndConsumers:
         if ids_needed > ROUTE_IDS_MAX:
             return ids_needed, len(names)
         if len(paths) > ROUTES_MAX:
-            paths -= self._unused_route_paths(config, last_compactable_position, member_names)
+            paths -= self._unused_route_paths(config, compactable_position, member_names)
         return len(paths), len(names)
 
     def _route_paths_including(self, config: ApplyConfig) -> set[str]:
@@ -165,13 +165,13 @@ class RoutesAndConsumers:
     def _unused_route_paths(
         self,
         config: ApplyConfig,
-        last_compactable_position: Position,
+        compactable_position: Position,
         member_names: Collection[str],
     ) -> set[str]:
         """Return the routes that neither `config`, a member's file nor a stored message uses."""
         if not set(member_names) <= self._route_mask_by_node.keys():
             return set()  # a member's file is not yet known
-        needed = self._index.route_mask_of_messages_after(last_compactable_position)
+        needed = self._index.route_mask_of_messages_after(compactable_position)
         for member in member_names:
             needed |= self._route_mask_by_node[member]
         unused = {path for path, route in self.routes.items() if not needed >> route.id & 1}

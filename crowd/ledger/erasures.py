@@ -108,16 +108,16 @@ class ErasureTracker:
         return len(self.positions) < ERASED_RANGES_MAX
 
     def record_erasure(
-        self, positions: Sequence[Position], log_index: Index, last_compactable_position: Position
+        self, positions: Sequence[Position], log_index: Index, compactable_position: Position
     ) -> None:
         """Queue the overwriting of the messages that the command at `log_index` erases.
 
-        Also remember those after `last_compactable_position`, where a new consumer can start.
+        Also remember those after `compactable_position`, where a new consumer can start.
         """
         offsets: dict[int, set[int]] = {}
         erase_all_below_index = 0
         for position in positions:
-            if position > last_compactable_position:
+            if position > compactable_position:
                 self.positions.add(position, position)
             if position >= self._index.first:
                 location = self._index.locate(position)
@@ -201,19 +201,19 @@ class ErasureTracker:
 
     def erase_copies_of_erased_messages(
         self, log_index: Index, positions: Sequence[Position],
-        pending_positions: Container[Position], last_compactable_position: Position,
+        pending_positions: Container[Position], compactable_position: Position,
     ) -> None:  # fmt: skip
         """Queue the overwriting of erased messages that were copied to `log_index` for compaction.
 
         `positions` are the entry's messages, and those in `pending_positions` are kept. Erasures up
-        to `last_compactable_position` are not recorded, so every other copy of those is
+        to `compactable_position` are not recorded, so every other copy of those is
         overwritten.
         """
         offsets = {
             offset
             for offset, position in enumerate(positions)
             if position not in pending_positions
-            and (position <= last_compactable_position or position in self.positions)
+            and (position <= compactable_position or position in self.positions)
         }
         if offsets:
             self._tasks.append(ErasureTask(log_index, log_index, frozenset(), {log_index: offsets}))

@@ -11,7 +11,7 @@ journal. Invariants:
   rejected proposal is also counted.
 - Positions are dense: an accepted batch of n messages takes the n positions after `last_position`.
   Rejected batches and messages with a known idempotency key take none.
-- The entries up to `released_index` hold positions up to `released_position`, and no present or
+- The entries up to `compactable_index` hold positions up to `compactable_position`, and no present or
   future consumer needs them: their pending messages have been relocated. Later entries always stay
   in the position index.
 """
@@ -144,7 +144,10 @@ class Ledger(LedgerQueries):
         This is not replicated, since each node compacts its log independently, within the limit set
         by the leader. The index shrinks in chunks, so some older entries may stay.
         """
-        assert first_log_index <= self.released_index + 1, (first_log_index, self.released_index)
+        assert first_log_index <= self.compactable_index + 1, (
+            first_log_index,
+            self.compactable_index,
+        )
         self.position_index.drop_log_entries_below(first_log_index)
 
     def _check_entry_is_in_sequence(self, index: Index, term: Term) -> None:
@@ -169,7 +172,7 @@ class Ledger(LedgerQueries):
         elif isinstance(command, MembershipChange | BootstrapFromExistingLog):
             self._apply_membership_change(command)
         elif isinstance(command, AllowCompaction):
-            self._allow_log_compaction_through(command.floor)
+            self._allow_compaction(command.index)
         elif isinstance(command, RelocateMessages):
             self._apply_relocation(command)
         elif isinstance(command, UpgradeLogFormat):
@@ -191,7 +194,11 @@ class Ledger(LedgerQueries):
             return
         last_consumer = self._definitions.last_consumer
         if not self._definitions.try_merge_config(
-            config, self.format, self.released_position, self.members, self.resolve_start_position
+            config,
+            self.format,
+            self.compactable_position,
+            self.members,
+            self.resolve_start_position,
         ):
             return
         if config.keys:
@@ -260,7 +267,7 @@ class Ledger(LedgerQueries):
         """Queue the erasure of these messages, purge their dead letters and stop their delivery."""
         if not (positions and self.erasures.can_record_more_erasures):
             return
-        self.erasures.record_erasure(positions, self.applied_index, self.released_position)
+        self.erasures.record_erasure(positions, self.applied_index, self.compactable_position)
         self.dead_letters.purge_by_position(positions)
         for consumer in self.consumers.values():
             consumer.skip_ranges([(position, position) for position in positions])
@@ -338,18 +345,18 @@ class Ledger(LedgerQueries):
         self.cluster, self.tag = command.cluster, command.tag
         self._members.bootstrap([command.founder], self.applied_index, command.learners)
 
-    def _allow_log_compaction_through(self, log_index: Index) -> None:
+    def _allow_compaction(self, log_index: Index) -> None:
         """Allow compaction up to `log_index`, if no consumer needs the entries up to it.
 
         Entries that were already compactable are never looked up: some nodes have deleted them.
         """
-        if not self.released_index < log_index <= self.applied_index or not self.consumers:
+        if not self.compactable_index < log_index <= self.applied_index or not self.consumers:
             return
         through = self.position_index.last_message_position_at_log_index(log_index)
         if through <= self.lowest_delivery_watermark or self.relocations.allows_compaction_through(
             log_index, through
         ):
-            self.released_index, self.released_position = log_index, through
+            self.compactable_index, self.compactable_position = log_index, through
             self.relocations.discard_through(self.lowest_delivery_watermark)
             self._time_index.discard_through(through)
             self.erasures.forget_erasures_through(through)
@@ -358,7 +365,7 @@ class Ledger(LedgerQueries):
     def _apply_relocation(self, command: RelocateMessages) -> None:
         adopted = self._index_relocation(command)
         self.erasures.erase_copies_of_erased_messages(
-            self.applied_index, command.positions, adopted, self.released_position
+            self.applied_index, command.positions, adopted, self.compactable_position
         )
 
     def _index_relocation(self, command: RelocateMessages) -> Container[Position]:
@@ -479,7 +486,7 @@ class Ledger(LedgerQueries):
                 self.refused,
                 *self._snapshot_fields_added_after_format_1(),
             ],
-            [self.released_index, self.released_position, *self.relocations.snapshot_state()],
+            [self.compactable_index, self.compactable_position, *self.relocations.snapshot_state()],
             self.sessions.snapshot_state(),
             *self._definitions.snapshot_state(),
             self.dead_letters.snapshot_state(),
@@ -554,8 +561,8 @@ class Ledger(LedgerQueries):
         self.applied_index, self.applied_term = header.applied.index, header.applied.term
         self.log_time_us = header.applied.log_time_us
         self._batch_hash, self.refused = header.accepted.batch_hash, header.accepted.refused
-        self.released_index = header.released.index
-        self.released_position = header.released.position
+        self.compactable_index = header.compactable.index
+        self.compactable_position = header.compactable.position
         self.digests = dict(header.digests)
         self._members.restore(header.members, is_bootstrapped=self.tag is not None)
         self.sessions.restore(header)

@@ -62,9 +62,9 @@ class LedgerQueries:
         """Mapping between positions and message ids, including those of predecessor clusters."""
         self.refused = 0
         """Number of rejected proposals, such as duplicates and those of closed sessions."""
-        self.released_index = Index(0)
+        self.compactable_index = Index(0)
         """Entries up to and including this index may be compacted on every node."""
-        self.released_position = Position(0)
+        self.compactable_position = Position(0)
         """Last message position in the entries that may be compacted."""
         self.digests: dict[Index, bytes] = {}
         """The last `DIGESTS_KEPT` state digests, by index, taken every `DIGEST_EVERY` entries."""
@@ -122,7 +122,7 @@ class LedgerQueries:
 
     def route_and_consumer_counts_with(self, config: ApplyConfig) -> tuple[int, int]:
         return self._definitions.route_and_consumer_counts_with(
-            config, self.released_position, self.members
+            config, self.compactable_position, self.members
         )
 
     def route_id(self, path: str) -> RouteId | None:
@@ -151,7 +151,7 @@ class LedgerQueries:
         Up to there the log may be compacted, or the record of which messages a consumer rejected
         has been dropped.
         """
-        return max(self.released_position, self._rejections.horizon)
+        return max(self.compactable_position, self._rejections.horizon)
 
     @property
     def can_compare_state_digest(self) -> bool:
@@ -167,9 +167,9 @@ class LedgerQueries:
         """Return the log entry and offset to read a message from, or raise LookupError.
 
         Unlike `locate_message`, this prefers the copy of an old message at the end of the log. The
-        result is valid until its entry may be compacted (`released_index`).
+        result is valid until its entry may be compacted (`compactable_index`).
         """
-        is_compactable = position <= self.released_position
+        is_compactable = position <= self.compactable_position
         copy = self.position_index.locate_relocated(position) if is_compactable else None
         return copy or self.position_index.log_span_containing(position)
 
@@ -193,7 +193,7 @@ class LedgerQueries:
     def count_stored_messages_up_to(self, position: Position, route_mask: int) -> int:
         """Count the messages on these routes up to `position`, except compactable ones."""
         return self.position_index.count_messages_and_bytes(
-            self.released_position + 1, position, route_mask
+            self.compactable_position + 1, position, route_mask
         )[0]
 
     def position_before_time(self, time_us: int) -> Position:
@@ -286,14 +286,14 @@ class LedgerQueries:
         Without consumers it stays where log compaction stopped, to keep the rest for a future one.
         """
         if not self.consumers:
-            return self.released_position
+            return self.compactable_position
         return min(consumer.watermark for consumer in self.consumers.values())
 
     @property
     def _watermark_excluding_replays(self) -> Position:
         """Position up to which no consumer has a pending message, not counting replays."""
         known = (each.watermark for each in self.consumers.values() if each.replay_of is None)
-        return min(known, default=self.released_position)
+        return min(known, default=self.compactable_position)
 
     @property
     def backlog_bytes(self) -> int:

@@ -196,7 +196,7 @@ class RelocationIndex:
         return b"".join(array_to_bytes(column, "little") for column in self._columns)
 
     def restore(self, header: SnapshotHeader) -> None:
-        progress, data = header.released.relocation, header.position_index.relocated
+        progress, data = header.compactable.relocation, header.position_index.relocated
         count, rest = divmod(len(data), _RECORD_BYTES)
         require_consistent_snapshot(
             not rest, count <= RECORDS_MAX, progress is not None or not data, part="relocations"
@@ -209,18 +209,18 @@ class RelocationIndex:
         for column, values in zip(self._columns, stored, strict=True):
             column.extend(values)
         positions, entries, offsets, routes, *_ = self._columns
-        released_position = header.released.position
+        compactable_position = header.compactable.position
         require_consistent_snapshot(
             0 < self.started_index <= self.last_index <= header.applied.index,
             self.cursor <= header.accepted.last_position,
             all(a < b for a, b in pairwise((0, *positions, header.accepted.last_position + 1))),
-            all(header.released.index < entry <= header.applied.index for entry in entries),
+            all(header.compactable.index < entry <= header.applied.index for entry in entries),
             all(offset < MESSAGES_MAX for offset in offsets),
             all(0 < route <= header.last_route_id for route in set(routes)),
             all(
                 each.watermark + 1 in self
                 for each in header.consumers
-                if each.watermark < released_position
+                if each.watermark < compactable_position
             ),
             part="relocations",
         )

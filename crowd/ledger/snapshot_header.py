@@ -345,7 +345,7 @@ class SnapshotHeader(CborStruct, frozen=True):
     members: MembershipSnapshot
     applied: LastAppliedEntryFields
     accepted: AcceptedMessageTotalsSnapshot
-    released: LogCompactionLimitSnapshot
+    compactable: LogCompactionLimitSnapshot
     sessions: ProposalSessionTableSnapshot
     routes: Annotated[tuple[RouteSnapshot, ...], Meta(max_length=ROUTES_MAX)]
     consumers: Annotated[tuple[ConsumerSnapshot, ...], Meta(max_length=CONSUMERS_MAX)]
@@ -379,7 +379,7 @@ def parse_snapshot_header(section: bytes) -> SnapshotHeader:
             f"1-{FORMAT}; upgrade this node"
         )
     header = decode_snapshot_fields(fields, SnapshotHeader, "the header")
-    index, released = header.applied.index, header.released
+    index, compactable = header.applied.index, header.compactable
     is_bootstrapped = header.tag is not None
     require_consistent_snapshot(
         is_bootstrapped == (header.cluster is not None) == (header.format > 0),
@@ -387,9 +387,9 @@ def parse_snapshot_header(section: bytes) -> SnapshotHeader:
     )
     require_consistent_snapshot(header.members.index <= index, part="members")
     require_consistent_snapshot(
-        released.index <= index,
-        released.index > 0 or released.position == 0,
-        header.position_index.first - 1 <= released.position <= header.accepted.last_position,
+        compactable.index <= index,
+        compactable.index > 0 or compactable.position == 0,
+        header.position_index.first - 1 <= compactable.position <= header.accepted.last_position,
         part="compaction index",
     )
     indexes = [at for at, _ in header.digests]

@@ -83,7 +83,7 @@ class TimeToPositionIndex:
             all(one <= other for one, other in pairwise(self._times_us)),
             all(one < other for one, other in pairwise(self._positions)),
             not half or self._times_us[-1] <= header.applied.log_time_us,
-            not half or header.released.position <= self._positions[0],
+            not half or header.compactable.position <= self._positions[0],
             not half or self._positions[-1] < header.accepted.last_position,
             part="time index",
         )

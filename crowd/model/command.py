@@ -270,9 +270,9 @@ class RemoveMember(CborStruct, frozen=True, tag=11):
 
 
 class AllowCompaction(CborStruct, frozen=True, tag=12):
-    """Log command that lets every node compact its log up to ``floor``: no consumer needs it."""
+    """Log command that lets every node compact its log up to ``index``: no consumer needs it."""
 
-    floor: _Index
+    index: _Index
 
 
 class DeadLetterPayload(CborStruct, frozen=True):

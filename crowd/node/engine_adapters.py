@@ -40,4 +40,4 @@ class LocalMessageLog:
         try:
             return succeed(message_status.message_status_of(self._ledger, position))
         except LookupError:
-            return succeed(NotFoundReason.RELEASED)
+            return succeed(NotFoundReason.COMPACTED)

@@ -47,7 +47,7 @@ _HEADERS: Final = ((b"Content-Type", b"application/json;charset=UTF-8"), NO_STOR
 class NotFoundReason(enum.Enum):
     UNKNOWN = "unknown"
     """As far as this node knows, no message was accepted at that position."""
-    RELEASED = "released"
+    COMPACTED = "released"
     """The message was processed by all consumers and is no longer retained."""
 
 
@@ -143,7 +143,7 @@ _ABSENT: Final = {
     NotFoundReason.UNKNOWN: problem_reply(
         UNKNOWN_MESSAGE, "The message does not exist, or has not reached this node yet"
     ),
-    NotFoundReason.RELEASED: problem_reply(MESSAGE_GONE),
+    NotFoundReason.COMPACTED: problem_reply(MESSAGE_GONE),
 }
 
 

@@ -133,7 +133,7 @@ class PeriodicMaintenance:
             raft.step_down()  # the corrupt entry may exist nowhere else; let an election decide
         is_full = replica.backpressure.is_disk_full
         can_relocate = is_full and self.relocator.can_free_disk(replica.ledger.last_position)
-        compaction.force_compaction_if_disk_low(
+        compaction.force_if_disk_low(
             replica.clock.seconds(),
             is_disk_low=is_full,
             can_relocate=can_relocate,
@@ -168,23 +168,18 @@ class PeriodicMaintenance:
         change = replica.membership.next_promotion_or_demotion(
             lambda name: raft.has_replicated_through(name, raft.commit_index)
         )
-        release = (
-            compaction.compaction_command_to_propose()
-            or compaction.noop_entry_to_trigger_checkpoint()
-        )
-        if release is not None and not raft.is_replicated_on_quorum(release.floor):
+        permit = compaction.next_command() or compaction.noop_if_due()
+        if permit is not None and not raft.is_replicated_on_quorum(permit.index):
             # A quorum must first store everything being released, including dead letter payloads.
-            release = None
+            permit = None
         removals = commands_to_end_replays(
             replica.ledger, is_disk_nearly_full=replica.backpressure.is_disk_nearly_full
         )
-        for command in (change, release, *removals):
+        for command in (change, permit, *removals):
             if command is not None:
                 replica.try_propose(command)
         if replica.backpressure.can_append_as_leader:
-            relocation = self.relocator.next_command(
-                compaction.compaction_goal_blocked_by_backlog()
-            )
+            relocation = self.relocator.next_command(compaction.blocked_checkpoint())
             if relocation is not None:
                 replica.try_propose(relocation)
 

@@ -55,7 +55,7 @@ class LogMessageReader:
             # A follower lacks unreleased entries while it catches up, but a leader never should.
             if (
                 replica.is_leading
-                and replica.ledger.released_index < log_index < replica.journal.first_index
+                and replica.ledger.compactable_index < log_index < replica.journal.first_index
             ):
                 raise FatalError(INCOMPLETE_LOG) from None
             raise

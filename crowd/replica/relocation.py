@@ -187,7 +187,7 @@ class Relocator:
     def _is_worth_relocating(self, size_bytes: int) -> bool:
         ledger = self._ledger
         was_relocated = (
-            ledger.lowest_delivery_watermark < ledger.released_position
+            ledger.lowest_delivery_watermark < ledger.compactable_position
             and size_bytes <= ALWAYS_RELOCATE_BYTES
         )
         return GARBAGE_FACTOR * size_bytes <= self._log_size_bytes or (
@@ -199,7 +199,7 @@ class Relocator:
 
     @property
     def _log_size_bytes(self) -> int:
-        return self._ledger.position_index.bytes_after(self._ledger.released_position)
+        return self._ledger.position_index.bytes_after(self._ledger.compactable_position)
 
     def _upgrade_if_needed(
         self, last_position: Position

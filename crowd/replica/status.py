@@ -49,7 +49,7 @@ def build_status_document(engine: RaftEngine) -> dict[str, Any]:
             for name, member in sorted(ledger.members.items())
         },
         "standing": engine.membership.state.value,
-        "released_index": ledger.released_index,
+        "released_index": ledger.compactable_index,
         "first_index": journal.first_index,
         "checkpoints": [checkpoint.index for checkpoint in engine.store.checkpoints],
         "damaged_entries": engine.repairs.corrupt_entry_count,

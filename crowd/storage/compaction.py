@@ -43,7 +43,7 @@ IDLE_S: Final = 5.0
 EXTRA_ROUND_INTERVAL_S: Final = 20.0
 EXTRA_ROUNDS_MAX: Final = 3
 """Limit on repeated forced compactions at low disk space, for peers with later checkpoints."""
-IDLE_RELEASE_S: Final = 10.0
+NOOP_INTERVAL_S: Final = 10.0
 """Interval between no-op entries during forced compaction; they let retention time elapse."""
 SEGMENTS_PER_STEP: Final = 4
 """Log segments deleted at once. Deleting them delays the next log write by tens of ms."""
@@ -81,7 +81,7 @@ class LogCompactor:
     def __post_init__(self) -> None:
         self._grown_entries = self._grown_bytes = self._compacted_index = self._rounds = 0
         self._now_s = self._idle_since_s = self._target_set_s = 0.0
-        self._idle_release_s = -IDLE_RELEASE_S
+        self._last_noop_s = -NOOP_INTERVAL_S
         self._last_position = -1
         self._is_forced = self._is_out_of_space = False
         self._target_index: int | None = None  # index that forced compaction must reach
@@ -103,7 +103,7 @@ class LogCompactor:
             or newest.log_time_us <= self._retention_cutoff_us
         ):
             return self._grown_entries > 0
-        if store.base is None and len(store.checkpoints) < 2 and self._ledger.released_index:
+        if store.base is None and len(store.checkpoints) < 2 and self._ledger.compactable_index:
             # The base checkpoint was corrupt. Take another soon, because the log is never compacted
             # up to the newest checkpoint.
             return self._grown_entries > 0
@@ -123,7 +123,7 @@ class LogCompactor:
         ):
             self._take_checkpoint()
 
-    def force_compaction_if_disk_low(
+    def force_if_disk_low(
         self, now_s: float, *, is_disk_low: bool, can_relocate: bool = False
     ) -> None:
         """Turn early checkpoints on or off, so that an idle node that is low on disk deletes its log.
@@ -155,7 +155,7 @@ class LogCompactor:
             and bool(ledger.consumers)
             and (ledger.lowest_delivery_watermark >= ledger.last_position or can_relocate)
             and now_s - self._idle_since_s >= IDLE_S
-            and (target_index is None or ledger.released_index < target_index)
+            and (target_index is None or ledger.compactable_index < target_index)
         )
 
     def _take_checkpoint(self) -> None:
@@ -184,7 +184,7 @@ class LogCompactor:
         else:
             self.compact_log()
 
-    def compaction_command_to_propose(self) -> AllowCompaction | None:
+    def next_command(self) -> AllowCompaction | None:
         """Return the command that permits further log compaction, if the leader should propose one.
 
         The newest checkpoint is excluded: if it turns out to be corrupt, the previous one and the
@@ -193,21 +193,21 @@ class LogCompactor:
         """
         ledger = self._ledger
         lowest = ledger.lowest_delivery_watermark
-        for checkpoint in self._checkpoints_eligible_for_compaction():
+        for checkpoint in self._eligible_checkpoints():
             if checkpoint.last_position <= lowest and self._is_past_retention(checkpoint):
-                return AllowCompaction(floor=Index(checkpoint.index)) if ledger.consumers else None
-        blocked = self.compaction_goal_blocked_by_backlog()
+                return AllowCompaction(index=Index(checkpoint.index)) if ledger.consumers else None
+        blocked = self.blocked_checkpoint()
         if blocked is not None and self._is_relocated_past(blocked):
-            return AllowCompaction(floor=Index(blocked.index))
+            return AllowCompaction(index=Index(blocked.index))
         return None
 
-    def compaction_goal_blocked_by_backlog(self) -> Checkpoint | None:
+    def blocked_checkpoint(self) -> Checkpoint | None:
         """Return the oldest checkpoint, if only undelivered messages prevent compaction up to it.
 
         Checkpoints up to which the leader has already allowed compaction are ignored.
         """
         ledger = self._ledger
-        oldest = next(reversed(self._checkpoints_eligible_for_compaction()), None)
+        oldest = next(reversed(self._eligible_checkpoints()), None)
         if (
             oldest is None
             or not ledger.consumers
@@ -216,11 +216,11 @@ class LogCompactor:
             return None
         return oldest if self._is_past_retention(oldest) else None
 
-    def _checkpoints_eligible_for_compaction(self) -> list[Checkpoint]:
+    def _eligible_checkpoints(self) -> list[Checkpoint]:
         """Return the checkpoints up to which the log could be compacted, newest first."""
         found = self._store.checkpoints
         usable = reversed(found if self._is_out_of_space else found[:-1])
-        return [each for each in usable if each.index > self._ledger.released_index]
+        return [each for each in usable if each.index > self._ledger.compactable_index]
 
     def _is_relocated_past(self, checkpoint: Checkpoint) -> bool:
         """Return whether the log can be deleted up to `checkpoint` despite undelivered messages.
@@ -234,16 +234,16 @@ class LogCompactor:
             Index(checkpoint.index), Position(checkpoint.last_position)
         )
 
-    def noop_entry_to_trigger_checkpoint(self) -> AllowCompaction | None:
+    def noop_if_due(self) -> AllowCompaction | None:
         """Return a no-op command for the leader to propose if the log is idle and the disk is low.
 
         The new entry triggers a checkpoint, which allows compaction up to the previous one.
         """
-        is_too_soon = self._now_s - self._idle_release_s < IDLE_RELEASE_S
+        is_too_soon = self._now_s - self._last_noop_s < NOOP_INTERVAL_S
         if not self._is_forced or is_too_soon or self._store.is_writing or self.is_checkpoint_due:
             return None
-        self._idle_release_s = self._now_s
-        return AllowCompaction(floor=Index(max(1, self._ledger.released_index)))
+        self._last_noop_s = self._now_s
+        return AllowCompaction(index=Index(max(1, self._ledger.compactable_index)))
 
     def _is_past_retention(self, checkpoint: Checkpoint) -> bool:
         """Return whether the messages before a checkpoint are past the retention time or size."""
@@ -258,7 +258,7 @@ class LogCompactor:
 
     def compact_log(self) -> None:
         """Delete a few log segments below the newest checkpoint that the leader allows."""
-        self._store.allow_compaction_to(self._ledger.released_index)
+        self._store.allow_compaction_to(self._ledger.compactable_index)
         base = self._store.base
         if base is None:
             return
@@ -268,7 +268,7 @@ class LogCompactor:
                 base.index - self._journal.first_index, segments_max=SEGMENTS_PER_STEP
             )
         # A ledger restored from a snapshot may not have applied its `AllowCompaction` yet.
-        compacted_index = min(base.index, self._ledger.released_index)
+        compacted_index = min(base.index, self._ledger.compactable_index)
         if compacted_index > self._compacted_index:
             self._compacted_index = compacted_index
             self._ledger.compact_position_index(Index(compacted_index))

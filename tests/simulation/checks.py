@@ -109,7 +109,7 @@ class Checks:
         self.truth.story.apply(index, value, ledger, self.world.now)
         self.entry_applied(ledger)
         if type(value).__name__ == "AllowCompaction":
-            self.released(process, ledger.released_index)
+            self.released(process, ledger.compactable_index)
         elif type(value).__name__ == "PromoteLearner":
             self.promoted(process, value)
 

@@ -62,7 +62,7 @@ DISASTERS = (
     ),
     Mutation(
         "recover overlooks missing messages", "messages from before the snapshot are audited", AUDIT,
-        "unreleased_through = self._last_unreleased_position(ledger)", "unreleased_through = 0", test=CATCH_UP,
+        "relocate_through = self._last_position_to_relocate(ledger)", "relocate_through = 0", test=CATCH_UP,
     ),
     Mutation(
         "recover overlooks missing payloads", "dead letters are audited", AUDIT,

@@ -339,7 +339,10 @@ class Scenario:
             return False
         until = ledger.delivery_watermark(consumer)  # pending messages are not replayed
         since = (
-            self.chance.randint(ledger.released_position, max(ledger.released_position, until)) + 1
+            self.chance.randint(
+                ledger.compactable_position, max(ledger.compactable_position, until)
+            )
+            + 1
         )
         request = ReplayRequest(
             "consumer-0", ledger.ids.id_for_position(since), None, rate="20/s", text=None
@@ -565,7 +568,7 @@ class Scenario:
         owed = {t: each for t, each in owed.items() if parse_message_id(each.id)[1] not in lost}
         self.done["recoveries without some messages"] += bool(audit.messages)
         self.done["recoveries without some dead letters"] += bool(audit.letters)
-        self.done["recoveries that finish a relocation"] += bool(audit.unreleased)
+        self.done["recoveries that finish a relocation"] += bool(audit.to_relocate)
         self.done["renamed messages"] += state.uncommitted_message_count
         self.checks.renamed |= {t for t, each in owed.items() if each.index > known_committed}
         self._continue_from(node, parent, owed, known_committed)

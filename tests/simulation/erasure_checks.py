@@ -66,7 +66,7 @@ class ErasedIsGone(Check):
         self._copies = set()
 
     def batch(self, batch):
-        erased, beginning = self.truth.story.erased, batch.ledger.released_position
+        erased, beginning = self.truth.story.erased, batch.ledger.compactable_position
         for place, position in {**batch.left_out, **batch.stored}.items():
             # A message posted again after it was erased and released may be in the log.
             if position > beginning or (position and position not in erased):
@@ -126,7 +126,7 @@ class ErasedIsGone(Check):
                 # Re-proposed and deduplicated copies are not needed, so they may be blank.
                 is_own = name not in self._copies and self.truth.positions[position][0] == index
                 # So may released messages, if an erased one was among them.
-                is_needed = is_own and index > process.engine.ledger.released_index
+                is_needed = is_own and index > process.engine.ledger.compactable_index
                 if not is_tombstone(message) or is_needed:
                     what = "lacks" if is_tombstone(message) else "still has"
                     self.fail(f"{process.name} {what} message {position} in entry {index}")

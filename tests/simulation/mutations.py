@@ -545,14 +545,14 @@ MUTATIONS = (
         "I7 no release on an idle log",
         "on low disk space the leader appends entries so that compaction proceeds",
         "crowd/replica/housekeeping.py",
-        "            or compaction.noop_entry_to_trigger_checkpoint()\n",
+        " or compaction.noop_if_due()",
         "",
     ),
     Mutation(
         "I7 only one release on low disk space",
         "releases continue until every node has a released checkpoint",
         "crowd/storage/compaction.py",
-        "and (target_index is None or ledger.released_index < target_index)",
+        "and (target_index is None or ledger.compactable_index < target_index)",
         "and target_index is None",
         test="tests/unit/replica/test_compaction.py::"
         "test_low_disk_forces_checkpoints_until_every_node_can_compact",

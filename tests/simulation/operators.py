@@ -204,7 +204,7 @@ class Operators:
         """Start a rate-limited replay of a range of the log, and sometimes cancel it."""
         ledger = process.engine.ledger
         name = ledger.consumers[ledger.consumer_id(name)].replay_of or name
-        since = chance.randint(ledger.released_position + 1, ledger.last_position + 1)
+        since = chance.randint(ledger.compactable_position + 1, ledger.last_position + 1)
         until = (
             None
             if chance.random() < 0.5

@@ -26,7 +26,7 @@ RELOCATIONS = (
     ),
     Mutation(
         "cache a released location", "delivery drops a location whose entry was released",
-        "crowd/delivery/message_reader.py", "run.index <= self._ledger.released_index", "False",
+        "crowd/delivery/message_reader.py", "run.index <= self._ledger.compactable_index", "False",
         test="tests/unit/delivery/test_relocated.py::test_a_retry_reads_the_copy_and_keeps_the_order",
     ),
     Mutation(
@@ -53,7 +53,7 @@ RELOCATIONS = (
     Mutation(
         "a copy in flight survives its erasure", "a copy that is logged after the erasure is erased",
         "crowd/ledger/ledger.py",
-        "        self.erasures.erase_copies_of_erased_messages(\n            self.applied_index, command.positions, adopted, self.released_position\n        )\n", "",
+        "        self.erasures.erase_copies_of_erased_messages(\n            self.applied_index, command.positions, adopted, self.compactable_position\n        )\n", "",
         test=ENGINE_TESTS + "test_erasure_removes_a_copy_that_was_in_flight",
     ),
 )  # fmt: skip

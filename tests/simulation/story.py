@@ -190,7 +190,7 @@ class Story:
             return
         start = parse_consumer_start_point(definition.from_)
         after = {"now": self.last_position, "position": start.value - 1}.get(start.at, 0)
-        after = min(max(after, ledger.released_position), self.last_position)
+        after = min(max(after, ledger.compactable_position), self.last_position)
         number = len(self.consumers) + 1
         consumer = self.consumers[number] = ConsumerModel(number, definition, after, now_s)
         consumer.through = min(max(consumer.through, after), self.last_position)

@@ -114,7 +114,7 @@ def _require_pending_messages_in_log(engine: RaftEngine) -> None:
     relocate them, and `AllowCompaction` then confirms that none is left behind.
     """
     ledger, base = engine.ledger, engine.installer.in_progress or engine.store.base
-    if base is None or ledger.released_index >= base.index:
+    if base is None or ledger.compactable_index >= base.index:
         return
     if engine.installer.in_progress or ledger.lowest_delivery_watermark < base.last_position:
         raise BackupUnavailableError(

@@ -353,7 +353,7 @@ class ReplayAdmin:
             position = ledger.ids.position_for_id(text)
         except ValueError:
             after_us = parse_iso_time_us(text)
-            first = max(ledger.released_position, ledger.position_before_time(after_us)) + 1
+            first = max(ledger.compactable_position, ledger.position_before_time(after_us)) + 1
             positions = range(first, ledger.last_position + 1)
             return first + bisect_left(positions, after_us, key=self._read_accepted_time_us)
         if position is None:

@@ -60,7 +60,7 @@ class Audit(msgspec.Struct, frozen=True):
     - ``messages``: by consumer, the positions of its unreadable pending messages.
     - ``letters``: the dead letters without a payload.
     - ``is_only_blanked``: all of those are present, but blanked.
-    - ``unreleased``: the readable pending messages from before the base checkpoint, if the log ends
+    - ``to_relocate``: the readable pending messages from before the base checkpoint, if the log ends
       before that checkpoint's `AllowCompaction`. Each is in the log or in a dead letter.
     - ``unneeded``: the blanked messages of which no readable copy is pending or a dead letter.
     - ``refills``: by position, a dead letter whose stored payload can replace a blanked one.
@@ -69,7 +69,7 @@ class Audit(msgspec.Struct, frozen=True):
     messages: dict[ConsumerId, RangeSet]
     letters: list[DeadLetterNumber]
     is_only_blanked: bool
-    unreleased: dict[Position, LogLocation | DeadLetterNumber]
+    to_relocate: dict[Position, LogLocation | DeadLetterNumber]
     unneeded: set[Position]
     refills: dict[Position, DeadLetterNumber]
 
@@ -141,21 +141,21 @@ class Auditor:
         blank_letters, missing_letters = self._find_unreadable_letters(ledger, refills)
         lost_letters = blank_letters | missing_letters
         messages: dict[ConsumerId, RangeSet] = {}
-        unreleased: dict[Position, LogLocation | DeadLetterNumber] = {}
+        to_relocate: dict[Position, LogLocation | DeadLetterNumber] = {}
         needed: set[Position] = set()
         damaged = sorted({*self._positions_in_damaged_entries(ledger), *self._blank_copies})
-        unreleased_through = self._last_unreleased_position(ledger)
+        relocate_through = self._last_position_to_relocate(ledger)
         is_only_blanked = not missing_letters
         for consumer in ledger.consumers.values():
-            through = max(unreleased_through, ledger.released_position)
+            through = max(relocate_through, ledger.compactable_position)
             for position in _positions_to_check(consumer, through, damaged):
                 places = _log_locations(ledger, position)
                 source: LogLocation | DeadLetterNumber | None = None
-                if position <= unreleased_through:  # it will be copied again, so any copy will do
+                if position <= relocate_through:  # it will be copied again, so any copy will do
                     letters = _letters_of(ledger, position) - lost_letters
                     source = next(filter(self._is_readable, places), min(letters, default=None))
                     if source is not None:
-                        unreleased[position] = source
+                        to_relocate[position] = source
                 elif places and all(map(self._is_readable, places)):
                     source = places[0]
                 if source is None:
@@ -173,11 +173,15 @@ class Auditor:
                 for each in ledger.consumers.values()
             )
         }
-        return Audit(messages, sorted(lost_letters), is_only_blanked, unreleased, unneeded, refills)
+        return Audit(
+            messages, sorted(lost_letters), is_only_blanked, to_relocate, unneeded, refills
+        )
 
-    def _last_unreleased_position(self, ledger: Ledger) -> int:
+    def _last_position_to_relocate(self, ledger: Ledger) -> int:
         base = self._base
-        return base.last_position if base is not None and ledger.released_index < base.index else 0
+        return (
+            base.last_position if base is not None and ledger.compactable_index < base.index else 0
+        )
 
     def _is_blank(self, location: LogLocation) -> bool:
         return location.offset in self._blank_offsets.get(location.index, ())
@@ -234,7 +238,7 @@ def _log_locations(ledger: Ledger, position: Position) -> list[LogLocation]:
     places = []
     if (copy := ledger.relocations.get(position)) is not None:
         places.append(LogLocation(copy.entry, copy.offset, copy.route))
-    if position > ledger.released_position:
+    if position > ledger.compactable_position:
         places.append(ledger.locate_message(position))
     return places
 

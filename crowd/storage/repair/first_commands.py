@@ -59,8 +59,8 @@ def plan_first_commands(node: OfflineNode, ledger: Ledger, audit: Audit) -> Iter
         if consumer.is_filtered and is_replay_search_text_erased(consumer.definition):
             yield RemoveConsumer(consumer.id, "drop")  # the replay had ended
     base = node.base
-    if base is not None and ledger.released_index < base.index:
-        if audit.unreleased:
+    if base is not None and ledger.compactable_index < base.index:
+        if audit.to_relocate:
             yield UpgradeLogFormat(RELOCATE_SINCE)
             yield from _relocate(node, ledger, audit, Position(base.last_position))
         yield AllowCompaction(Index(base.index))
@@ -101,7 +101,7 @@ def _relocate(
     times_us: list[int] = []
     messages: list[bytes] = []
     entry_index, entry_us, entry_messages = 0, 0, tuple[bytes, ...]()
-    for position, source in sorted(audit.unreleased.items()):
+    for position, source in sorted(audit.to_relocate.items()):
         if isinstance(source, LogLocation):
             if source.index != entry_index:
                 entry_us, command = decode_log_entry(node.journal.entry(source.index)[0])

@@ -242,7 +242,7 @@ class _SalvagePlanner:
         tombstones = (
             position
             for position in map(Position, self._tombstones)
-            if position > ledger.released_position and not ledger.erasures.is_erased(position)
+            if position > ledger.compactable_position and not ledger.erasures.is_erased(position)
         )
         lost_positions = sorted({*tombstones, *lost_copies})
         for position in lost_positions:
@@ -290,7 +290,7 @@ class _SalvagePlanner:
         """
         ledger = self._ledger
         if (
-            ledger.released_position < last_compacted
+            ledger.compactable_position < last_compacted
             and ledger.lowest_delivery_watermark < last_compacted
         ):
             # The original of this command was lost.
@@ -300,12 +300,12 @@ class _SalvagePlanner:
             for position in ledger.relocations.positions_on_routes(1, ledger.last_position)
             if (copy := ledger.relocations.get(position)) is not None and copy.entry in self._lost
         ]
-        if lost and lost[-1] > ledger.released_position:  # the originals remain: copy them again
+        if lost and lost[-1] > ledger.compactable_position:  # the originals remain: copy them again
             self._append_command(RelocateMessages(Position(0), Position(0), (), (), ()))
         return [
             position
             for position in lost
-            if position <= ledger.released_position
+            if position <= ledger.compactable_position
             and not all(ledger.is_settled(consumer, position) for consumer in ledger.consumers)
         ]
 

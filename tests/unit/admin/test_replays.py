@@ -200,7 +200,7 @@ def test_a_period_that_starts_before_the_log_is_reported_as_truncated(replays, c
     assert not preview(replays, ReplayRequest(NAME, "1970-01-01T00:00:00Z"))["truncated"]
     fifth = format_utc_time(accepted_us(replays, 5))
     engine.try_propose(AllowCompaction(engine.ledger.locate_message(4).index))
-    cluster.run_until(lambda: engine.ledger.released_position == 4)
+    cluster.run_until(lambda: engine.ledger.compactable_position == 4)
     for since, is_truncated in (
         (None, False),
         (ids(5), False),

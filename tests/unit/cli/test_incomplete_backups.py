@@ -119,7 +119,7 @@ def readable(site):
         ledger, pending = state.ledger, []
         assert not audit_node(node, state).has_losses
         assert ledger.can_compare_state_digest, "or the node would never take a checkpoint"
-        assert node.base is None or ledger.released_index == BASE, (
+        assert node.base is None or ledger.compactable_index == BASE, (
             "or a replay could start too early"
         )
         assert ledger.format == 3

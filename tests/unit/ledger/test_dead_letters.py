@@ -309,7 +309,7 @@ def test_i3_removed_consumers_backlog_does_not_block_release():
     history.apply(RemoveConsumer(1, "drop"))
     assert history.ledger.lowest_delivery_watermark == 8
     history.apply(RemoveConsumer(2, "drop"))
-    assert history.ledger.lowest_delivery_watermark == history.ledger.released_position == 0
+    assert history.ledger.lowest_delivery_watermark == history.ledger.compactable_position == 0
 
 
 def test_removed_consumers_letters_remain_and_pending_ones_become_dead():

@@ -553,20 +553,20 @@ def test_i3_entries_are_released_once_no_consumer_needs_them():
     history.settle(1, (1, 1))
     changes_nothing(history, AllowCompaction(first))  # position 2 is in that entry too
     history.apply(AllowCompaction(first - 1))
-    assert (ledger.released_index, ledger.released_position) == (first - 1, 0)
+    assert (ledger.compactable_index, ledger.compactable_position) == (first - 1, 0)
     history.settle(1, (2, 2))
     changes_nothing(
         history, AllowCompaction(first - 1), AllowCompaction(first - 2), AllowCompaction(999)
     )
     history.accept(session, 1)
     history.apply(AllowCompaction(first))
-    assert (ledger.released_index, ledger.released_position) == (first, 2)
+    assert (ledger.compactable_index, ledger.compactable_position) == (first, 2)
     changes_nothing(history, AllowCompaction(ledger.applied_index))
     history.settle(1, (3, 3))
     history.apply(
         AllowCompaction(ledger.applied_index + 1)
     )  # the index of the Release entry itself
-    assert (ledger.released_index, ledger.released_position) == (ledger.applied_index, 3)
+    assert (ledger.compactable_index, ledger.compactable_position) == (ledger.applied_index, 3)
 
 
 def test_from_beginning_starts_after_the_released_entries():

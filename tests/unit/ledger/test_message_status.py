@@ -118,7 +118,7 @@ def test_result_is_only_settled_for_released_messages():
     history.apply(CreateDeadLetters(1, (dead_letter_payload(1),)))
     history.apply(MarkMessagesDelivered(1, ((1, 10),)))
     history.apply(AllowCompaction(history.ledger.applied_index - 2))
-    history.ledger.compact_position_index(history.ledger.released_index)
+    history.ledger.compact_position_index(history.ledger.compactable_index)
     assert [history.ledger.final_outcome(1, position) for position in (1, 2, 10)] == [
         "dead", "settled", "delivered",
     ]  # fmt: skip

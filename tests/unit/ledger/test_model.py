@@ -474,7 +474,10 @@ def check_beginning(model, from_, start):
 def check(ledger: Ledger, model: Model) -> None:
     tip = len(model.route_of)
     assert ledger.last_position == tip
-    assert (ledger.released_index, ledger.released_position) == (model.released, model.beginning)
+    assert (ledger.compactable_index, ledger.compactable_position) == (
+        model.released,
+        model.beginning,
+    )
     for position in range(model.beginning + 1, tip + 1):
         slot = ledger.locate_message(position)
         assert (slot.route, slot.index, slot.offset) == (
@@ -605,7 +608,7 @@ def test_i5_digest_depends_only_on_the_log(steps, data):
             after = data.draw(st.integers(0, 20))
             ledger.pending_positions(consumer_id, after, data.draw(st.integers(1, 5)))
         if data.draw(st.booleans()):
-            ledger.compact_position_index(data.draw(st.integers(0, ledger.released_index + 1)))
+            ledger.compact_position_index(data.draw(st.integers(0, ledger.compactable_index + 1)))
         if data.draw(st.booleans()):
             history.ledger = Ledger(chunk_rows=data.draw(st.integers(1, 5)))
             history.ledger.restore(ledger.take_snapshot())
@@ -659,7 +662,7 @@ def scripted() -> Ledger:
     steps.append(("bound", 10_000, 32))
     steps.append(("keyed", [(2, 18, "r"), (1, 39, "s"), (3, 99, "r"), (3, 19, "r")], 0))
     *_, (history, _) = play(steps)
-    assert history.ledger.released_position > 0
+    assert history.ledger.compactable_position > 0
     history.apply(AddMember("d", "d:2104", history.ledger.last_membership_change_index))
     for node in "cb":
         history.define(route("/more"), consumer("c3", "/more"), node=node)
@@ -675,7 +678,7 @@ def make_some_letters(history: History) -> None:
     """Add letters of each state in several sections, and retry state for some consumers."""
     ledger = history.ledger
     history.define(consumer("c4", from_="beginning"), consumer("c5", from_="beginning"))
-    first = ledger.released_position + 1
+    first = ledger.compactable_position + 1
     for state, begin, end in (("dead", 0, 50), ("parked", 50, 60), ("dead", 60, 75)):
         history.create_dead_letters(
             4, *(dead_letter_payload(first + n, state, detail="w" * n) for n in range(begin, end))

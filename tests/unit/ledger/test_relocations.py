@@ -57,7 +57,7 @@ def history():
 
 def releases(history, floor):
     history.apply(AllowCompaction(floor))
-    return history.ledger.released_index == floor
+    return history.ledger.compactable_index == floor
 
 
 def test_relocated_messages_stay_pending_after_their_entries_are_released(history):
@@ -160,13 +160,13 @@ class Pair:
         self.sync()
 
     def read_timestamp_us_and_messages(self, index):
-        assert index > self.full.released_index
+        assert index > self.full.compactable_index
         return 1_000_000 * index, self.history.commands[index - 2].messages
 
     def sync(self):
         for index in range(self.compacted.applied_index + 1, self.full.applied_index + 1):
             self.compacted.apply(index, 1, 1_000_000 * index, self.history.commands[index - 2])
-        self.compacted.compact_position_index(self.compacted.released_index)
+        self.compacted.compact_position_index(self.compacted.compactable_index)
         if self.rng.random() < 0.2:
             self.compacted.restore(self.compacted.take_snapshot())
 
@@ -230,14 +230,14 @@ class Pair:
             index=floor,
             last_position=self.full.position_index.first_position_at_or_after(floor + 1, 0) - 1,
         )
-        if floor > self.full.released_index:
+        if floor > self.full.compactable_index:
             while command := self.relocator.next_command(pinned):
                 if self.rng.random() < 0.3:
                     self.rng.choice((self.accept, self.settle, self.define))()
                 self.history.apply(command)
                 self.sync()
             self.history.apply(AllowCompaction(floor))
-            assert self.full.released_index == floor
+            assert self.full.compactable_index == floor
 
     def check(self):
         assert self.compacted.state_digest() == self.full.state_digest()

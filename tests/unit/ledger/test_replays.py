@@ -131,11 +131,11 @@ def test_replay_retains_messages_without_causing_backpressure(history):
     )
     assert not ledger.routes_with_full_backlog()
     history.apply(AllowCompaction(ledger.applied_index))
-    assert ledger.released_index == 0, "position 3 is needed"
+    assert ledger.compactable_index == 0, "position 3 is needed"
     history.settle(replay.id, (3, 8))
     history.settle(1, (11, 11))
     history.apply(AllowCompaction(ledger.applied_index))
-    assert ledger.released_position == 11
+    assert ledger.compactable_position == 11
 
 
 def test_replay_survives_a_restore(history):

@@ -20,7 +20,7 @@ from tests.unit.ledger.test_model import STEP, check, play, scripted
 
 def query_results(ledger: Ledger) -> list[object]:
     """Return the result of every query, for every position, proposal number and consumer."""
-    positions = range(ledger.released_position + 1, ledger.last_position + 1)
+    positions = range(ledger.compactable_position + 1, ledger.last_position + 1)
     return [
         [ledger.locate_message(position) for position in positions],
         [
@@ -72,8 +72,8 @@ def query_results(ledger: Ledger) -> list[object]:
         dict(ledger.digests),
         (
             ledger.last_membership_change_index,
-            ledger.released_index,
-            ledger.released_position,
+            ledger.compactable_index,
+            ledger.compactable_position,
             row_count(ledger.position_index),
         ),
         (
@@ -99,7 +99,7 @@ def test_i5_restored_ledger_behaves_like_the_original(steps, cut, below):
     for step, (history, model) in enumerate(play(steps)):
         if step == cut:
             captured = history.ledger
-            captured.compact_position_index(min(below, captured.released_index + 1))
+            captured.compact_position_index(min(below, captured.compactable_index + 1))
             sections = captured.take_snapshot()
             history.ledger = scripted()  # its earlier state must leave no trace
             history.ledger.restore(sections)

@@ -149,7 +149,7 @@ class FakeStatuses:
         if not 0 < position <= 9:
             return succeed(NotFoundReason.UNKNOWN)
         if position <= 2:
-            return succeed(NotFoundReason.RELEASED)
+            return succeed(NotFoundReason.COMPACTED)
         consumers = (
             PerConsumerStatus("rest-api", "dead", 3),
             PerConsumerStatus("audit", "delivered"),

@@ -11,8 +11,8 @@ from crowd.storage.checkpoints import Checkpoint
 from crowd.storage.compaction import (
     EXTRA_ROUND_INTERVAL_S,
     EXTRA_ROUNDS_MAX,
-    IDLE_RELEASE_S,
     IDLE_S,
+    NOOP_INTERVAL_S,
     SIZE_FACTOR,
     LogCompactor,
     LogGrowthPerCheckpoint,
@@ -53,9 +53,9 @@ class State:
     """Fake ledger."""
 
     def __init__(self):
-        self.applied_index, self.released_index, self.lowest_delivery_watermark = 100, 0, 0
+        self.applied_index, self.compactable_index, self.lowest_delivery_watermark = 100, 0, 0
         self.log_time_us, self.consumers, self.last_position = 1_000_000, {1: None}, 100
-        self.released_position, self.can_compare_state_digest = 0, True
+        self.compactable_position, self.can_compare_state_digest = 0, True
         self.relocations = RelocationIndex()
         self.position_index = self
 
@@ -111,7 +111,7 @@ def test_without_base_checkpoints_are_due_immediately_until_two_exist():
     """A corrupt base is replaced quickly, but a large ledger is not rewritten endlessly."""
     for count, due in ((0, True), (1, True), (2, False), (3, False)):
         made = compaction(*(checkpoint(20 + n, size_bytes=5000) for n in range(count)))
-        made._ledger.released_index = 10
+        made._ledger.compactable_index = 10
         assert not made.is_checkpoint_due
         made.on_entry_applied(1)
         assert made.is_checkpoint_due is due
@@ -144,7 +144,7 @@ def test_i3_messages_needed_by_consumer_are_not_released():
     )
     for watermark, floor in ((0, None), (19, None), (20, 10), (39, 10), (40, 30), (95, 30)):
         made._ledger.lowest_delivery_watermark = watermark
-        assert made.compaction_command_to_propose() == (floor and AllowCompaction(floor=floor))
+        assert made.next_command() == (floor and AllowCompaction(index=floor))
 
 
 def test_i3_nothing_is_released_within_retention_period():
@@ -155,7 +155,7 @@ def test_i3_nothing_is_released_within_retention_period():
     made._ledger.lowest_delivery_watermark = 100
     for now_us, floor in ((1099, None), (1100, 10), (1199, 10), (1200, 30)):
         made._ledger.log_time_us = now_us
-        assert made.compaction_command_to_propose() == (floor and AllowCompaction(floor=floor))
+        assert made.next_command() == (floor and AllowCompaction(index=floor))
 
 
 def test_retention_is_also_limited_by_bytes():
@@ -169,32 +169,32 @@ def test_retention_is_also_limited_by_bytes():
     made.retention_bytes = 700
     made._ledger.position_index.bytes_after = lambda position: 10 * (100 - position)
     made._ledger.lowest_delivery_watermark = 100
-    assert made.compaction_command_to_propose() == AllowCompaction(floor=10)
+    assert made.next_command() == AllowCompaction(index=10)
     made.retention_bytes = 600
-    assert made.compaction_command_to_propose() == AllowCompaction(floor=30)
+    assert made.next_command() == AllowCompaction(index=30)
     made._ledger.lowest_delivery_watermark = 19
-    assert made.compaction_command_to_propose() is None
+    assert made.next_command() is None
 
 
 def test_released_index_is_not_proposed_again():
     made = compaction(checkpoint(10), checkpoint(30), checkpoint(90))
     made._ledger.lowest_delivery_watermark = 100
-    made._ledger.released_index = 30
-    assert made.compaction_command_to_propose() is None
+    made._ledger.compactable_index = 30
+    assert made.next_command() is None
 
 
 def test_i3_without_a_consumer_everything_is_kept():
     made = compaction(checkpoint(10), checkpoint(90))
     made._ledger.consumers = {}
     made._ledger.lowest_delivery_watermark = 100
-    assert made.compaction_command_to_propose() is None
+    assert made.next_command() is None
 
 
 def test_newest_checkpoint_is_not_released():
     """If it is corrupt, an older checkpoint and the log can rebuild the same ledger."""
     made = compaction(checkpoint(10))
     made._ledger.lowest_delivery_watermark = 100
-    assert made.compaction_command_to_propose() is None
+    assert made.next_command() is None
 
 
 # --- In a cluster ---------------------------------------------------------------------------------
@@ -209,7 +209,7 @@ def test_log_is_compacted_up_to_base_checkpoint_on_every_node(cluster):
     cluster.compact()
     for engine in cluster.engines.values():
         floor = engine.store.base.index
-        assert 1 < engine.journal.first_index <= floor <= engine.ledger.released_index
+        assert 1 < engine.journal.first_index <= floor <= engine.ledger.compactable_index
     cluster.converge()
 
 
@@ -296,28 +296,28 @@ def test_low_disk_forces_checkpoints_until_every_node_can_compact():
     ledger.lowest_delivery_watermark = ledger.last_position
 
     def is_owed(now_s, *, is_disk_low=True):
-        made.force_compaction_if_disk_low(now_s, is_disk_low=is_disk_low)
-        made._grown_entries, made._idle_release_s = 1, now_s - IDLE_RELEASE_S
+        made.force_if_disk_low(now_s, is_disk_low=is_disk_low)
+        made._grown_entries, made._last_noop_s = 1, now_s - NOOP_INTERVAL_S
         due = made.is_checkpoint_due
         made._grown_entries = 0
-        assert (made.noop_entry_to_trigger_checkpoint() is not None) is due
+        assert (made.noop_if_due() is not None) is due
         return due
 
     assert not is_owed(0.0), "a message has just come"
     assert is_owed(IDLE_S)
     assert not is_owed(IDLE_S, is_disk_low=False)
-    store.base, ledger.released_index = checkpoint(90, last_position=99), 90
+    store.base, ledger.compactable_index = checkpoint(90, last_position=99), 90
     assert is_owed(6.0)
     store.base = checkpoint(90, last_position=100)
     assert is_owed(7.0), "others may have theirs at an entry up to this one"
-    ledger.released_index = 100
+    ledger.compactable_index = 100
     assert not is_owed(8.0)
     for number in range(1, EXTRA_ROUNDS_MAX + 2):
         ledger.applied_index = 100 + number
         now_s = 7.0 + number * EXTRA_ROUND_INTERVAL_S
         assert not is_owed(now_s - 1.0)
         assert is_owed(now_s) is (number <= EXTRA_ROUNDS_MAX)
-        ledger.released_index = ledger.applied_index
+        ledger.compactable_index = ledger.applied_index
         assert not is_owed(now_s + 1.0)
 
 
@@ -336,8 +336,8 @@ def is_cut(engine):
     """Return whether everything is released and the released segments are removed."""
     ledger = engine.ledger
     return (
-        ledger.released_position == ledger.last_position
-        and engine.journal.first_index > ledger.released_index - 20
+        ledger.compactable_position == ledger.last_position
+        and engine.journal.first_index > ledger.compactable_index - 20
     )
 
 
@@ -417,4 +417,4 @@ def test_i7_completely_full_disk_is_compacted_to_newest_checkpoint(size):
     cluster.run(60)
     for engine in cluster.engines.values():
         assert len(engine.store.checkpoints) > 1
-        assert engine.ledger.released_position == engine.ledger.last_position
+        assert engine.ledger.compactable_position == engine.ledger.last_position

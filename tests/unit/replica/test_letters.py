@@ -147,15 +147,15 @@ def test_i3_nothing_is_released_while_only_a_minority_has_the_letters(cluster):
     cluster.start(away).run(2)
     assert not cluster.engines[away].letters.has_all_payloads
     cluster.crash(next(name for name in cluster.followers if name != away))
-    released = cluster.engines[leader].ledger.released_index
+    released = cluster.engines[leader].ledger.compactable_index
     for _ in range(4):
         cluster.fill(12).settle().run(1.5)
-    assert cluster.engines[leader].ledger.released_index == released
+    assert cluster.engines[leader].ledger.compactable_index == released
     release(cluster)
     cluster.run(5)
     for _ in range(2):
         cluster.fill(12).settle().run(1.5)
-    assert cluster.engines[leader].ledger.released_index > released
+    assert cluster.engines[leader].ledger.compactable_index > released
 
 
 def test_letters_are_fetched_after_crash_following_snapshot_install(cluster):

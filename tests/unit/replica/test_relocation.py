@@ -65,7 +65,7 @@ def test_copies_survive_a_power_cut_and_reach_a_node_with_an_empty_disk():
     cluster.wipe(replaced)
     traffic(cluster.start(replaced).run(5), 4).converge()
     for engine in cluster.engines.values():
-        assert engine.ledger.released_position > 2
+        assert engine.ledger.compactable_position > 2
         assert pending(engine) == [FIRST, SECOND]
 
 
@@ -82,15 +82,15 @@ def test_nothing_is_copied_while_retention_keeps_the_log_anyway():
 def test_the_format_is_raised_only_when_space_is_needed_and_all_members_support_it():
     cluster = traffic(started(log_format=2), 6)
     ledger = cluster.engines[cluster.leader].ledger
-    assert (ledger.format, ledger.released_position) == (2, 0)
+    assert (ledger.format, ledger.compactable_position) == (2, 0)
     absent = cluster.followers[0]
     cluster.crash(absent)
     cluster.space = DiskSpace(6 << 30, 200 << 30)  # less than twice the reserve
     traffic(cluster, 3)
-    assert (ledger.format, ledger.released_position) == (2, 0)
+    assert (ledger.format, ledger.compactable_position) == (2, 0)
     traffic(cluster.start(absent).run(3), 4)
     assert ledger.format == 3
-    assert ledger.released_position > 2
+    assert ledger.compactable_position > 2
 
 
 def obstacles(cluster):
@@ -119,7 +119,7 @@ def test_lack_of_disk_space_for_the_copies_is_reported_as_an_obstacle():
     assert "no space" in obstacle.why
     cluster.space = DiskSpace(100 << 30, 200 << 30)
     assert obstacles(traffic(cluster, 4)) == []
-    assert leader.ledger.released_position > 2
+    assert leader.ledger.compactable_position > 2
 
 
 def test_a_full_disk_is_freed_although_no_message_is_accepted():
@@ -127,7 +127,7 @@ def test_a_full_disk_is_freed_although_no_message_is_accepted():
     cluster.space = DiskSpace(1 << 30, 200 << 30)
     cluster.run(120, step=0.05)
     for engine in cluster.engines.values():
-        assert engine.ledger.released_position == engine.ledger.last_position
+        assert engine.ledger.compactable_position == engine.ledger.last_position
         assert engine.store.base.last_position == engine.ledger.last_position
         assert pending(engine) == [FIRST, SECOND]
     idle_index = cluster.engines[cluster.leader].ledger.applied_index

@@ -62,7 +62,7 @@ def test_replies_are_matched_to_their_queries(client):
     assert first == [
         MessageStatus(5, "/leads", "retrying", (PerConsumerStatus("api", "retrying", 2),))
     ]
-    assert second == [NotFoundReason.RELEASED]
+    assert second == [NotFoundReason.COMPACTED]
     assert waits == [WaitingClientResult("dead", 422, ((b"A", b"b"),), b"no")]
 
 

@@ -128,7 +128,7 @@ class Statuses:
         route = {7: "/leads", 8: "/keyed"}.get(position)
         known = (PerConsumerStatus("rest-api", "retrying", 2),)
         return defer.succeed(
-            NotFoundReason.RELEASED
+            NotFoundReason.COMPACTED
             if route is None
             else MessageStatus(position, route, "retrying", known)
         )

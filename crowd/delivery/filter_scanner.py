@@ -48,7 +48,7 @@ class UndeliverableByFilterError(Exception):
     """A message may not be sent, because it does not verifiably pass the consumer's filter."""
 
 
-class ConsumerFilterApplier:
+class FilterScanner:
     def __init__(
         self, consumer: ConsumerId, message_filter: MessageFilter, ledger: LedgerQueries,
         leadership: RaftLeaderOperations, reader: MessageReader, waiters: ClientsAwaitingDelivery, start_s: float,
@@ -79,13 +79,9 @@ class ConsumerFilterApplier:
         while self._proposed and self._are_settled(self._proposed[0]):
             self._uncommitted.difference_update(self._proposed.popleft())
         self._has_more = self._cursor < self._ledger.last_position
-        excluded = (
-            self._find_next_filtered_out(now_s)
-            if now_s >= self._scan_from_s and self._has_messages_to_filter_now
-            else []
-        )
+        excluded = self._scan_next(now_s) if now_s >= self._scan_from_s and self._can_scan else []
         is_due = now_s >= self._propose_at_s or len(self._unproposed) >= SETTLE_AT
-        if is_due and self._may_propose_filtered_out:
+        if is_due and self._can_propose:
             command = MarkMessagesFilteredOut(self._consumer, positions_to_ranges(self._unproposed))
             if self._leadership.try_propose(command):
                 self._proposed.append(self._unproposed)
@@ -101,17 +97,15 @@ class ConsumerFilterApplier:
 
     def next_filter_run_s(self) -> float | None:
         """Return when there is filtering work to do again; None until a log entry is applied."""
-        dues = [self._scan_from_s] if self._has_messages_to_filter_now else []
-        return min(
-            [*dues, self._propose_at_s] if self._may_propose_filtered_out else dues, default=None
-        )
+        dues = [self._scan_from_s] if self._can_scan else []
+        return min([*dues, self._propose_at_s] if self._can_propose else dues, default=None)
 
     @property
-    def _may_propose_filtered_out(self) -> bool:
+    def _can_propose(self) -> bool:
         return bool(self._unproposed) and len(self._proposed) < SETTLE_PROPOSED_MAX
 
     @property
-    def _has_messages_to_filter_now(self) -> bool:
+    def _can_scan(self) -> bool:
         if not self._has_more or len(self._unproposed) >= SETTLE_AT:
             return False
         has_capacity = (
@@ -126,7 +120,7 @@ class ConsumerFilterApplier:
             ledger.select_settled(consumer, positions)
         )
 
-    def _find_next_filtered_out(self, now_s: float) -> list[Position]:
+    def _scan_next(self, now_s: float) -> list[Position]:
         pending = self._ledger.pending_positions(self._consumer, self._cursor, SCAN_MESSAGES_MAX)
         if not pending:
             self._cursor = self._ledger.last_position

@@ -22,11 +22,11 @@ from crowd.config.replays import is_replay
 from crowd.delivery.client_response import consumer_gets_unmodified_request, has_response_for_client
 from crowd.delivery.containment import AttemptErrorTranslator
 from crowd.delivery.dead_letter_loader import DeadLetterLoader
-from crowd.delivery.filter_scanner import ConsumerFilterApplier, UndeliverableByFilterError
+from crowd.delivery.filter_scanner import FilterScanner, UndeliverableByFilterError
 from crowd.delivery.formats.conversion import convert_body
 from crowd.delivery.health import ConsumerHealth
 from crowd.delivery.message_reader import REPAIR_WAIT_S, MessageReader, inspects_message_content
-from crowd.delivery.progress_reporter import DeliveryResultProposer, restore_retry_state
+from crowd.delivery.progress_reporter import ProgressReporter, restore_retry_state
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, SameKeyReplayBarrier
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, ReplayTextFilter
 from crowd.delivery.response_passthrough import GATE_POLL_S, ResponseRelay
@@ -165,11 +165,11 @@ class DeliveryPipeline:
             self._postpone_first_attempt("waiting for earlier attempts to finish", now_s)
 
         self._reader = reader = MessageReader(ledger, leadership, deps.entries, settings.order)
-        self._filter: ConsumerFilterApplier | None = None
+        self._scanner: FilterScanner | None = None
         if (message_filter := message_filter_of(definition)) is not None:
             # A replaced pipeline's attempts in flight may still turn out to be deliveries.
             start_s = now_s if predecessor is None else self._load_from_s
-            self._filter = ConsumerFilterApplier(
+            self._scanner = FilterScanner(
                 consumer, message_filter, ledger, leadership, reader, deps.waiters, start_s
             )
         self.stats = DeliveryStats(
@@ -178,7 +178,7 @@ class DeliveryPipeline:
         self.health = ConsumerHealth(
             definition.name, scheduler, self.stats, is_replay=self.is_replay
         )
-        self._reporter = DeliveryResultProposer(
+        self._reporter = ProgressReporter(
             consumer, scheduler, ledger, leadership, reader, deps.history
         )
         self._passthrough = ResponseRelay(consumer, scheduler, deps.waiters, ledger, clock, reader)
@@ -297,8 +297,8 @@ class DeliveryPipeline:
                 reason = "the ordering keys of the consumer's dead letters have not been loaded yet"
                 self._postpone_first_attempt(reason, now_s)
         self.dead_letters.poll(now_s)
-        if self._filter is not None:
-            queue.forget_inherited_retry_states(self._filter.drop_filtered_out_messages(now_s))
+        if self._scanner is not None:
+            queue.forget_inherited_retry_states(self._scanner.drop_filtered_out_messages(now_s))
         if now_s < self._load_from_s or self.dead_letters.has_unread_keys:
             return
         count = scheduler.message_count_to_load()
@@ -316,8 +316,8 @@ class DeliveryPipeline:
             self._has_more = True  # load them as soon as the scheduler has capacity
 
     def _pending_positions(self, after: Position, limit: int) -> list[Position]:
-        if self._filter is not None:
-            return self._filter.next_positions_passing_filter(after, limit)
+        if self._scanner is not None:
+            return self._scanner.next_positions_passing_filter(after, limit)
         return self._deps.ledger.pending_positions(self.consumer, after, limit)
 
     def _positions_not_awaiting_upstream(
@@ -389,8 +389,8 @@ class DeliveryPipeline:
             self.stats.burst.ends_at_s(),
             self._passthrough.waiter_check_due_s(),
         ]
-        if self._filter is not None:
-            dues.append(self._filter.next_filter_run_s())
+        if self._scanner is not None:
+            dues.append(self._scanner.next_filter_run_s())
         may_load = self._has_more and not scheduler.paused and scheduler.can_accept_more_work
         if (may_load and scheduler.message_count_to_load()) or self.dead_letters.has_unread_keys:
             dues.append(self._load_from_s)
@@ -462,8 +462,8 @@ class DeliveryPipeline:
         message = self._reader.decode(position, stored)
         step = "filter"
         try:
-            if self._filter is not None:
-                self._filter.raise_if_filter_blocks_delivery(
+            if self._scanner is not None:
+                self._scanner.raise_if_filter_blocks_delivery(
                     position, message, is_dead_letter=is_dead_letter
                 )
             if self._replay_filter is not None and not is_dead_letter:
@@ -649,7 +649,7 @@ class DeliveryPipeline:
         """Return whether a message for this consumer may have been sent, or is queued for that."""
         if position <= self._passthrough.inherited_through:
             return True
-        is_excluded = self._filter is not None and self._filter.has_excluded(position)
+        is_excluded = self._scanner is not None and self._scanner.has_excluded(position)
         return position <= self.scheduler.queue.cursor and not is_excluded
 
     def _arm_502_for_slow_response_body(self, position: Position) -> None:

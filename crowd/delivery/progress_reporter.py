@@ -85,7 +85,7 @@ class _DeadLetterProposal:
         self.since_s = now_s
 
 
-class DeliveryResultProposer:
+class ProgressReporter:
     def __init__(
         self,
         consumer: ConsumerId,
@@ -125,12 +125,12 @@ class DeliveryResultProposer:
         self.schedule_proposal_of_results(now_s)
 
     @property
-    def _should_propose_immediately(self) -> bool:
+    def _is_due_now(self) -> bool:
         is_idle = not self._uncommitted.proposals_in_flight
         return self._is_urgent and is_idle and not self._awaits_log_format_upgrade
 
     def next_proposal_s(self) -> float | None:
-        if self._should_propose_immediately:
+        if self._is_due_now:
             return -math.inf
         due_s = self._due_s
         if self._scheduler.overflow.unrepeatable:
@@ -148,21 +148,21 @@ class DeliveryResultProposer:
         scheduler = self._scheduler
         scheduler.move_old_retries_out_of_log(now_s, PARKED_MAX)
         if self._proposals:
-            self._retry_stale_dead_letter_proposals(now_s)
+            self._retry_stale_proposals(now_s)
         if scheduler.overflow.unrepeatable and now_s >= self._overflow_retry_s:
             self._overflow_retry_s = now_s + OVERFLOW_RETRY_S
             scheduler.overflow.requeue_as_dead_letters()
         if self._uncommitted.dead:
             self.schedule_proposal_of_results(now_s)
         if self._due_s < math.inf:
-            due = force or self._due_s <= now_s or self._should_propose_immediately
+            due = force or self._due_s <= now_s or self._is_due_now
             if due or len(self._uncommitted.delivered) + len(self._uncommitted.dead) >= SETTLE_AT:
-                is_complete = self._try_propose_all_delivery_results(now_s)
+                is_complete = self._propose_results(now_s)
                 self._due_s = math.inf if is_complete else now_s + SETTLE_EVERY_S
         if scheduler.revision != self._saved_revision and (force or self._save_s <= now_s):
             self._propose_retry_state(now_s)
 
-    def _try_propose_all_delivery_results(self, now_s: float) -> bool:
+    def _propose_results(self, now_s: float) -> bool:
         if self._awaits_log_format_upgrade:
             return False
         self._is_urgent = False
@@ -171,9 +171,9 @@ class DeliveryResultProposer:
             return False
         self._rejected = []
         done = (
-            self._try_propose_all_deliveries(),
-            self._try_propose_all_dead_letters(now_s),
-            self._try_remove_delivered_dead_letters(now_s),
+            self._propose_deliveries(),
+            self._propose_dead_letters(now_s),
+            self._propose_removals(now_s),
         )
         unproposed = {dead.position for dead in self._uncommitted.dead}
         proposed = [each for each in self._rejected_dead if each not in unproposed]
@@ -181,7 +181,7 @@ class DeliveryResultProposer:
         self._try_propose_upstream_rejections(proposed, are_dead_letters=True)
         return all(done)
 
-    def _try_propose_all_deliveries(self) -> bool:
+    def _propose_deliveries(self) -> bool:
         results = self._uncommitted
         while results.delivered and results.proposals_in_flight < SETTLE_PROPOSED_MAX:
             command = MarkMessagesDelivered(self._consumer, results.delivered_ranges_to_propose())
@@ -190,7 +190,7 @@ class DeliveryResultProposer:
             results.on_delivered_ranges_proposed()
         return not results.delivered
 
-    def _try_remove_delivered_dead_letters(self, now_s: float) -> bool:
+    def _propose_removals(self, now_s: float) -> bool:
         """Propose deleting the redelivered dead letters; return whether all were proposed."""
         redelivered = self._uncommitted.redelivered[:DEAD_LETTER_BATCH_MAX]
         if not redelivered:
@@ -246,17 +246,17 @@ class DeliveryResultProposer:
 
     # --- Dead letters ---
 
-    def _try_propose_all_dead_letters(self, now_s: float) -> bool:
+    def _propose_dead_letters(self, now_s: float) -> bool:
         """Propose turning failed messages into dead letters; return whether none is left.
 
         A message that does not fit in the dead-letter queue stays pending, and the others proceed.
         """
         results = self._uncommitted
         while results.dead and results.proposals_in_flight < SETTLE_PROPOSED_MAX:
-            results.drop_stale_dead_letters(self._is_dead_letter_for_this_consumer)
+            results.drop_stale_dead_letters(self._is_own_dead_letter)
             if not results.dead:
                 break
-            payloads = self._next_dead_letters_to_propose(now_s)
+            payloads = self._next_payloads(now_s)
             if payloads is None:
                 self._scheduler.on_dead_letter_queue_full(results.dead.pop(0), now_s)
                 continue
@@ -272,7 +272,7 @@ class DeliveryResultProposer:
             results.on_dead_letters_proposed(len(payloads), now_s)
         return not results.dead
 
-    def _is_dead_letter_for_this_consumer(self, letter_number: int) -> bool:
+    def _is_own_dead_letter(self, letter_number: int) -> bool:
         letter = self._ledger.dead_letters.get(letter_number)
         return letter is not None and letter.target == self._consumer
 
@@ -282,7 +282,7 @@ class DeliveryResultProposer:
             return self._consumer
         return self._ledger.dead_letters[dead_letter_number(dead.position)].consumer
 
-    def _retry_stale_dead_letter_proposals(self, now_s: float) -> None:
+    def _retry_stale_proposals(self, now_s: float) -> None:
         """Forget the dead-letter proposals that took effect, and retry one that timed out."""
         is_unapplied = self._uncommitted.is_being_dead_lettered
         self._proposals = [each for each in self._proposals if is_unapplied(each.last_position)]
@@ -293,7 +293,7 @@ class DeliveryResultProposer:
             for proposal in self._proposals:
                 proposal.since_s = now_s
 
-    def _next_dead_letters_to_propose(self, now_s: float) -> list[DeadLetterPayload] | None:
+    def _next_payloads(self, now_s: float) -> list[DeadLetterPayload] | None:
         """Return the payloads for the next proposal that creates dead letters.
 
         Returns None if the first does not fit in the dead-letter queue, and an empty list if it is
@@ -347,12 +347,10 @@ class DeliveryResultProposer:
     def _dead_letter_payload(
         self, dead: MessageToDeadLetter, stored: bytes, now_s: float
     ) -> DeadLetterPayload:
-        first_us = _monotonic_s_to_log_time_us(
+        first_us = _to_log_time_us(
             dead.message.first_s, now_s, self._leadership.current_log_timestamp_us()
         )
-        last_us = _monotonic_s_to_log_time_us(
-            dead.last_s, now_s, self._leadership.current_log_timestamp_us()
-        )
+        last_us = _to_log_time_us(dead.last_s, now_s, self._leadership.current_log_timestamp_us())
         state: Literal["dead", "parked"] = "parked" if dead.reason == "window" else "dead"
         position = dead.position
         if position < 0:
@@ -376,8 +374,8 @@ class DeliveryResultProposer:
                 if (letter := self._ledger.dead_letters.get(number)) is None:
                     continue
                 position = letter.position
-            first_us = _monotonic_s_to_log_time_us(retry.first_s, now_s, log_us)
-            due_us = _monotonic_s_to_log_time_us(retry.due_s, now_s, log_us)
+            first_us = _to_log_time_us(retry.first_s, now_s, log_us)
+            due_us = _to_log_time_us(retry.due_s, now_s, log_us)
             start_us = round(retry.stopwatch_start_s * 1e6)
             stored = StoredRetryState(
                 position, number, retry.attempts, first_us, due_us, retry.uncounted, start_us
@@ -392,7 +390,7 @@ class DeliveryResultProposer:
         self._save_s = now_s + SAVE_STATE_EVERY_S
 
 
-def _monotonic_s_to_log_time_us(at_s: float, now_s: float, now_log_time_us: int) -> int:
+def _to_log_time_us(at_s: float, now_s: float, now_log_time_us: int) -> int:
     return max(0, now_log_time_us + round((at_s - now_s) * 1e6))
 
 

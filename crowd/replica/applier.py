@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from crowd.model.command import Command
     from crowd.replica.components import RaftEngineInterface
-    from crowd.replica.housekeeping import PeriodicMaintenance
+    from crowd.replica.housekeeper import Housekeeper
     from crowd.replica.message_reader import LogMessageReader
     from crowd.replica.peer_dispatcher import PeerDispatcher
 
@@ -49,7 +49,7 @@ class EntryApplier:
 
     _replica: RaftEngineInterface
     _reader: LogMessageReader
-    _housekeeper: PeriodicMaintenance
+    _housekeeper: Housekeeper
     _peers: PeerDispatcher
 
     def __post_init__(self) -> None:
@@ -133,7 +133,7 @@ class EntryApplier:
             self._peers.reconnect_all()  # nodes of the old cluster are rejected when they reconnect
         elif isinstance(command, MembershipChange):
             # Stop retrying now, or a retry could undo a later request that reverses this one.
-            self._housekeeper.stop_retrying_applied_commands()
+            self._housekeeper.forget_applied()
             reconfiguration.update_raft_config_from_ledger()
         elif isinstance(command, BootstrapCluster) and before_bootstrap:
             reconfiguration.update_raft_config_from_ledger()

@@ -36,7 +36,7 @@ from crowd.replica.backpressure import Backpressure
 from crowd.replica.delivery_lease import DeliveryLease
 from crowd.replica.format_version import LogFormatNegotiator
 from crowd.replica.hooks import call_hooks
-from crowd.replica.housekeeping import PeriodicMaintenance
+from crowd.replica.housekeeper import Housekeeper
 from crowd.replica.log_clock import EntryTimestampClock
 from crowd.replica.message_reader import LogMessageReader
 from crowd.replica.peer_dispatcher import PeerDispatcher
@@ -126,7 +126,7 @@ class RaftEngine(Service):
         self.reader = LogMessageReader(self)
         self.installer = SnapshotInstaller(self)
         self.peers = PeerDispatcher(self, self.installer)
-        self.housekeeper = PeriodicMaintenance(
+        self.housekeeper = Housekeeper(
             self, self.installer, Relocator(self, self.reader),
             MissingHashDetector(self, self._start_leadership_transfer), rng,
         )  # fmt: skip
@@ -339,7 +339,7 @@ class RaftEngine(Service):
         if self.raft.applied_index != self._notified_index:
             self._notified_index = self.raft.applied_index
             if self.backpressure.is_any_backlog_full and not self.proposer.retry_after_s:
-                self.housekeeper.update_backpressure_rejections()  # without waiting for the next poll
+                self.housekeeper.update_backpressure()  # without waiting for the next poll
             self.proposer.on_entries_applied()
             if self.ledger.applied_term != self._notified_term:
                 self._notified_term = self.ledger.applied_term

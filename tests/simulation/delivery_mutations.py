@@ -525,7 +525,7 @@ DELIVERY = (
     Mutation(
         "never refuse when full",
         "with when_full = refuse, a full backlog rejects requests to its routes",
-        "crowd/replica/housekeeping.py",
+        "crowd/replica/housekeeper.py",
         "        proposer.refusals = backpressure.rejections_by_route()\n", "",
         profile="straggling", seeds=300,
         test="tests/unit/replica/test_engine.py"
@@ -660,7 +660,7 @@ DELIVERY = (
     ),
     Mutation(
         "promote without payloads", "a learner has all letter payloads before it is promoted",
-        "crowd/replica/housekeeping.py",
+        "crowd/replica/housekeeper.py",
         "            lambda name: raft.has_replicated_through(name, raft.commit_index)\n",
         "            lambda name: raft.match_index(name) >= raft.commit_index\n",
         profile="letters", seeds=300,
@@ -680,7 +680,7 @@ DELIVERY = (
                 "",
             ),
             (
-                "crowd/replica/housekeeping.py",
+                "crowd/replica/housekeeper.py",
                 "            lambda name: raft.has_replicated_through(name, raft.commit_index)\n",
                 ("            lambda name: raft.has_replicated_through(name, raft.commit_index)\n            and raft._replication.followers[name].has_all_payloads\n"),
             ),

@@ -72,7 +72,7 @@ class FilteredLeaveTheBacklog(Check):
             return
         ledger, current = process.engine.ledger, self._since_s.setdefault(process, {})
         for pipeline in process.dispatcher.pipelines():
-            scanner = pipeline._filter
+            scanner = pipeline._scanner
             if scanner is None or pipeline.consumer not in ledger.consumers:
                 continue
             for position in ledger.pending_positions(pipeline.consumer, 0, 1_000):

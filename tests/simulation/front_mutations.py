@@ -30,7 +30,7 @@ FRONT = (
     Mutation(
         "a rejection is settled first", "MarkMessagesDelivered does not overtake RecordConsumerRejections",
         "crowd/delivery/progress_reporter.py", "        if not self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False):\n",
-        "        if not (self._try_propose_all_deliveries() and self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False)):\n", profile="front",
+        "        if not (self._propose_deliveries() and self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False)):\n", profile="front",
     ),
     Mutation(
         "a rejected key stays", "a retry after a rejection is stored", LEDGER,

@@ -538,13 +538,13 @@ MUTATIONS = (
     Mutation(
         "I7 no checkpoint on low disk space",
         "low disk space forces checkpoints even if the log does not grow",
-        "crowd/replica/housekeeping.py",
+        "crowd/replica/housekeeper.py",
         "is_full = replica.backpressure.is_disk_full\n", "is_full = False\n",
     ),
     Mutation(
         "I7 no release on an idle log",
         "on low disk space the leader appends entries so that compaction proceeds",
-        "crowd/replica/housekeeping.py",
+        "crowd/replica/housekeeper.py",
         " or compaction.noop_if_due()",
         "",
     ),
@@ -667,7 +667,7 @@ MUTATIONS = (
     ),
     Mutation(
         "lead with a stalled disk", "a leader whose disk stalls steps down",
-        "crowd/replica/housekeeping.py",
+        "crowd/replica/housekeeper.py",
         "if self._slow_disk.should_step_down(replica.journal.durable_index, quorum_index):",
         "if False:",
         profile="ill", seeds=20,

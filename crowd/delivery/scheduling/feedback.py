@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.settings import SchedulerSettings
 
 
-class BreakerAndLimiterUpdater:
+class AttemptFeedback:
     """Owns a consumer's circuit breaker and concurrency limiter, and reports attempts to them.
 
     It calls `on_breaker_change(now_s)` when the breaker opens or closes.

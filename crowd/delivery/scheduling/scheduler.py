@@ -39,7 +39,7 @@ from crowd.delivery.scheduling.dead_letter_policy import (
     dead_letter_reason,
     rejection_reason,
 )
-from crowd.delivery.scheduling.feedback import BreakerAndLimiterUpdater
+from crowd.delivery.scheduling.feedback import AttemptFeedback
 from crowd.delivery.scheduling.outcome import (
     ConsumerResponse,
     Outcome,
@@ -111,7 +111,7 @@ class DeliveryScheduler:
         self.queue = PendingMessageQueue(settings.order, watermark, self.retry_stopwatch, retries)
         self.uncommitted = UncommittedDeliveryResults()
         self.overflow = MessagesAwaitingDeadLetterSpace(self.uncommitted)
-        self._feedback = BreakerAndLimiterUpdater(settings, self.queue, self._on_breaker_change)
+        self._feedback = AttemptFeedback(settings, self.queue, self._on_breaker_change)
         self.breaker, self.limiter = self._feedback.breaker, self._feedback.limiter
         self.breaker.was_open = was_breaker_open
         self.paused = False

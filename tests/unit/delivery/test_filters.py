@@ -333,4 +333,4 @@ def test_one_poll_decompresses_only_one_large_body(size):
     stage = Stage(crm())
     body = gzip.compress(CHARGE.ljust(size), 1)
     stage.cluster.accept(*[stored(body, headers=((b"Content-Encoding", b"gzip"),))] * 3)
-    assert stage.node.dispatcher.pipeline(1)._filter._cursor == 1
+    assert stage.node.dispatcher.pipeline(1)._scanner._cursor == 1

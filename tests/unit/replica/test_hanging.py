@@ -10,7 +10,7 @@ from crowd.peers.wire import AppendEntries, FetchEntry
 from crowd.raft.consensus import DEFERRED_MAX
 from crowd.replica.backpressure import PENDING_BYTES_MAX
 from crowd.replica.delivery_lease import NEW_LEADER_WAIT_S
-from crowd.replica.housekeeping import SlowDiskDetector
+from crowd.replica.housekeeper import SlowDiskDetector
 from tests.unit.replica.cluster import Cluster
 from tests.unit.replica.single_node import Member
 

@@ -11,7 +11,7 @@ from crowd.model.command import (
     ReplayDeadLetters,
     UpgradeLogFormat,
 )
-from crowd.replica.housekeeping import commands_to_end_replays
+from crowd.replica.housekeeper import commands_to_end_replays
 from tests.unit.ledger.history import History, consumer, route
 
 CRM = consumer("crm", from_="beginning")

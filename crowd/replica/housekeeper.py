@@ -49,7 +49,7 @@ class SlowDiskDetector:
 
 
 @dataclass(eq=False)
-class PeriodicMaintenance:
+class Housekeeper:
     """Runs the background tasks of a cluster member, twice a second and on demand."""
 
     _replica: RaftEngineInterface
@@ -88,7 +88,7 @@ class PeriodicMaintenance:
             and self._retried.keys() == {replacement_key}
         )
 
-    def stop_retrying_applied_commands(self) -> None:
+    def forget_applied(self) -> None:
         for name, (is_done, _) in list(self._retried.items()):
             if is_done(self._replica.ledger):
                 del self._retried[name]
@@ -117,7 +117,7 @@ class PeriodicMaintenance:
             or replica.letters.is_log_apply_blocked_by_disk
         ):
             raft.step_down()  # this node cannot commit, and others may have disk space
-        self.update_backpressure_rejections()
+        self.update_backpressure()
         # After a restart the log may already be durable, and no further durability report may
         # come: the next entries may be behind another snapshot, which waits for this one.
         self._installer.finish_install_if_log_durable()
@@ -146,7 +146,7 @@ class PeriodicMaintenance:
             )
         self._retry_proposals()
 
-    def update_backpressure_rejections(self) -> None:
+    def update_backpressure(self) -> None:
         """Make the proposer reject messages if, and only if, the disk or a backlog is full."""
         proposer, backpressure = self._replica.proposer, self._replica.backpressure
         if isinstance(proposer.refusal, (type(None), BacklogFullError)):
@@ -185,7 +185,7 @@ class PeriodicMaintenance:
 
     def _retry_proposals(self) -> None:
         replica = self._replica
-        self.stop_retrying_applied_commands()
+        self.forget_applied()
         # A leader's own entries are not lost, so a retry would only duplicate them.
         applied = replica.raft.term, replica.ledger.applied_index
         self._appended = {name: at for name, at in self._appended.items() if at > applied}

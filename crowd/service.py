@@ -84,7 +84,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.config.loader import CheckedConfiguration, Configuration
-    from crowd.delivery.secrets import SecretKeyring
+    from crowd.credentials.secrets import SecretKeyring
     from crowd.peers.transport import PeerListener
     from crowd.peers.wire import Hello
     from crowd.producers.ingress import Ingress

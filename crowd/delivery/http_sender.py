@@ -18,8 +18,9 @@ from twisted.internet.defer import fail
 from twisted.logger import Logger
 
 from crowd.config import options
+from crowd.credentials.http_auth import HTTPAuthCredentials
+from crowd.credentials.secrets import SecretKeyring
 from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
-from crowd.delivery.credentials import HTTPAuthCredentials
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.delivery.oauth2 import TokenSource
 from crowd.delivery.redaction import redact_results, redact_secrets, redact_text
@@ -32,7 +33,6 @@ from crowd.delivery.scheduling.outcome import (
     parse_retry_after_s,
 )
 from crowd.delivery.scheduling.redirect import URL_LENGTH_MAX, classify_redirect
-from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.buffered_exchange import (
     ERROR_BODY_BYTES_MAX,
     BufferedExchange,
@@ -53,9 +53,9 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.delivery.credentials import Fields
+    from crowd.credentials.http_auth import Fields
+    from crowd.credentials.signing import Secret, SigningKey
     from crowd.delivery.formats.encoder import EncodedRequest
-    from crowd.delivery.formats.signing import Secret, SigningKey
     from crowd.delivery.oauth2 import AccessToken
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress

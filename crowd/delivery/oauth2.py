@@ -25,10 +25,10 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import Logger
 
 from crowd.config.options import OAUTH2
-from crowd.delivery.credentials import clean_single_line_secret
-from crowd.delivery.formats.signing import Secret
+from crowd.credentials.http_auth import clean_single_line_secret
+from crowd.credentials.secrets import SecretKeyring
+from crowd.credentials.signing import Secret
 from crowd.delivery.scheduling.outcome import parse_retry_after_s
-from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.buffered_exchange import BufferedExchange
 from crowd.http.client.client import TreqClient
 from crowd.http.client.endpoint import make_endpoint

@@ -21,7 +21,7 @@ from urllib.parse import quote, quote_plus
 
 from msgspec.structs import replace
 
-from crowd.delivery.formats.signing import ASYMMETRIC, SYMMETRIC
+from crowd.credentials.signing import ASYMMETRIC, SYMMETRIC
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.model.command import DETAIL_LENGTH_MAX
 from crowd.model.disclosure import ErrorText
@@ -29,7 +29,7 @@ from crowd.model.disclosure import ErrorText
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from crowd.delivery.formats.signing import Secret
+    from crowd.credentials.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
 
 REDACTED: Final = b"[redacted]"

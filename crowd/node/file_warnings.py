@@ -10,7 +10,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
-from crowd.delivery.secrets import load_secret_key
+from crowd.credentials.secrets import load_secret_key
 from crowd.ledger.route_warnings import no_consumer_warning_text, routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.config.loader import CheckedConfiguration
-    from crowd.delivery.formats.signing import Secret
+    from crowd.credentials.signing import Secret
 
 _FOREIGN_SYNTAX: Final = re.compile(r"\*|(?<=/):\w+|(?<!\$)\{.*?\}|\$[A-Z_][A-Z0-9_]*\b")
 """Wildcard and parameter syntax of other frameworks' routes, which crowd matches literally."""

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from crowd.config import value_types
-from crowd.delivery.secrets import load_secret_key
+from crowd.credentials.secrets import load_secret_key
 from crowd.model.definition import TlsFiles, url_origin
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
 
 if TYPE_CHECKING:
-    from crowd.delivery.formats.signing import Secret
+    from crowd.credentials.signing import Secret
     from crowd.model.definition import ConsumerDefinition
 
 

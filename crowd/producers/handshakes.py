@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.secrets import SecretKeyring
+from crowd.credentials.secrets import SecretKeyring
 from crowd.http.server.response import make_reply
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from crowd.config.policy import AdmissionPolicy, WebhookHandshakePolicy
-    from crowd.delivery.formats.signing import Secret
+    from crowd.credentials.signing import Secret
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
 

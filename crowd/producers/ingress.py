@@ -14,7 +14,7 @@ from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.config.value_types import parse_listener
-from crowd.delivery.secrets import SecretKeyring
+from crowd.credentials.secrets import SecretKeyring
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import (
     HTTPChannelFactory,

@@ -22,8 +22,8 @@ from pathlib import Path
 import msgspec
 from twisted.internet.defer import Deferred, DeferredList
 
+from crowd.credentials.signing import Secret, parse_signing_key
 from crowd.delivery.formats.encoder import RequestEncoder
-from crowd.delivery.formats.signing import Secret, parse_signing_key
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.client.request import DeliveryMetadata, parse_destination

@@ -23,6 +23,7 @@ LAYERS = (
     "crowd.peers",
     "crowd.http", "crowd.http.client",
     "crowd.sockets",
+    "crowd.credentials",
     "crowd.ledger",
     "crowd.config",
     "crowd.logs",
@@ -38,7 +39,7 @@ PURE = (
     "crowd.http.server.trusted_proxies", "crowd.ledger", "crowd.model", "crowd.producers.admission",
     "crowd.storage.checkpoints.retention", "crowd.storage.checkpoints.format", "crowd.raft.follower",
     "crowd.sockets.frames", "crowd.raft.membership", "crowd.raft.replication", "crowd.peers.wire",
-    "crowd.workers.wire",
+    "crowd.workers.wire", "crowd.credentials.signing",
 )  # fmt: skip
 
 IMPURE_MODULES = {
@@ -54,7 +55,7 @@ LIBRARY_USERS = {
     "OpenSSL": {"crowd.sockets.tls", "crowd.peers.tls", "crowd.http.client.tls", "crowd.http.server.tls"},
     "service_identity": {"crowd.peers.tls", "crowd.http.client.tls"},
     "cryptography": {
-        "crowd.sockets.tls", "crowd.peers.tls", "crowd.peers.certificates", "crowd.delivery.formats.signing", "crowd.producers.admission.signatures", "crowd.http.server.client_certificate",
+        "crowd.sockets.tls", "crowd.peers.tls", "crowd.peers.certificates", "crowd.credentials.signing", "crowd.producers.admission.signatures", "crowd.http.server.client_certificate",
     },
     "google_crc32c": {"crowd.storage.journal", "crowd.storage.checkpoints"},
     "fcntl": {"crowd.storage.journal.filesystem", "crowd.cli.dev.local_cluster"},

@@ -60,9 +60,9 @@ from crowd.sockets.error_text import describe_failure
 if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
+    from crowd.credentials.signing import Secret
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
-    from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.definition import ConsumerDefinition
 

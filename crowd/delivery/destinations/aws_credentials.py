@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, fail, succeed
 
-from crowd.delivery.credentials import clean_single_line_secret
+from crowd.credentials.http_auth import clean_single_line_secret
+from crowd.credentials.secrets import SecretKeyring
+from crowd.credentials.signing import Secret
 from crowd.delivery.destinations.sender import STOPPED, DestinationCredentials
 from crowd.delivery.destinations.sigv4 import AWSKey
-from crowd.delivery.formats.signing import Secret
-from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.failure import FailureKind
 from crowd.model.disclosure import ErrorText, join_texts, own_text
 from crowd.model.errors import AttemptFailedError

@@ -41,9 +41,9 @@ from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
 if TYPE_CHECKING:
+    from crowd.credentials.signing import Secret
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
-    from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.definition import ConsumerDefinition
 

@@ -28,10 +28,10 @@ from crowd.model.errors import MessageProcessingError
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
+    from crowd.credentials.signing import Secret
     from crowd.delivery.destinations.postgresql_insert import PostgreSQLSession
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
-    from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.definition import ConsumerDefinition
 

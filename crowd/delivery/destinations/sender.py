@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from twisted.internet.defer import Deferred
 
 from crowd.config import options
-from crowd.delivery.credentials import clean_single_line_secret
+from crowd.credentials.http_auth import clean_single_line_secret
+from crowd.credentials.secrets import SecretKeyring
 from crowd.delivery.destinations.record import QueueRecordEncoder
 from crowd.delivery.redaction import redact_results
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
-from crowd.delivery.secrets import SecretKeyring
 from crowd.http.client.failure import FailureKind
 from crowd.model.disclosure import own_text
 from crowd.model.errors import AttemptFailedError, MessageProcessingError, SecretUnreadableError
@@ -21,9 +21,9 @@ from crowd.model.errors import AttemptFailedError, MessageProcessingError, Secre
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from crowd.credentials.signing import Secret
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
-    from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition

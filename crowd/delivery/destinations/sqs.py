@@ -36,10 +36,10 @@ from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from crowd.credentials.signing import Secret
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.destinations.sigv4 import AWSKey
     from crowd.delivery.formats.batch import BatchItems
-    from crowd.delivery.formats.signing import Secret
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.definition import ConsumerDefinition
 

@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import msgspec
 
 from crowd.config import options
-from crowd.config.value_types import normalize_header_name
+from crowd.credentials.http_auth import replace_headers
+from crowd.credentials.signing import sign_message, signature_headers
 from crowd.delivery.formats import batch as batches
 from crowd.delivery.formats import elasticsearch
 from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
 from crowd.delivery.formats.compression import gzip_if_smaller, gzip_message
-from crowd.delivery.formats.signing import sign_message, signature_headers
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, outcome_of
 from crowd.http.client.request import build_request_head, rewrite_target
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from crowd.credentials.signing import SigningKey
     from crowd.delivery.formats.batch import BatchItems
-    from crowd.delivery.formats.signing import SigningKey
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.definition import ConsumerDefinition
@@ -158,17 +158,3 @@ class RequestEncoder:
         if self.has_results_in_body and isinstance(result, ConsumerResponse) and is_delivered:
             return elasticsearch.parse_bulk_response([each.id for _, each in items], result, body)
         return [result] * len(items)
-
-
-def replace_headers(message: Message, credential_headers: Headers) -> Message:
-    """Return the message with `credential_headers` replacing the producer's of the same names.
-
-    `X_Api_Key` counts as `X-Api-Key`, since a server that conflates them might trust either.
-    """
-    names = {normalize_header_name(name.decode("latin-1")) for name, _ in credential_headers}
-    kept = (
-        pair
-        for pair in message.headers
-        if normalize_header_name(pair[0].decode("latin-1")) not in names
-    )
-    return msgspec.structs.replace(message, headers=(*kept, *credential_headers))

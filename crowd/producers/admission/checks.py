@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.config.policy import AdmissionPolicy
-    from crowd.delivery.secrets import SecretKeyring
+    from crowd.credentials.secrets import SecretKeyring
     from crowd.producers.admission.body_check import ValidatedBody
     from crowd.producers.admission.signatures import SignatureVerifier
     from crowd.producers.admission.verdict import AdmissionResult, Header, RequestToCheck

@@ -29,7 +29,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from crowd.config.policy import SIGNATURE_SCHEMES
-from crowd.delivery.formats.signing import SYMMETRIC, Secret
+from crowd.credentials.signing import SYMMETRIC, Secret
 from crowd.model.errors import SecretUnreadableError
 from crowd.producers.admission.signed_content import SignedPayloadBuilder
 from crowd.producers.admission.verdict import (
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.config.policy import SignaturePolicy, SignatureScheme
-    from crowd.delivery.secrets import SecretKeyring
+    from crowd.credentials.secrets import SecretKeyring
     from crowd.producers.admission.verdict import RequestToCheck
 
 PUBLIC: Final = b"whpk_"

@@ -9,8 +9,7 @@ from twisted.internet.defer import fail
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.delivery.credentials import HTTPAuthCredentials
-from crowd.delivery.formats.encoder import replace_headers
+from crowd.credentials.http_auth import HTTPAuthCredentials, replace_headers
 from crowd.http.client.client import TreqClient
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.failure import FailureKind

@@ -7,7 +7,8 @@ from urllib.parse import quote, quote_plus
 
 import pytest
 
-from crowd.delivery.formats.signing import Secret
+from crowd.credentials.secrets import READ_EVERY_S, SecretKeyring
+from crowd.credentials.signing import Secret
 from crowd.delivery.redaction import redact_results, redact_secrets
 from crowd.delivery.scheduling.outcome import (
     CONFIRMED,
@@ -16,7 +17,6 @@ from crowd.delivery.scheduling.outcome import (
     describe_result,
     has_one_response_for_whole_batch,
 )
-from crowd.delivery.secrets import READ_EVERY_S, SecretKeyring
 from crowd.http.client.failure import FailureKind
 from crowd.model.disclosure import ErrorText, own_text
 

@@ -8,7 +8,7 @@ import random
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.delivery.secrets import READ_AGAIN_S
+from crowd.credentials.secrets import READ_AGAIN_S
 from crowd.http.client.failure import FailureKind
 from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.definition import RouteDefinition

@@ -15,6 +15,7 @@ import pytest
 
 from crowd.config.loader import from_text
 from crowd.config.policy_types import DEPTH_MAX
+from crowd.credentials.secrets import READ_EVERY_S
 from crowd.delivery.destinations import postgresql, postgresql_errors, postgresql_insert
 from crowd.delivery.destinations.asyncio_bridge import asyncio_loop_for
 from crowd.delivery.scheduling.outcome import (
@@ -24,7 +25,6 @@ from crowd.delivery.scheduling.outcome import (
     has_one_response_for_whole_batch,
     outcome_of,
 )
-from crowd.delivery.secrets import READ_EVERY_S
 from crowd.http.client.failure import FailureKind
 from crowd.model.message import Message
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate

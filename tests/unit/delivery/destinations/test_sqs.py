@@ -11,6 +11,7 @@ from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock
 
 from crowd.config.loader import from_text
+from crowd.credentials.secrets import READ_EVERY_S
 from crowd.delivery.destinations.aws_credentials import ConfiguredAWSKey
 from crowd.delivery.destinations.record import QueueRecord
 from crowd.delivery.destinations.sqs import (
@@ -21,7 +22,6 @@ from crowd.delivery.destinations.sqs import (
     to_sqs_batch_entry,
 )
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
-from crowd.delivery.secrets import READ_EVERY_S
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from crowd.config.aliases import RENAMED_VALUES
+from crowd.credentials.signing import Secret, parse_signing_key, signature_headers
 from crowd.delivery.formats.batch import MEDIA_TYPES, batch_body, encode_batch_http_head
 from crowd.delivery.formats.cloudevents import (
     build_event_attributes,
     encode_event_json,
     to_binary_event,
 )
-from crowd.delivery.formats.signing import Secret, parse_signing_key, signature_headers
 from crowd.http.client.request import DeliveryMetadata, parse_destination
 from crowd.model.message import Message, Position, message_id
 

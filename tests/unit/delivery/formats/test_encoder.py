@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from standardwebhooks import Webhook
 
+from crowd.credentials.signing import Secret, parse_signing_key
 from crowd.delivery.formats.compression import BYTES_MAX, gzip_if_smaller, gzip_message
 from crowd.delivery.formats.encoder import RequestEncoder
-from crowd.delivery.formats.signing import Secret, parse_signing_key
 from crowd.http.client.request import DeliveryMetadata, build_request_head, parse_destination
 from crowd.model.definition import ConsumerDefinition, RetryPolicy
 from crowd.model.message import Message, Position

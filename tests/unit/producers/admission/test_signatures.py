@@ -20,7 +20,7 @@ from crowd.config.policy import (
     SignaturePolicy,
     SignatureScheme,
 )
-from crowd.delivery.formats.signing import Secret
+from crowd.credentials.signing import Secret
 from crowd.model.errors import SecretUnreadableError
 from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.admission.signatures import (
@@ -319,7 +319,7 @@ def test_signature_made_by_crowd_is_accepted():
     """Verification uses the public key (v1a, Ed25519)."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-    from crowd.delivery.formats.signing import parse_signing_key, signature_headers
+    from crowd.credentials.signing import parse_signing_key, signature_headers
 
     private = Ed25519PrivateKey.from_private_bytes(b"k" * 32)
     own = parse_signing_key(Secret(b"whsk_" + base64.b64encode(b"k" * 32)))

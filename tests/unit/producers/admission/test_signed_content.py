@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from crowd.config.loader import from_text
-from crowd.delivery.formats.signing import Secret
+from crowd.credentials.signing import Secret
 from crowd.model.errors import ConfigurationError
 from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.admission.signatures import SharedSecret

@@ -8,8 +8,8 @@ import traceback
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.delivery.formats.signing import SymmetricKey
-from crowd.delivery.secrets import FILE_BYTES_MAX, READ_AGAIN_S, READ_EVERY_S, SecretKeyring
+from crowd.credentials.secrets import FILE_BYTES_MAX, READ_AGAIN_S, READ_EVERY_S, SecretKeyring
+from crowd.credentials.signing import SymmetricKey
 from crowd.model.errors import SecretUnreadableError
 
 ONE = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"

@@ -1,7 +1,6 @@
 """Authentication headers for consumers and upstreams: HTTP Basic, Bearer and custom headers.
 
-``crowd.delivery.secrets`` loads and refreshes the secrets, which never appear in an error or repr.
-``crowd.delivery.formats`` handles producer headers that have the same names.
+``crowd.credentials.secrets`` loads and refreshes the secrets, which never appear in an error or repr.
 See RFC 7617 (Basic), RFC 6750, 2.1 (Bearer) and RFC 9110, 5.5 (valid header values).
 """
 
@@ -12,15 +11,18 @@ from base64 import b64encode
 from codecs import BOM_UTF8
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from crowd.config.value_types import is_secret_reference
-from crowd.delivery.formats.signing import Secret
-from crowd.delivery.secrets import SecretKeyring
+import msgspec
+
+from crowd.config.value_types import is_secret_reference, normalize_header_name
+from crowd.credentials.secrets import SecretKeyring
+from crowd.credentials.signing import Secret
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.config.options import OutboundAuthConfigKeys
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
+    from crowd.model.message import Message
 
 Fields: TypeAlias = tuple[tuple[bytes, bytes], ...]
 
@@ -100,3 +102,17 @@ def clean_single_line_secret(secret: Secret) -> Secret:
     if not is_usable:
         raise ValueError("expected one line of text, without control characters")
     return line
+
+
+def replace_headers(message: Message, credential_headers: Fields) -> Message:
+    """Return the message with `credential_headers` replacing the producer's of the same names.
+
+    `X_Api_Key` counts as `X-Api-Key`, since a server that conflates them might trust either.
+    """
+    names = {normalize_header_name(name.decode("latin-1")) for name, _ in credential_headers}
+    kept = (
+        pair
+        for pair in message.headers
+        if normalize_header_name(pair[0].decode("latin-1")) not in names
+    )
+    return msgspec.structs.replace(message, headers=(*kept, *credential_headers))

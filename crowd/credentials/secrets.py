@@ -1,7 +1,7 @@
 """Loads and periodically reloads secrets from files and environment variables.
 
 Definitions and policies contain only references (``file:/path`` or ``env:NAME``), which each node
-resolves locally. ``crowd.delivery.formats.signing`` parses keys for outgoing requests, and
+resolves locally. ``crowd.credentials.signing`` parses keys for outgoing requests, and
 ``crowd.producers.admission.signatures`` for incoming ones.
 
 Invariant: a secret never appears in a repr, an error message or the frames of a traceback.
@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from crowd.config.encoding import strip_secret_bom
-from crowd.delivery.formats.signing import Secret, parse_signing_key
+from crowd.credentials.signing import Secret, parse_signing_key
 from crowd.model.errors import SecretUnreadableError
 
 if TYPE_CHECKING:

@@ -13,9 +13,8 @@ from twisted.internet.task import Clock
 from crowd.admin.ops.consumers import config_struct_to_json
 from crowd.config.loader import from_text, load_with_defaults_and_warnings
 from crowd.config.options import LOGIN
-from crowd.delivery.credentials import HTTPAuthCredentials
-from crowd.delivery.formats.encoder import replace_headers
-from crowd.delivery.secrets import READ_EVERY_S
+from crowd.credentials.http_auth import HTTPAuthCredentials, replace_headers
+from crowd.credentials.secrets import READ_EVERY_S
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
 from crowd.model.message import Message
 

@@ -1,7 +1,6 @@
 """Standard Webhooks signatures: ``v1`` (HMAC-SHA256) and ``v1a`` (ed25519).
 
-Pure: the time is an argument, and ``crowd.delivery.secrets`` loads the secrets. This is the only
-pure delivery module that imports cryptography.
+Pure: the time is an argument, and ``crowd.credentials.secrets`` loads the secrets.
 
 Invariant: a secret never appears in any text that this code produces: not in a repr, an error
 message or the frames of a traceback.

@@ -16,7 +16,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from standardwebhooks import Webhook, WebhookVerificationError
 
-from crowd.delivery.formats.signing import (
+from crowd.credentials.signing import (
     Secret,
     parse_signing_key,
     sign_message,

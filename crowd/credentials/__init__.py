@@ -1,0 +1,1 @@
+"""Secrets, signing keys and authentication headers, for both producers and delivery."""

@@ -54,7 +54,6 @@ from crowd.node.peer_certificates import PeerCertificates
 from crowd.node.plugin_options import PluginOptions
 from crowd.node.readiness import ReadinessReporter
 from crowd.node.reload import ConfigReloader
-from crowd.node.response_waits import WaitingClientRegistry
 from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.systemd import SystemdNotifier
 from crowd.peers.dialer import client_endpoint
@@ -76,6 +75,8 @@ from crowd.sockets.error_text import describe_failure
 from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore, SqliteDeadLetterBackend
 from crowd.storage.journal import DiskFileSystem, IoThread
+from crowd.waiting.client import ConsumerResponseRelay
+from crowd.waiting.registry import WaitingClientRegistry
 from crowd.workers.process import spawn_worker
 from crowd.workers.supervisor import WorkerSupervisor, build_route_table_update
 from crowd.workers.worker_handle import MainProcessServices
@@ -473,7 +474,9 @@ class Node(Service):
         self._waits.configure(configuration)
         log = LocalMessageLog(engine)
         if not configuration.node.workers:
-            backend = RequestHandlerDependencies(log, log, self._waits)
+            backend = RequestHandlerDependencies(
+                log, log, partial(ConsumerResponseRelay, self._waits)
+            )
             return InProcessIngress(
                 self._reactor, configuration, backend, endpoints, name, self._tls
             )

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.model.histogram import LatencyHistogram
-    from crowd.node.response_waits import WaitingClientRegistry
     from crowd.replica.engine import RaftEngine
+    from crowd.waiting.registry import WaitingClientRegistry
 
 
 _TOTALS: Final = {

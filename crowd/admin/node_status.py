@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from crowd.ledger.route_warnings import ConfigWarning
     from crowd.model.histogram import LatencyHistogram
     from crowd.node.readiness import ReadinessCheckResult
-    from crowd.node.response_waits import WaitingClientRegistry
     from crowd.producers.ingress import Ingress
     from crowd.replica.engine import RaftEngine
+    from crowd.waiting.registry import WaitingClientRegistry
 
 EXPIRY_WARNING_PERIOD: Final = timedelta(days=14)
 """Warn this long before a certificate expires. Renewal is normally 30 days ahead, so by then it has

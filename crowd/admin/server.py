@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     from crowd.model.errors import ConfigurationError
     from crowd.node.config_sync import ConfigFileProposer
     from crowd.node.history import ThroughputHistory
-    from crowd.node.response_waits import WaitingClientRegistry
     from crowd.producers.ingress import Ingress
     from crowd.replica.engine import RaftEngine
+    from crowd.waiting.registry import WaitingClientRegistry
 
 
 class RunningNodeServices(NamedTuple):

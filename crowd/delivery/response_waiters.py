@@ -53,7 +53,7 @@ CACHED_BYTES_MAX: Final = 32 << 20
 """Limits of the responses that are kept for repeated requests. The oldest are evicted first."""
 
 WAITERS_MAX: Final = 4_096
-"""Maximum number of waiters: four nodes at their limit (`crowd.node.response_waits.WAITS_MAX`)."""
+"""Maximum number of waiters: four nodes at their limit (`crowd.waiting.registry.WAITS_MAX`)."""
 
 ACKNOWLEDGED_MAX: Final = 4_096
 """Positions remembered per consumer as acknowledged without a response: about 300 KB."""

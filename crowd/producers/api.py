@@ -81,7 +81,6 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.delivery.response_waiters import WaitingClientResult
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
     from crowd.model.definition import RouteDefinition
@@ -91,7 +90,7 @@ if TYPE_CHECKING:
     from crowd.producers.handshakes import WebhookChallengeResponder
     from crowd.producers.proxy.upstream import UpstreamRegistry
     from crowd.producers.status_api import MessageStatusAPI
-    from crowd.producers.wait_for_response import ConsumerResponseRelay, ConsumerResponseWait
+    from crowd.producers.waiting_hooks import RequestWait, RouteWaits
 
     _Handler = Callable[[Request], None]
 
@@ -180,7 +179,7 @@ class ProducerAPI:
         wall_us: Callable[[], int],
         upstreams: UpstreamRegistry | None = None,
         admissions: AdmissionChecksByRoute | None = None,
-        response_relay: ConsumerResponseRelay | None = None,
+        response_relay: RouteWaits | None = None,
         status_api: MessageStatusAPI | None = None,
         replies: Mapping[str, ConfiguredProducerReplies] | None = None,
         handshakes: Mapping[str, WebhookChallengeResponder] | None = None,
@@ -279,7 +278,7 @@ class _IngestRequestHandler:
     admission: RouteAdmissionChecker | None
     header_filter: UntrustedProxyHeaderFilter
     replies: ConfiguredProducerReplies
-    response_relay: ConsumerResponseRelay | None
+    response_relay: RouteWaits | None
 
     def intercept_webhook_challenges(
         self, handshake: WebhookChallengeResponder | None, handler: _Handler | None
@@ -478,7 +477,7 @@ class _IngestRequestHandler:
 
     def _pack_idempotency_digests(
         self, request: Request, body: bytes, client_ip: bytes, admitted: AdmittedRequest,
-        idempotency_key: bytes, wait: ConsumerResponseWait | None,
+        idempotency_key: bytes, wait: RequestWait | None,
     ) -> bytes:  # fmt: skip
         """Return the hashes by which the cluster recognizes a retry of this single message.
 
@@ -543,33 +542,28 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         self.request.reply(reply, headers)
 
     def await_consumer_response(
-        self, store_result: Position | DuplicateOfStoredMessage, wait: ConsumerResponseWait
+        self, store_result: Position | DuplicateOfStoredMessage, wait: RequestWait
     ) -> None:
         """Delay the response until the consumer has responded, or `wait` times out."""
-        request = self.request
-        position = (
-            store_result.position
-            if isinstance(store_result, DuplicateOfStoredMessage)
-            else store_result
-        )
+        if isinstance(store_result, DuplicateOfStoredMessage):
+            position, replayed = store_result.position, [_REPLAYED]
+        else:
+            position, replayed = store_result, []
+        message_id = self.message_log.message_id_codec.id_for_position(position).encode("ascii")
+        headers = (*replayed, (_ID, message_id), *self.cors_headers)
 
-        def respond(result: WaitingClientResult | None) -> None:
-            message_id = self.message_log.message_id_codec.id_for_position(position).encode("ascii")
-            headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
-            if isinstance(store_result, DuplicateOfStoredMessage):
-                headers = (_REPLAYED, *headers)
-            if result and wait.try_relay_response(request, result, headers):
-                return
+        def acknowledge(status_headers: tuple[Header, ...], *, is_delivered: bool) -> None:
+            request = self.request
             if self.replies.success_redirect is not None:
                 request.reply(self.replies.success_redirect, headers)
                 return
             accepted = ACCEPTED_GZIP if accepts_gzip(request.fields.encodings) else ACCEPTED
             reply = self.replies.acknowledgement or accepted
-            if request.fields.conditional and (result is None or result.state != "delivered"):
+            if request.fields.conditional and not is_delivered:
                 reply = _UNCONFIRMED
-            request.reply(reply, (*wait.delivery_status_headers(result, message_id), *headers))
+            request.reply(reply, (*status_headers, *headers))
 
-        wait.start(request, position, respond)
+        wait.start(self.request, position, message_id, headers, acknowledge)
 
     def send_error(self, failure: Failure) -> None:
         error = failure_value(failure)

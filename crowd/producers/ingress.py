@@ -39,7 +39,6 @@ from crowd.producers.route_admission import AdmissionChecksByRoute, RejectionCou
 from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI
 from crowd.producers.validation_queue import ValidationQueue
-from crowd.producers.wait_for_response import ConsumerResponseRelay
 from crowd.sockets.child_process import spawn_helper_process
 
 if TYPE_CHECKING:
@@ -53,7 +52,7 @@ if TYPE_CHECKING:
     from crowd.producers.api import MessageLog
     from crowd.producers.proxy.pass_through_slots import RouteAndPolicy
     from crowd.producers.status_api import MessageStatusSource
-    from crowd.producers.wait_for_response import DeliveryResultSource
+    from crowd.producers.waiting_hooks import RouteWaitsFactory
 
 DRAIN_S: Final = 10.0
 """How long shutdown waits for pending responses. Longer than the default `acknowledge_within`."""
@@ -113,7 +112,7 @@ class RequestHandlerDependencies(NamedTuple):
 
     message_log: MessageLog
     statuses: MessageStatusSource
-    waits: DeliveryResultSource
+    waits: RouteWaitsFactory
 
 
 def wall_us() -> int:
@@ -210,8 +209,8 @@ class RouterBuilder:
             )
             waits_s = {each.path: each.wait_s for each in policies if each.wait_s}
             upstream_routes = {each.path for each in policies if each.answer == "upstream"}
-            message_log, statuses, results = self._backend
-            relay = ConsumerResponseRelay(results, waits_s, self._reactor, upstream_routes)
+            message_log, statuses, create_waits = self._backend
+            relay = create_waits(waits_s, self._reactor, upstream_routes)
             paths = {route.path for route in routes}
             status_api = MessageStatusAPI(
                 statuses, paths, admissions, waits_s.keys() - upstream_routes

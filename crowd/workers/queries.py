@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 QUERIES_MAX: Final = 4_096
 """Maximum outstanding status queries and waits together: four times a node's wait limit
-(`crowd.node.response_waits.WAITS_MAX`). The main process responds to status queries at once.
+(`crowd.waiting.registry.WAITS_MAX`). The main process responds to status queries at once.
 """
 
 

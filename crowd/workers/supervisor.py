@@ -46,9 +46,9 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
-    from crowd.node.response_waits import WaitingClientRegistry
     from crowd.producers.ingress import ActivateRoutesCallback
     from crowd.replica.engine import RaftEngine
+    from crowd.waiting.registry import WaitingClientRegistry
     from crowd.workers.process import WorkerProcess
     from crowd.workers.wire import ConfigureWorker
     from crowd.workers.worker_handle import MainProcessServices
@@ -80,7 +80,7 @@ EXIT_GRACE_S: Final = 2.0
 
 _ACCEPTING: Final = "crowd_http_accepting"
 
-_NO_DEPENDENCIES: Final[Any] = RequestHandlerDependencies(*[None] * 3)  # type: ignore[arg-type]
+_NO_DEPENDENCIES: Final[Any] = RequestHandlerDependencies(None, None, lambda *_: None)  # type: ignore[arg-type]
 """A placeholder: the main process only validates routes, and the workers serve them."""
 
 

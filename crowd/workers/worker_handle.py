@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
     from crowd.producers.status_api import MessageStatusSource
-    from crowd.producers.wait_for_response import DeliveryResultSource
     from crowd.replica.proposal import AcceptResult, ProducerRequest
+    from crowd.waiting.client import DeliveryResultSource
     from crowd.workers.ipc import WorkerIpcConnection
     from crowd.workers.wire import MetricSamples, RouteTableUpdate, ToWorker
 

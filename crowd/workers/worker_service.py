@@ -7,6 +7,7 @@ messages.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred
@@ -16,6 +17,7 @@ from twisted.logger import Logger
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError, MalformedFrameError
 from crowd.producers.ingress import InProcessIngress, RequestHandlerDependencies, utc_now
+from crowd.waiting.client import ConsumerResponseRelay
 from crowd.workers import wire
 from crowd.workers.ipc import WorkerIpcConnection
 from crowd.workers.proposal_client import ProposalClient
@@ -150,7 +152,8 @@ class WorkerService:
         if files is not None:
             # The main process sends the contents, because it may have read them as another user.
             tls = ProducerTLS(files, utc_now, lambda path: self._files.get(path, b""))
-        backend = RequestHandlerDependencies(message_log, self._queries, self._queries)
+        waits = partial(ConsumerResponseRelay, self._queries)
+        backend = RequestHandlerDependencies(message_log, self._queries, waits)
         self._ingress = InProcessIngress(
             self._clock, configuration, backend, self._endpoints, frame.node_id, tls,
             process_count=frame.workers,

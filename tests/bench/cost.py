@@ -18,6 +18,7 @@ import platform
 import random
 import sys
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,10 +31,11 @@ from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import HTTPSender
 from crowd.http.server.listener import HTTPChannelFactory
 from crowd.node.engine_adapters import LocalMessageLog
-from crowd.node.response_waits import WaitingClientRegistry
 from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder, per_process_limits
 from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter
 from crowd.producers.proxy.upstream import UpstreamRegistry
+from crowd.waiting.client import ConsumerResponseRelay
+from crowd.waiting.registry import WaitingClientRegistry
 from tests.bench.batching import Stage
 from tests.bench.traffic import Traffic, response
 from tests.unit.replica.cluster import Cluster
@@ -165,7 +167,8 @@ class Workload:
         if engine is self.leader and self._scenario.reaches_api:
             dispatcher.start_delivering()
         waits = WaitingClientRegistry(clock, engine, dispatcher.awaited)
-        behind = RequestHandlerDependencies(LocalMessageLog(engine), LocalMessageLog(engine), waits)
+        log = LocalMessageLog(engine)
+        behind = RequestHandlerDependencies(log, log, partial(ConsumerResponseRelay, waits))
         slots = PassThroughConnectionLimiter(1024, 1024)
         router = RouterBuilder(behind, UpstreamRegistry(clock, 1024, b"node"), slots).build_router(
             configuration

@@ -797,7 +797,7 @@ DELIVERY = (
         "a follower may have applied more than its leader", "crowd/ledger/queries.py",
         "if position > self.last_position or not known.is_settled(position):",
         "if not known.is_settled(position):",
-        test="tests/unit/node/test_response_waits.py::"
+        test="tests/unit/waiting/test_registry.py::"
         "test_a_message_that_the_leader_has_not_applied_yet_is_waited_for",
     ),
     Mutation(

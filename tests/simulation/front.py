@@ -11,7 +11,7 @@ import random
 
 import msgspec
 
-from crowd.producers.wait_for_response import ConsumerResponseRelay
+from crowd.waiting.client import ConsumerResponseRelay
 
 ROUTE = "/orders"
 WAIT_S = 3.0

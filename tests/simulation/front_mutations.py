@@ -153,7 +153,7 @@ FRONT = (
     ),
     Mutation(
         "acknowledge an expired wait unasked", "a client never gets 200 for a rejected write",
-        "crowd/node/response_waits.py", ".route) in self.upstream_routes", ".route) in ()",
+        "crowd/waiting/registry.py", ".route) in self.upstream_routes", ".route) in ()",
         profile="front", seeds=150,
     ),
     Mutation(
@@ -164,6 +164,6 @@ FRONT = (
     Mutation(
         "release a wait during its rejection", "a wait outlasts the commit of its rejection",
         "crowd/delivery/response_waiters.py", " and position not in table.rejected:", ":",
-        test="tests/unit/node/test_response_waits.py::test_wait_that_expires_during_a_slow_commit_gets_the_rejection",
+        test="tests/unit/waiting/test_registry.py::test_wait_that_expires_during_a_slow_commit_gets_the_rejection",
     ),
 )  # fmt: skip

@@ -8,7 +8,7 @@ that retries with an idempotency key.
 from __future__ import annotations
 
 from crowd.model.message import Position
-from crowd.node.response_waits import WaitingClientRegistry
+from crowd.waiting.registry import WaitingClientRegistry
 from tests.simulation import front
 
 WITHIN_S = 3.0

@@ -15,6 +15,7 @@ LAYERS = (
     "crowd.admin",
     "crowd.workers",
     "crowd.node",
+    "crowd.waiting",
     "crowd.producers", "crowd.producers.admission",
     "crowd.delivery", "crowd.delivery.formats", "crowd.delivery.scheduling",
     "crowd.replica",
@@ -136,6 +137,11 @@ def of_crowd(names: set[str]) -> set[str]:
 def test_package_imports_only_lower_layers(name):
     wrong = {target for target in of_crowd(MODULES[name]) if rank(target) < rank(name)}
     assert not wrong
+
+
+@pytest.mark.parametrize("name", [name for name in MODULES if within(name, ("crowd.producers",))])
+def test_producers_do_not_import_delivery(name):
+    assert not {target for target in MODULES[name] if within(target, ("crowd.delivery",))}
 
 
 @pytest.mark.parametrize("name", [name for name in MODULES if within(name, PURE)])

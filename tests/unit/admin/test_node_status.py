@@ -34,11 +34,11 @@ from crowd.model.errors import ChangeRefusedError, UnknownMemberError
 from crowd.model.histogram import LatencyHistogram
 from crowd.model.idempotency import pack_idempotency_key
 from crowd.model.metrics import METRICS, parse_sample_key
-from crowd.node.response_waits import ResponseWaitCounters
 from crowd.raft.membership import MembershipState
 from crowd.replica.dependencies import DiskSpace
 from crowd.replica.format_version import LogFormatNegotiator
 from crowd.storage.journal.maintenance import MaintenanceCounters
+from crowd.waiting.registry import ResponseWaitCounters
 
 NOW = datetime(2026, 7, 1, tzinfo=UTC)
 EXPIRY = NOW + timedelta(days=100)

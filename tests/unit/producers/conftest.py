@@ -33,7 +33,7 @@ from crowd.producers.replies import replies_by_route
 from crowd.producers.route_admission import AdmissionChecksByRoute, RejectionCounters
 from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI, NotFoundReason
-from crowd.producers.wait_for_response import ConsumerResponseRelay
+from crowd.waiting.client import ConsumerResponseRelay
 from tests.unit.http.client.rig import Endpoint
 
 if TYPE_CHECKING:

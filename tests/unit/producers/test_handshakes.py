@@ -7,6 +7,7 @@ import hmac
 import json
 import random
 import time
+from functools import partial
 from urllib.parse import quote_from_bytes
 
 import pytest
@@ -18,6 +19,7 @@ from crowd.http.server.listener import HTTPChannelFactory
 from crowd.model.errors import ConfigurationError
 from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder
 from crowd.producers.proxy.upstream import UpstreamRegistry
+from crowd.waiting.client import ConsumerResponseRelay
 from tests.unit.producers.conftest import FakeMessageLog, FakeStatuses, FakeWaits, Producer
 
 ROUTE = '[[route]]\npath = "/leads"\n'
@@ -43,7 +45,9 @@ class Hook:
         self.clock, self.log = Clock(), FakeMessageLog()
         self.log.routes = {}
         configuration = from_text(ROUTE + keys.replace("SECRET", f"file:{self.secret}"), "test")
-        backend = RequestHandlerDependencies(self.log, FakeStatuses(), FakeWaits())
+        backend = RequestHandlerDependencies(
+            self.log, FakeStatuses(), partial(ConsumerResponseRelay, FakeWaits())
+        )
         router = RouterBuilder(backend, UpstreamRegistry(self.clock, 1, b"node")).build_router(
             configuration
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import hashlib
 import random
+from functools import partial
 
 import h11
 import pytest
@@ -21,6 +22,7 @@ from crowd.producers.proxy.pass_through_slots import (
     PassThroughConnectionLimiter,
 )
 from crowd.producers.proxy.upstream import UpstreamRegistry
+from crowd.waiting.client import ConsumerResponseRelay
 from tests.unit.http.client.rig import Endpoint, UpstreamSide
 from tests.unit.producers.conftest import FakeMessageLog, FakeStatuses, FakeWaits, Producer
 
@@ -98,7 +100,9 @@ class Proxy:
     def __init__(self, passed="", stored="", *, requests=4, streams=2, **limits):
         self.clock, self.log, self.endpoint = Clock(), FakeMessageLog(), Endpoint()
         self.slots = PassThroughConnectionLimiter(requests, streams)
-        behind = RequestHandlerDependencies(self.log, FakeStatuses(), FakeWaits())
+        behind = RequestHandlerDependencies(
+            self.log, FakeStatuses(), partial(ConsumerResponseRelay, FakeWaits())
+        )
         upstreams = UpstreamRegistry(self.clock, 1, b"node", lambda *_: self.endpoint)
         routes = RouterBuilder(behind, upstreams, self.slots)
         configuration = from_text(CONFIGURATION.format(passed=passed, stored=stored), "test")

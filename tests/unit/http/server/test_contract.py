@@ -38,8 +38,8 @@ from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI, NotFoundReason
-from crowd.producers.wait_for_response import ConsumerResponseRelay
 from crowd.sockets.tls import make_certificate_options, read_certificates, read_private_key
+from crowd.waiting.client import ConsumerResponseRelay
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

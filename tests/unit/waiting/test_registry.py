@@ -15,8 +15,6 @@ from crowd.model.command import (
     UpgradeLogFormat,
 )
 from crowd.model.message import ConsumerId, Position
-from crowd.node.response_transfer import ConsumerResponseReassembler
-from crowd.node.response_waits import WAITS_MAX, WaitingClientRegistry
 from crowd.peers.wire import (
     INLINE_BODY_BYTES_MAX,
     LEGACY_BODY_BYTES_MAX,
@@ -24,6 +22,8 @@ from crowd.peers.wire import (
     ResponseBodyChunk,
     SubscribeToDelivery,
 )
+from crowd.waiting.registry import WAITS_MAX, WaitingClientRegistry
+from crowd.waiting.transfer import ConsumerResponseReassembler
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
 DONE = WaitingClientResult("delivered", 201, ((b"X-A", b"b"),), b"made")

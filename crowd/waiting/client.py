@@ -1,4 +1,4 @@
-"""Relay of consumers' responses: delays a producer's response until the consumer has responded.
+"""The client's end of a wait: holds its connection until the consumer has responded.
 
 A producer waits if it sends ``Prefer: wait=N`` (RFC 7240, section 4.3), if its write is
 conditional, or if the route requires it. A conditional write (RFC 9110, section 13) guards against
@@ -27,11 +27,11 @@ from crowd.delivery.client_response import (
 from crowd.http.server.problems import DEAD_LETTER, problem_reply
 from crowd.http.server.response import make_reply
 from crowd.model.message import RESPONSE_MARK, ConsumerId, make_waiting_client_header
-from crowd.producers.proxy.large_response import CHUNK_BYTES, LargeResponseWriter
 from crowd.producers.status_api import STATUS_PATH_PREFIX
+from crowd.waiting.large_response import CHUNK_BYTES, LargeResponseWriter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping, Sequence
+    from collections.abc import Container, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
 
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from crowd.http.server.response import Reply
     from crowd.model.clock import Clock
     from crowd.model.message import Position, RouteId
+    from crowd.producers.waiting_hooks import Acknowledge
 
 _STATE: Final = b"Crowd-State"
 _CORS: Final = b"access-control-"
@@ -170,25 +171,28 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
     _started: tuple[Position, ConsumerId, Deferred[WaitingClientResult | None]] | None = None
 
     def start(
-        self,
-        request: Request,
-        position: Position,
-        on_result: Callable[[WaitingClientResult | None], None],
-    ) -> None:
+        self, request: Request, position: Position, message_id: bytes,
+        headers: tuple[Header, ...], acknowledge: Acknowledge,
+    ) -> None:  # fmt: skip
         """Wait for the stored message's delivery result, and free the request's body meanwhile.
 
-        `on_result` gets None on timeout, and at once if there is no consumer or the client has
-        left. It is not called if the client disconnects during the wait.
+        The client is acknowledged at once if there is no consumer or the client has left.
         """
+
+        def respond(result: WaitingClientResult | None) -> None:
+            if result is None or not self._try_relay_response(request, result, headers):
+                is_delivered = result is not None and result.state == "delivered"
+                acknowledge(self._status_headers(result, message_id), is_delivered=is_delivered)
+
         if self.consumer is None or self._is_disconnected:
-            on_result(None)
+            respond(None)
             return
         request.connection.release_request_body(request)
         pending = self.relay.results.wait_for_delivery_result(
             position, self.consumer, self.within_s
         )
         self._started = (position, self.consumer, pending)
-        pending.addCallback(on_result)
+        pending.addCallback(respond)
 
     def cancel_and_take_deferred(self) -> Deferred[WaitingClientResult | None] | None:
         """Stop waiting because the client left; return the result's unfired Deferred, if any."""
@@ -208,7 +212,7 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
 
         self.relay.clock.callLater(HALF_CLOSED_S, end_wait)
 
-    def delivery_status_headers(
+    def _status_headers(
         self, result: WaitingClientResult | None, message_id: bytes
     ) -> tuple[Header, ...]:
         """Return the headers that crowd's own response gets when it has no response to relay.
@@ -222,7 +226,7 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         location = (b"Location", STATUS_PATH_PREFIX.encode("ascii") + message_id)
         return (state, *self.preference_applied, location)
 
-    def try_relay_response(
+    def _try_relay_response(
         self, request: Request, result: WaitingClientResult, extra_headers: tuple[Header, ...]
     ) -> bool:
         """Send the producer the consumer's response or an error; False if there is neither."""

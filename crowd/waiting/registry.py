@@ -2,7 +2,7 @@
 
 Only the leader delivers messages, so a node registers each wait with the leader, either locally or
 over the peer connection (`crowd.peers.wire.SubscribeToDelivery`). The leader's side is
-``crowd.delivery.response_waiters``, and ``crowd.producers.wait_for_response`` builds the HTTP
+``crowd.delivery.response_waiters``, and ``crowd.waiting.client`` builds the HTTP
 response. A wait does not affect its message, which is already accepted.
 
 A wait continues across a leader change. The old leader may have logged a rejection, and the client
@@ -32,11 +32,6 @@ from crowd.delivery.client_response import (
 )
 from crowd.delivery.response_waiters import UNKNOWN, WaitingClientResult
 from crowd.model.message import ConsumerId, Position
-from crowd.node.response_transfer import (
-    CHUNKS_SINCE,
-    ConsumerResponseChunker,
-    ConsumerResponseReassembler,
-)
 from crowd.peers.wire import (
     INLINE_BODY_BYTES_MAX,
     LEGACY_BODY_BYTES_MAX,
@@ -44,6 +39,11 @@ from crowd.peers.wire import (
     ResponseBodyChunk,
     ResponseBodyChunkAck,
     SubscribeToDelivery,
+)
+from crowd.waiting.transfer import (
+    CHUNKS_SINCE,
+    ConsumerResponseChunker,
+    ConsumerResponseReassembler,
 )
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.producers.wait_for_response import extract_wait_preference
+from crowd.waiting.client import extract_wait_preference
 
 
 @pytest.mark.parametrize(

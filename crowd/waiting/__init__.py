@@ -1,0 +1,1 @@
+"""Clients that wait for a consumer's response to their write."""

@@ -276,7 +276,7 @@ class Consumer:
     def drop_filtered_out_messages(
         self, position_ranges: Sequence[tuple[Position, Position]]
     ) -> None:
-        """Remove the inclusive `position_ranges` from the backlog, as excluded by the filter."""
+        """Settle the messages in the inclusive `position_ranges` as excluded by the filter."""
         for start, end in position_ranges:
             first, last = max(start, self.watermark + 1), min(end, self._index.last)
             for a, b in self.settled.gaps(first, last) if first <= last else ():
@@ -287,7 +287,7 @@ class Consumer:
         self.settle(position_ranges)
 
     def settle(self, position_ranges: Iterable[tuple[int, int]]) -> None:
-        """Remove the messages in the inclusive `position_ranges` from the backlog.
+        """Settle the messages in the inclusive `position_ranges`.
 
         Positions that do not exist yet are ignored, since they cannot have been delivered.
         """
@@ -359,7 +359,7 @@ class Consumer:
         return found
 
     def is_settled(self, position: Position) -> bool:
-        """Return whether the consumer is done with the message at `position`, or never gets it."""
+        """Return whether the message at `position` is settled, or is not for this consumer."""
         return (
             position <= self.watermark
             or position in self.settled
@@ -367,7 +367,7 @@ class Consumer:
         )
 
     def select_settled(self, positions: Collection[Position]) -> list[Position]:
-        """Return those of `positions` (non-empty, all this consumer's) that are not pending."""
+        """Return those of `positions` (non-empty, all this consumer's) that are settled."""
         first, last = min(positions), max(positions)
         if first > self.watermark and not self.settled.overlaps(first, last):
             return []  # the usual case
@@ -392,7 +392,7 @@ class Consumer:
         return next(self._subscribed_position_ranges(position, position), None) is not None
 
     def is_own_settled(self, position: Position) -> bool:
-        """Return whether a message of this consumer is delivered, dead, filtered out or skipped."""
+        """Like `is_settled`, but faster, for a message that is known to be this consumer's."""
         return position <= self.watermark or position in self.settled
 
     def _routes_and_end_positions(

@@ -65,7 +65,7 @@ class ErasureTask(msgspec.Struct, frozen=True):
 def _position_of_each_message(
     first_position: Position, message_count: int, duplicates: PackedDuplicateRanges
 ) -> list[int]:
-    """Return the sequence number of each of an accepted batch's messages, in batch order.
+    """Return the position of each of an accepted batch's messages, in batch order.
 
     New messages are numbered from `first_position`. A duplicate gets the number of the original, or
     0 if its idempotency key belongs to a different request.

@@ -68,7 +68,7 @@ class MessageSpanInLogEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 class PositionIndex:
-    """Map from each stored message's sequence number to its log entry. Ranges are inclusive."""
+    """Map from each stored message's position to its log entry. Ranges are inclusive."""
 
     def __init__(self, *, chunk_rows: int = CHUNK_ROWS) -> None:
         self._chunk_rows = chunk_rows
@@ -289,7 +289,7 @@ class PositionIndex:
         return Position(chunk.firsts[row] - 1) if row < len(chunk.firsts) else self.last
 
     def first_position_at_or_after(self, index: Index, offset_in_batch: int) -> Position:
-        """Return the sequence number of the first message stored at or after a place in the log.
+        """Return the position of the first message stored at or after a place in the log.
 
         If there is none, it is the next unused number. Messages that were rejected or deduplicated
         do not count. Costs two binary searches.

@@ -313,7 +313,7 @@ class LedgerQueries:
 
     @property
     def total_settled_bytes(self) -> int:
-        """Total bytes that have left the cluster's backlog, for measuring its drain rate."""
+        """Total bytes before the cluster's backlog, for measuring its drain rate."""
         return self.position_index.bytes_total - self.backlog_bytes
 
     # --- Other delivery state ---------------------------------------------------------------------

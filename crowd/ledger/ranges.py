@@ -1,4 +1,4 @@
-"""Set of integers stored as ranges, such as the sequence numbers of delivered messages.
+"""Set of integers stored as ranges, such as the positions of delivered messages.
 
 The set is a sorted array of boundaries, 16 bytes per range, in which each range's first value
 alternates with the value after its last. Positions are dense, so a large set needs few ranges.

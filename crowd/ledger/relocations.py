@@ -9,13 +9,13 @@ Messages are copied in *passes*, in ascending order. For example:
 
     entry  10  AcceptMessages    position 1, for a consumer that is down
     ...        AcceptMessages    positions 2 to 9000, all delivered; entry 800 ends at position 7000
-    entry 901  RelocateMessages of 1 covers positions 1 to 7000, and starts a pass
+    entry 901  RelocateMessages  copies position 1, covers positions 1 to 7000, and starts a pass
     entry 990  AllowCompaction   up to 800: the pass has covered 7000, and started after entry 800
 
 Invariant: every pending message up to `cursor`, the last position that the pass has covered, has a
 copy at or after `started_index`, the first entry of the pass.
 
-Invariant: every pending message at or below the compaction index has a record here, and every
+Invariant: every pending message at or below the compactable index has a record here, and every
 record points to an entry above that index.
 """
 
@@ -52,7 +52,7 @@ _RECORD_BYTES: Final = sum(array(code).itemsize for code in _TYPE_CODES)
 
 
 class Relocation(NamedTuple):
-    """Where an old pending message was copied to, so that its log entry could be compacted.
+    """The new location of a relocated message.
 
     ``total_bytes_through`` is the size of this and all earlier messages. With it, nodes compute the
     same backlog sizes whether or not they have compacted the original entry.
@@ -68,9 +68,9 @@ class Relocation(NamedTuple):
 
 
 class RelocationIndex:
-    """Index of the pending messages that were copied to the end of the log to allow compaction.
+    """The locations of relocated messages, and the progress of the current pass.
 
-    It also tracks the copying. Ranges are inclusive. A record may outlive its message's delivery.
+    Ranges are inclusive. A record may outlive its message's delivery.
     """
 
     def __init__(self) -> None:
@@ -181,9 +181,9 @@ class RelocationIndex:
         return range(start, max(start, bisect_right(self._positions, last)))
 
     def snapshot_state(self) -> SnapshotFields:
-        """Return the progress in copying old messages, and the hash of the copies' locations.
+        """Return the progress of the pass, and the hash of the copies' locations.
 
-        The result is empty if no message was ever copied for compaction.
+        The result is empty if no message was ever relocated.
         """
         if not self.started_index:
             return []

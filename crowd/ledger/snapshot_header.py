@@ -131,7 +131,7 @@ class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
 
 
 class RelocationSnapshot(CborStruct, frozen=True):
-    """Snapshot of how far undelivered messages have been copied forward to allow log compaction.
+    """Snapshot of the progress of the current relocation pass.
 
     The fields are those of `RelocationIndex`. ``digest`` hashes the copies' locations.
     """
@@ -145,8 +145,7 @@ class RelocationSnapshot(CborStruct, frozen=True):
 class LogCompactionLimitSnapshot(CborStruct, frozen=True):
     """The log index and message position up to which every node may delete its log.
 
-    ``relocation`` tracks the copying of older undelivered messages to the end of the log. It is
-    absent until that first happens (log format 3).
+    ``relocation`` is absent until the first relocation (log format 3).
     """
 
     index: _Index

@@ -26,7 +26,7 @@ SAMPLE_EVERY_POSITIONS: Final = 4_096
 
 
 class TimeToPositionIndex:
-    """Sparse map from acceptance time to message sequence number, coarser for older times."""
+    """Sparse map from acceptance time to position, coarser for older times."""
 
     def __init__(self) -> None:
         self._times_us = array("Q")

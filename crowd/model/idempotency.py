@@ -70,7 +70,7 @@ class DuplicateOfStoredMessage(msgspec.Struct, frozen=True, gc=False):
 
 
 class BulkRequestResult(msgspec.Struct, frozen=True, gc=False):
-    """The sequence numbers assigned to the ``count`` messages of one bulk request.
+    """The positions assigned to the ``count`` messages of one bulk request.
 
     New messages are numbered consecutively from ``first``. ``replayed`` lists, in ascending order,
     those that were not stored because their idempotency key was known.

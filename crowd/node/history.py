@@ -39,7 +39,7 @@ RATE_WINDOW_S: Final = 10.0
 
 
 class _ConsumerMessageTotalsOverTime(NamedTuple):
-    """One consumer's running totals of accepted and finished messages, at each sample time."""
+    """One consumer's running totals of accepted and settled messages, at each sample time."""
 
     accepted: array[int]
     settled: array[int]
@@ -48,11 +48,12 @@ class _ConsumerMessageTotalsOverTime(NamedTuple):
 class MessageRates(NamedTuple):
     accepted_per_s: float
     rates_by_consumer: dict[ConsumerId, tuple[float, float]]
+    """Messages accepted and messages settled, per second."""
 
 
 @dataclass(eq=False)
 class ThroughputHistory:
-    """Time series of accepted and finished message counts, for the dashboard.
+    """Time series of accepted and settled message counts, for the dashboard.
 
     Sampling starts once the node has caught up with the log, so that old messages do not count.
     Reactor thread only.

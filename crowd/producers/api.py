@@ -132,7 +132,7 @@ class MessageLog(Protocol):
 
     @property
     def message_id_codec(self) -> MessageIdCodec:
-        """The mapping between message ids and positions (sequence numbers)."""
+        """The mapping between message ids and positions."""
 
     @property
     def log_format_version(self) -> int:

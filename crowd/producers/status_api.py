@@ -48,7 +48,7 @@ class NotFoundReason(enum.Enum):
     UNKNOWN = "unknown"
     """As far as this node knows, no message was accepted at that position."""
     COMPACTED = "released"
-    """The message was processed by all consumers and is no longer retained."""
+    """The message was settled by all consumers and is no longer retained."""
 
 
 class MessageStatusSource(Protocol):
@@ -56,7 +56,7 @@ class MessageStatusSource(Protocol):
 
     @property
     def message_id_codec(self) -> MessageIdCodec:
-        """The mapping between message ids and positions (sequence numbers)."""
+        """The mapping between message ids and positions."""
 
     def find_status(self, position: Position) -> Deferred[MessageStatus | NotFoundReason]:
         """Look up a message's delivery status. Fails with RefusedError if it is unavailable."""

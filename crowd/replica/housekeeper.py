@@ -160,8 +160,8 @@ class Housekeeper:
     def _propose_promotion_and_compaction(self) -> None:
         """Propose the leader's due commands.
 
-        They promote or demote a member, allow log compaction, remove a finished replay, or copy old
-        undelivered messages to the end of the log.
+        They promote or demote a member, allow log compaction, remove a finished replay, or relocate
+        old pending messages.
         """
         replica = self._replica
         raft, compaction = replica.raft, replica.compaction
@@ -170,7 +170,7 @@ class Housekeeper:
         )
         permit = compaction.next_command() or compaction.noop_if_due()
         if permit is not None and not raft.is_replicated_on_quorum(permit.index):
-            # A quorum must first store everything being released, including dead letter payloads.
+            # A quorum must first store those entries, including their dead letter payloads.
             permit = None
         removals = commands_to_end_replays(
             replica.ledger, is_disk_nearly_full=replica.backpressure.is_disk_nearly_full

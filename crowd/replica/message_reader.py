@@ -52,7 +52,7 @@ class LogMessageReader:
         try:
             entry = replica.journal.entry(log_index)[0]
         except IndexError:
-            # A follower lacks unreleased entries while it catches up, but a leader never should.
+            # A follower lacks needed entries while it catches up, but a leader never should.
             if (
                 replica.is_leading
                 and replica.ledger.compactable_index < log_index < replica.journal.first_index

@@ -124,7 +124,7 @@ class ProposedMessageBatch:
         self.notified = 0
 
     def notify_committed(self, first_position: int, duplicate_spans: bytes) -> None:
-        """Send the waiting producers the sequence numbers that their committed messages received.
+        """Send the waiting producers the positions that their committed messages received.
 
         Duplicates received none. `crowd.model.idempotency` defines how their list is packed.
         """

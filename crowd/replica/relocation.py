@@ -38,7 +38,7 @@ GARBAGE_FACTOR: Final = 4
 would copy the backlog of a consumer that merely lags; a higher one would waste more disk."""
 
 ALWAYS_RELOCATE_BYTES: Final = 16 << 20
-"""On a full disk the log stops growing, and followers need a few more releases to reach their own
+"""On a full disk the log stops growing, and followers need more compactions to reach their own
 checkpoints. Previously relocated messages up to this total size are then always copied again."""
 
 HEADROOM_BYTES: Final = 128 << 20
@@ -70,7 +70,7 @@ class _PendingScan(NamedTuple):
 
 
 class Relocator:
-    """Leader task that copies old undelivered messages to the end of the log.
+    """Leader task that relocates old pending messages to the end of the log.
 
     Otherwise a few of them would prevent compaction of everything after them.
     """
@@ -94,7 +94,7 @@ class Relocator:
         self._in_flight_index = 0
 
     def can_free_disk(self, last_position: Position) -> bool:
-        """Return whether copying the undelivered messages to the log's end would free disk space."""
+        """Return whether relocating the pending messages up to a position would free disk space."""
         messages, size_bytes = self._backlog_behind(last_position)
         return (
             messages <= RELOCATED_MAX
@@ -107,7 +107,7 @@ class Relocator:
     ) -> RelocateMessages | UpgradeLogFormat | None:
         """Return the next step towards compacting the log up to a checkpoint, if there is one.
 
-        The command copies undelivered messages from before the checkpoint to the end of the log, or
+        The command copies pending messages from before the checkpoint to the end of the log, or
         first upgrades to a log format that allows this. The caller must propose it immediately.
         """
         if self._ledger.applied_index < self._in_flight_index:
@@ -167,14 +167,12 @@ class Relocator:
         return command
 
     def _pass_cursor(self, compaction_target: Checkpoint) -> Position:
-        """Return the position up to which undelivered messages have been copied to the log's end.
+        """Return the position up to which the current pass has relocated pending messages.
 
-        Returns 0 if the copying must start over for this checkpoint.
+        Returns 0 if a new pass must start for this checkpoint.
         """
         relocations = self._ledger.relocations
-        if (
-            compaction_target.index >= relocations.started_index
-        ):  # its copies would be released, too
+        if compaction_target.index >= relocations.started_index:  # its copies would be deleted too
             return Position(0)
         # A new pass drops the records of messages that were delivered since they were copied.
         is_crowded = relocations.count_through(relocations.cursor) > RELOCATED_MAX
@@ -220,7 +218,7 @@ class Relocator:
         return UpgradeLogFormat(RELOCATE_SINCE)
 
     def _build_command(self, after_position: Position, last_position: Position) -> RelocateMessages:
-        """Build a command that copies undelivered messages in a position range to the log's end."""
+        """Build a command that copies pending messages in a position range to the log's end."""
         pending, through = self._scan_pending(after_position, last_position)
         entries: dict[Index, tuple[int, tuple[bytes, ...]]] = {}
         read_bytes = 0

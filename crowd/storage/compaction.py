@@ -2,15 +2,15 @@
 
 - A checkpoint holds the ledger as of an applied entry. It becomes valid once that entry and all
   dead letters up to it are durable, and their erasures are complete.
-- The leader permits compaction by proposing `AllowCompaction` for a checkpoint (it *releases* the
-  log up to there). Every earlier message must be past its retention and *settled*: delivered to,
-  skipped or dead-lettered by every consumer. A node that starts from there is then missing nothing.
-- A few old pending messages do not block a release: ``crowd.replica.relocation`` first copies them
+- The leader permits compaction by proposing `AllowCompaction` for a checkpoint, up to which the log
+  is then *compactable*. Every earlier message must be past its retention and settled by every
+  consumer. A node that starts from there is then missing nothing.
+- A few old pending messages do not block this: ``crowd.replica.relocation`` first copies them
   to the end of the log.
-- Each node's log starts at its base checkpoint, the newest one at or below the released index.
+- Each node's log starts at its base checkpoint, the newest one at or below the compactable index.
 - Log growth normally drives all of this. When disk space is low, producers are rejected and the log
   stops growing, which would be a deadlock. So in that state every entry triggers a checkpoint, and
-  the leader appends no-op entries until everything settled is released.
+  the leader appends no-op entries until everything settled is compactable.
 
 Reactor thread only.
 """
@@ -129,9 +129,9 @@ class LogCompactor:
         """Turn early checkpoints on or off, so that an idle node that is low on disk deletes its log.
 
         They are on while the disk is low, no messages arrive, and no consumer has a backlog (or
-        `can_relocate`: the backlog can be copied to the end of the log). They end once the leader
-        allows compaction past this node's last message, plus a few more rounds, because other
-        nodes' checkpoints may be at later entries. `now_s` is monotonic.
+        `can_relocate` it). They end once the leader allows compaction past this node's last
+        message, plus a few more rounds, because other nodes' checkpoints may be at later entries.
+        `now_s` is monotonic.
         """
         ledger = self._ledger
         self._now_s = now_s

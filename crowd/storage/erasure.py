@@ -11,10 +11,10 @@ an erasure until its pass is complete, so a node that stops midway repeats it. A
 the search text of every finished replay whose definition it reads.
 
 If the position index has forgotten a message's entry, the pass blanks all accepted messages that
-the index has forgotten. Those are released, so no consumer reads them there.
+the index has forgotten. Those are compactable, so no consumer reads them there.
 
 Invariant: a dead letter's payload is blanked only if its message is erased. A dead letter outlives
-the release of its entry, and a node that applies the entry takes the payload from it.
+the compaction of its entry, and a node that applies the entry takes the payload from it.
 """
 
 from __future__ import annotations

@@ -156,7 +156,7 @@ class ProposalClient:
         self, route: RouteId, encoded_message: bytes, idempotency_digests: bytes = NO_KEY,
         received_s: float = 0.0,
     ) -> Deferred[Position | DuplicateOfStoredMessage]:  # fmt: skip
-        """Store a message; fire with its sequence number once it is durable on a quorum.
+        """Store a message; fire with its position once it is durable on a quorum.
 
         The results and errors are those of `MessageLog.accept`. The Deferred completes within
         `acknowledge_within_s` plus `GRACE_S`.

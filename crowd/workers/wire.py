@@ -194,7 +194,7 @@ class MessagesStored(CborStruct, frozen=True, tag=18):
     """Frame that reports to a worker that some of the messages that it sent are durable (I1).
 
     They belong to ``count`` consecutive single-message requests of a batch, and have consecutive
-    sequence numbers from ``position``.
+    positions from ``position``.
     """
 
     batch_id: Counted

@@ -77,7 +77,7 @@ def parse_since_and_until(
 ) -> TimeAndPositionRange:
     """Parse the ``since`` and ``until`` parameters, each a time or a message ID.
 
-    `position_for_message_id` returns an ID's sequence number, or None for another cluster's ID.
+    `position_for_message_id` returns an ID's position, or None for another cluster's ID.
     Raises ValueError.
     """
 

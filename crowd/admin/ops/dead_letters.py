@@ -100,7 +100,7 @@ class DeadLetterAdmin:
         return found, numbers[-1] if len(numbers) == SCANNED_MAX else None
 
     def message_position(self, message_id: str) -> int | None:
-        """Return the sequence number in a message id; None if the id is another cluster's."""
+        """Return the position in a message id; None if the id is another cluster's."""
         return self._ledger.ids.position_for_id(message_id)
 
     def describe_dead_letter_by_number(self, number: int) -> dict[str, Any]:

@@ -279,7 +279,7 @@ class MessageSearch:
         self._through = self._last_position
 
     def _first_readable_position(self) -> int:
-        """Return the sequence number of the oldest message that is still in this node's log files.
+        """Return the position of the oldest message that is still in this node's log files.
 
         The position index is trimmed in chunks, so it may still list compacted messages.
         """

@@ -66,7 +66,7 @@ def encode_batch_http_head(
     """Return a batch's request line and headers, including the final empty line.
 
     Replayed dead letters are batched separately and marked ``Crowd-Replay``. The Crowd-Position
-    headers give the lowest and highest message sequence number, whatever the order of `items`.
+    headers give the lowest and highest position, whatever the order of `items`.
     """
     positions = [metadata.position for _, metadata in items]
     replay = [b"Crowd-Replay: 1"] if all(metadata.replay for _, metadata in items) else []

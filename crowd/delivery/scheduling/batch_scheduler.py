@@ -194,10 +194,10 @@ class BatchScheduler(DeliveryScheduler):
             message, size = carried
             self._batcher.count_message_if_it_fits(size, now_s)  # the first message always fits
             self._add_message_to_batch(message)
-        finished = select_settled(batch)
-        for position in finished:
+        settled = select_settled(batch)
+        for position in settled:
             del batch[position]
-        self.queue.unblock_ordered_successors(finished)
+        self.queue.unblock_ordered_successors(settled)
         batch = {
             p: message
             for p, message in batch.items()

@@ -1,7 +1,7 @@
 """Queue of one consumer's undelivered messages.
 
 Selects the next message among new messages, due retries and dead letters, in order per ordering
-key. Messages are identified by *position*, their sequence number. The `watermark` is the position
+key. Messages are identified by position. The `watermark` is the position
 up to which none is pending, and the `cursor` is the last position loaded from the ledger.
 
 Each loaded position is either with the scheduler or in exactly one place here: behind an earlier
@@ -249,7 +249,7 @@ class PendingMessageQueue:
             self._inherited.pop(position, None)
 
     def unblock_ordered_successors(self, positions: Iterable[Position]) -> None:
-        """Mark messages as finished, so that the next with each one's ordering key can be sent."""
+        """Mark messages as settled, so that the next with each one's ordering key can be sent."""
         if self.key_queues is not None:
             for position in positions:
                 if position < 0:

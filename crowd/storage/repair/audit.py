@@ -3,10 +3,10 @@
 The ledger lists them, but their bytes are in the log and the dead-letter store. A node that is
 catching up can lack them:
 
-    entry  10  AcceptMessages             position 1, for a consumer that is down
-    entry 800  the leader's snapshot      position 1 is pending; the node's log starts here
-    entry 901  RelocateMessages  the only remaining copy of position 1
-    entry 990  AllowCompaction            up to 800; only now does delivery read the copy
+    entry  10  AcceptMessages         position 1, for a consumer that is down
+    entry 800  the leader's snapshot  position 1 is pending; the node's log starts here
+    entry 901  RelocateMessages       the only remaining copy of position 1
+    entry 990  AllowCompaction        up to 800; only now does delivery read the copy
 
 A log that ends before entry 901 has lost the message. One that ends before entry 990 has it, but
 must be completed before it is used (``crowd.storage.repair.first_commands``). Bytes can also be

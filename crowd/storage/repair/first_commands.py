@@ -4,8 +4,9 @@ A log can end before the entries that its content relies on (``crowd.storage.rep
 new cluster starts with commands that take their place. They are ordinary commands of log format 3,
 so every member computes the same ledger from them. A complete log needs none.
 
-Invariant: after them, every pending message and dead letter is readable, the log is released up to
-the base checkpoint, and the ledger's digest can be compared, without which no checkpoint is taken.
+Invariant: after them, every pending message and dead letter is readable, the log is compactable up
+to the base checkpoint, and the ledger's digest can be compared, without which no checkpoint is
+taken.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Sources: the URL Standard, section 5.1 (``application/x-www-form-urlencoded``), and RFC 7578
 (``multipart/form-data``). Every function takes linear time, and raises ValueError with a reason
 that quotes nothing from the input.
+
+A form's character set is the ``charset`` of its Content-Type, or else the value of its field
+``_charset_`` (which browsers fill in) or ``charset`` (which PayPal sends), or else UTF-8.
 """
 
 from __future__ import annotations
@@ -12,13 +15,37 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
+from crowd.model.charset import UTF8, decode_text, find_codec, is_plain_ascii, is_single_byte
+
 Fields = dict[str, list[str]]
 """The values of each field, in their original order."""
 
 
 class ParsedForm(NamedTuple):
+    """A form's text fields. Those named in ``errors`` could not be decoded, and lack their values."""
+
     text_fields: Fields
+    errors: dict[str, str]
     has_files: bool = False
+
+    def values_of(self, name: str) -> list[str]:
+        """Return the values of one field. Raises ValueError only if that field may be undecodable."""
+        error = self.errors.get(name) or (not name.isascii() and self.errors.get(_UNKNOWN_NAME))
+        if error:
+            raise ValueError(error)
+        return self.text_fields.get(name, [])
+
+    def all_fields(self) -> Fields:
+        """Return all text fields. Raises ValueError if any is undecodable."""
+        if self.errors:
+            raise ValueError(next(iter(self.errors.values())))
+        return self.text_fields
+
+
+class _RawField(NamedTuple):
+    name: bytes
+    value: bytes
+    charset: bytes = b""
 
 
 FIELDS_MAX: Final = 10_000
@@ -27,11 +54,8 @@ FIELDS_MAX: Final = 10_000
 _PARAMETER: Final = re.compile(rb';[ \t]*+([\w*-]++)=(?:"((?:[^"\\]|\\.)*+)"|([^;\s]*+))')
 _DISPOSITION: Final = re.compile(rb"\r\ncontent-disposition:([^\r]*)", re.IGNORECASE)
 _PART_TYPE: Final = re.compile(rb"\r\ncontent-type:([^\r]*)", re.IGNORECASE)
-# An allowlist, because Python also has codecs that are not character sets, some of them quadratic.
-_CHARSET: Final = re.compile(
-    rb"utf-?(?:16|32)(?:-?[bl]e)?|iso-?8859-\d\d?|latin-?1|(?:windows-|cp)125\d|koi8-[ru]"
-    rb"|shift[_-]jis|euc-(?:jp|kr)|iso-2022-jp|gb(?:k|2312|18030)|big5"
-)
+_UNKNOWN_NAME: Final = "\N{REPLACEMENT CHARACTER}"
+"""Key in `ParsedForm.errors` for the fields whose name is undecodable."""
 
 
 def header_parameters(value: bytes) -> dict[bytes, bytes]:
@@ -44,41 +68,72 @@ def header_parameters(value: bytes) -> dict[bytes, bytes]:
     }
 
 
-def decode_text(data: bytes, charset: bytes = b"") -> str:
-    """Decode text in `charset`, or else as UTF-8, or else as Windows-1252 like a legacy form."""
-    if charset and _CHARSET.fullmatch(charset.lower()):
-        try:
-            return data.decode(charset.decode().lower())
-        except (LookupError, UnicodeDecodeError):
-            pass
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        try:
-            return data.decode("cp1252")
-        except UnicodeDecodeError:
-            return data.decode("latin-1")
-
-
-def percent_decode(data: bytes, charset: bytes = b"") -> str:
-    """Decode one name or value of a query string or URL-encoded form."""
+def percent_decode(data: bytes) -> bytes:
+    """Return the bytes of one name or value of a query string or URL-encoded form."""
     data = data.replace(b"+", b" ")
-    return decode_text(unquote_to_bytes(data) if b"%" in data else data, charset)
+    return unquote_to_bytes(data) if b"%" in data else data
 
 
-def parse_urlencoded(data: bytes, charset: bytes = b"") -> Fields:
+def parse_urlencoded(data: bytes, charset: bytes = b"") -> ParsedForm:
     _check_field_count(data)
-    fields: Fields = {}
-    for pair in filter(None, data.split(b"&")):
-        name, _, value = pair.partition(b"=")
-        fields.setdefault(percent_decode(name, charset), []).append(percent_decode(value, charset))
-    return fields
+    pairs = (pair.partition(b"=") for pair in data.split(b"&") if pair)
+    fields = [_RawField(percent_decode(name), percent_decode(value)) for name, _, value in pairs]
+    return _decode_fields(fields, charset)
 
 
-def find_urlencoded_values(data: bytes, name: str, charset: bytes = b"") -> list[str]:
-    """Return the values of one field with an ASCII `name`, without decoding the others."""
+def find_ascii_values(data: bytes, name: str) -> list[str] | None:
+    """Return the values of a URL-encoded field with an ASCII `name`, without parsing the others.
+
+    The result is None if a value depends on the form's character set.
+    """
     _check_field_count(data)
-    return [percent_decode(value, charset) for value in _field_regex(name).findall(b"&" + data)]
+    texts = []
+    for encoded in _field_regex(name).findall(b"&" + data):
+        value = percent_decode(encoded)
+        if not is_plain_ascii(value):
+            return None
+        texts.append(value.decode())
+    return texts
+
+
+def _decode_fields(
+    fields: list[_RawField], charset: bytes, *, has_files: bool = False
+) -> ParsedForm:
+    codec = find_codec(charset) if charset else _codec_named_by_field(fields)
+    if codec is not None and codec.startswith(("utf_16", "utf_32")):
+        codec = UTF8  # a page in UTF-16 submits UTF-8 (Encoding Standard, section 4.3)
+    form = ParsedForm({}, {}, has_files)
+    for field in fields:
+        name = _UNKNOWN_NAME
+        try:
+            name = decode_text(field.name, codec)
+            values = form.text_fields.setdefault(name, [])
+            values.append(
+                decode_text(field.value, find_codec(field.charset) if field.charset else codec)
+            )
+        except ValueError as error:
+            form.errors[name] = f"a field {error}"
+    return form
+
+
+def _codec_named_by_field(fields: list[_RawField]) -> str | None:
+    labels = {each.name: each.value for each in fields if each.name in {b"_charset_", b"charset"}}
+    if label := labels.get(b"_charset_"):
+        return find_codec(label)
+    # `charset` may be an ordinary field, as in a form that creates a database. Any bytes are valid
+    # in a single-byte character set, so only the text itself can show that.
+    codec = find_codec(labels.get(b"charset", b"")) or UTF8
+    if is_single_byte(codec) and all(_is_utf8(each.name + b"=" + each.value) for each in fields):
+        return UTF8
+    return codec
+
+
+def _is_utf8(data: bytes) -> bool:
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def _check_field_count(data: bytes) -> None:
@@ -101,7 +156,7 @@ def parse_multipart(data: bytes, content_type: bytes) -> ParsedForm:
     _, *parts = (b"\r\n" + data).split(b"\r\n--" + parameters[b"boundary"], FIELDS_MAX + 1)
     if not parts or not parts.pop().startswith(b"--"):
         raise ValueError(f"it is truncated or has more than {FIELDS_MAX:,} fields")
-    fields: Fields = {}
+    fields: list[_RawField] = []
     has_files = False
     for part in parts:
         head, separator, content = part.partition(b"\r\n\r\n")
@@ -114,7 +169,6 @@ def parse_multipart(data: bytes, content_type: bytes) -> ParsedForm:
             has_files = has_files or bool(content or names.get(b"filename"))
             continue
         part_type = _PART_TYPE.search(head)
-        type_parameters = header_parameters(part_type[1]) if part_type else parameters
-        charset = type_parameters.get(b"charset", b"")
-        fields.setdefault(decode_text(names[b"name"]), []).append(decode_text(content, charset))
-    return ParsedForm(fields, has_files)
+        charset = header_parameters(part_type[1]).get(b"charset", b"") if part_type else b""
+        fields.append(_RawField(names[b"name"], content, charset))
+    return _decode_fields(fields, parameters.get(b"charset", b""), has_files=has_files)

@@ -4,6 +4,7 @@ A `MessageView` decompresses and parses a body only when a selector needs it, an
 is split one level at a time along the pointer (RFC 6901), and values stay in their source form, so
 numbers are exact. A value that does not exist is *absent*. A body that is corrupt, too large or of
 another format is *unreadable*, which raises `UnreadableBodyError`. An empty body has no values.
+A value with bytes that are invalid in its character set is unreadable; the other values are not.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ from werkzeug.routing import Map, parse_converter_args
 
 from crowd.model import content_encoding, form_data
 from crowd.model.body_search import DECODED_BYTES_MAX
+from crowd.model.charset import UTF8, decode_header_value, decode_text, find_codec, is_plain_ascii
 from crowd.model.definition import ROUTES_MAX
-from crowd.model.form_data import FIELDS_MAX, Fields, ParsedForm, decode_text, header_parameters
+from crowd.model.form_data import FIELDS_MAX, Fields, ParsedForm, header_parameters
 from crowd.model.message import Message, producer_name
 
 if TYPE_CHECKING:
@@ -53,6 +55,8 @@ _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _PLACEHOLDER: Final = re.compile(r"<(?:(\w+)(?:\(([^()<>]*)\))?:)?(\w+)>")
 _URLENCODED: Final = b"application/x-www-form-urlencoded"
 _UTF8_BOM: Final = b"\xef\xbb\xbf"
+_XML_OR_JSON_OBJECT: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+[<{]")
+"""The start of a body that is not a form: no form encoder leaves these characters unescaped."""
 
 _split_json: Final = msgspec.json.Decoder(
     dict[str, msgspec.Raw] | list[msgspec.Raw] | str | float | bool | None
@@ -156,9 +160,11 @@ class MessageView:
         if source == "json":
             return self._json_values(name)
         if source == "header":
-            return [decode_text(value) for value in self.header_values(name.encode())]
+            return self._header_texts(name)
         if source == "query":
-            return self.query_fields().get(name, ())
+            return _field_values(
+                self._cached_decode("query", MessageView._parse_query), name, "query"
+            )
         if source == "form":
             return self._form_values(name)
         if source == "path":
@@ -172,7 +178,7 @@ class MessageView:
         """Return the selected value as JSON, or None if absent. Non-JSON sources give strings."""
         if selector.source == "json":
             raw = self._resolve_pointer(selector.name)
-            return None if raw is None else bytes(raw)
+            return None if raw is None else _decode_json_source(raw).encode()
         text = self.select_text(selector)
         return None if text is None else msgspec.json.encode(text)
 
@@ -189,9 +195,6 @@ class MessageView:
                 values.append(value)
         return values
 
-    def query_fields(self) -> Fields:
-        return self._cached_decode("query", MessageView._parse_query)
-
     def body(self) -> bytes:
         """Return the body, decompressed according to its Content-Encoding."""
         if not self.header_values(b"content-encoding"):
@@ -200,20 +203,35 @@ class MessageView:
 
     def utf8_body(self) -> bytes:
         """Return the decompressed body in UTF-8, without a byte order mark."""
+        body = self._transcoded_body()
+        if not body.isascii():
+            _decode_body(body, UTF8)
+        return body
+
+    def _transcoded_body(self) -> bytes:
+        """Like `utf8_body`, but a body that should already be UTF-8 is not validated."""
         body = self.body()
-        if body.isascii() and b"\0" not in body[:2]:
+        if is_plain_ascii(body) and b"\0" not in body[:2]:
             return body
         return self._cached_decode("utf8", MessageView._convert_body_to_utf8)
 
     @property
     def is_form(self) -> bool:
-        """Whether the Content-Type is that of a URL-encoded or multipart form."""
+        """Whether the body is a URL-encoded or multipart form. Raises UnreadableBodyError.
+
+        The Content-Type alone does not decide, because clients such as curl use it by default.
+        """
         essence = self._content_type().partition(b";")[0].strip().lower()
-        return essence in {_URLENCODED, b"multipart/form-data"}
+        if essence == _URLENCODED:
+            return not _XML_OR_JSON_OBJECT.match(self.body())
+        return essence == b"multipart/form-data"
 
     def form_fields(self) -> Fields:
         """Return the text fields of a form. Uploaded files are omitted: see `form_has_files`."""
-        return self._cached_decode("form", MessageView._parse_form).text_fields
+        try:
+            return self._cached_decode("form", MessageView._parse_form).all_fields()
+        except ValueError as error:
+            raise UnreadableBodyError(f"the form cannot be read: {error}") from None
 
     def form_has_files(self) -> bool:
         return self._cached_decode("form", MessageView._parse_form).has_files
@@ -255,11 +273,20 @@ class MessageView:
             raise UnreadableBodyError(f"the array has more than {FIELDS_MAX:,} items")
         return [text for text in map(_json_to_text, items) if text is not None]
 
+    def _header_texts(self, name: str) -> Sequence[str]:
+        try:
+            return [decode_header_value(value) for value in self.header_values(name.encode())]
+        except ValueError as error:
+            raise UnreadableBodyError(f"the header {error}") from None
+
     def _form_values(self, name: str) -> Sequence[str]:
         if name.isascii() and self._content_type() == _URLENCODED:  # fast path: no full parsing
+            body = self.body().removeprefix(_UTF8_BOM)
             with suppress(ValueError):
-                return form_data.find_urlencoded_values(self.body().removeprefix(_UTF8_BOM), name)
-        return self.form_fields().get(name, ())
+                values = form_data.find_ascii_values(body, name)
+                if values is not None and not _XML_OR_JSON_OBJECT.match(body):
+                    return values
+        return _field_values(self._cached_decode("form", MessageView._parse_form), name, "form")
 
     def _decompress_body(self) -> bytes:
         codings = self.header_values(b"content-encoding")
@@ -288,41 +315,44 @@ class MessageView:
 
     def _convert_body_to_utf8(self) -> bytes:
         body = self.body()
-        if body[:64].lstrip()[:1] in {b"{", b"["} and b"\0" not in body[:2]:
+        is_json = body[:64].lstrip()[:1] in {b"{", b"["} and b"\0" not in body[:2]
+        if is_json and not body.isascii():  # ASCII gets here only with ISO-2022-JP's escapes
             with suppress(UnicodeDecodeError):
                 body.decode()
                 return body  # JSON in UTF-8, whatever charset is declared (RFC 8259, 11)
         self._add_to_cache_size(len(body))
         encoding = detect_encoding(body)
-        if encoding == "utf-8":
-            charset = header_parameters(self._content_type()).get(b"charset", b"")
-            return decode_text(body, charset).encode()
+        if encoding == "utf-8-sig":
+            return body.removeprefix(_UTF8_BOM)
+        if encoding == "utf-8":  # no byte order mark or zero bytes, so the label decides
+            codec = find_codec(header_parameters(self._content_type()).get(b"charset", b""))
+            return body if codec == UTF8 else _decode_body(body, codec).encode()
         try:
             return body.decode(encoding).encode()
         except UnicodeError:
             raise UnreadableBodyError(f"the body is not valid {encoding}") from None
 
-    def _parse_query(self) -> Fields:
+    def _parse_query(self) -> ParsedForm:
         query = self.target.partition(b"?")[2]
         try:
-            fields = form_data.parse_urlencoded(query)
+            form = form_data.parse_urlencoded(query)
         except ValueError as error:
             raise UnreadableBodyError(f"the query cannot be read: {error}") from None
-        self._add_fields_to_cache_size(fields, query)
-        return fields
+        self._add_fields_to_cache_size(form.text_fields, query)
+        return form
 
     def _parse_form(self) -> ParsedForm:
         body, content_type = self.body(), self._content_type()
         if not body:
-            return ParsedForm({})
+            return ParsedForm({}, {})
         if not self.is_form:
-            raise UnreadableBodyError("the body's Content-Type is not that of a form")
+            raise UnreadableBodyError("the body is not a form")
         try:
             if content_type[:1] in b"mM":
                 form = form_data.parse_multipart(body, content_type)
             else:
                 charset = header_parameters(content_type).get(b"charset", b"")
-                form = ParsedForm(form_data.parse_urlencoded(body.removeprefix(_UTF8_BOM), charset))
+                form = form_data.parse_urlencoded(body.removeprefix(_UTF8_BOM), charset)
         except ValueError as error:
             raise UnreadableBodyError(f"the form cannot be read: {error}") from None
         self._add_fields_to_cache_size(form.text_fields, body)
@@ -330,7 +360,7 @@ class MessageView:
 
     def _resolve_pointer(self, pointer: str) -> Any:
         """Return the source text of the JSON value at `pointer`, or None."""
-        raw: Any = self.utf8_body() or None
+        raw: Any = self._transcoded_body() or None
         for parent, key, index in _json_pointer_steps(pointer):
             if raw is None or (parent and memoryview(raw)[0] not in b"[{"):
                 return None
@@ -373,15 +403,38 @@ def _json_children_or_error_text(raw: Any) -> dict[str, msgspec.Raw] | list[msgs
         members = _split_json(raw)
     except RecursionError:
         return "the body's JSON is nested too deeply"
+    except UnicodeDecodeError:
+        return "the body is not valid UTF-8"
     except ValueError:
         return "the body is not valid JSON"
     return members if isinstance(members, (dict, list)) else []
 
 
+def _field_values(form: ParsedForm, name: str, source: str) -> Sequence[str]:
+    try:
+        return form.values_of(name)
+    except ValueError as error:
+        raise UnreadableBodyError(f"the {source} cannot be read: {error}") from None
+
+
+def _decode_body(body: bytes, codec: str | None) -> str:
+    try:
+        return decode_text(body, codec)
+    except ValueError as error:
+        raise UnreadableBodyError(f"the body {error}") from None
+
+
+def _decode_json_source(raw: Any) -> str:
+    try:
+        return str(raw, "utf-8")
+    except UnicodeDecodeError:
+        raise UnreadableBodyError("the selected value is not valid UTF-8") from None
+
+
 def _json_to_text(raw: Any) -> str | None:
     if raw is None:
         return None
-    text = str(raw, "utf-8")
+    text = _decode_json_source(raw)
     if text[0] != '"':
         return None if text == "null" else text
     try:

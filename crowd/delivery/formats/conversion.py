@@ -47,7 +47,7 @@ def convert_body(message: Message, template: str | BodyTemplate) -> Message:
 
 def form_body_to_json(view: MessageView) -> bytes | None:
     """Convert an HTML form to a JSON object; None for other bodies. Raises UnreadableBodyError."""
-    if not view.is_form or _is_json_labelled_as_form(view):
+    if not view.is_form or _is_json_array_labelled_as_form(view):
         return None
     if view.form_has_files():
         raise UnreadableBodyError("the form has an uploaded file")
@@ -73,11 +73,10 @@ def _form_or_json_body_as_json(message: Message, view: MessageView) -> Message:
     return msgspec.structs.replace(message, headers=((b"Content-Type", content_type), *kept))
 
 
-def _is_json_labelled_as_form(view: MessageView) -> bool:
-    """Detect JSON that was sent with a client's default Content-Type, as by ``curl -d``."""
+def _is_json_array_labelled_as_form(view: MessageView) -> bool:
+    """Detect a JSON array that was sent with a client's default Content-Type, as by ``curl -d``."""
     start = view.body()[:64].removeprefix(_UTF8_BOM).lstrip()[:1]
-    # No encoder leaves a brace unescaped, so broken JSON is an error and not a field name.
-    return start == b"{" or (start == b"[" and compact_json(view.utf8_body()) is not None)
+    return start == b"[" and compact_json(view.utf8_body()) is not None
 
 
 def _array_or_single_value(field_name: str, values: Sequence[str]) -> str | Sequence[str]:

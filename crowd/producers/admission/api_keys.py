@@ -150,7 +150,7 @@ def without_query_fields(target: bytes, names: frozenset[str]) -> bytes:
     """Return `target` without the query fields in `names`. The other fields keep their bytes."""
     path, _, query = target.partition(b"?")
     fields = query.split(b"&")
-    kept = [field for field in fields if names.isdisjoint(parse_urlencoded(field))]
+    kept = [field for field in fields if names.isdisjoint(parse_urlencoded(field).text_fields)]
     if len(kept) == len(fields):
         return target
     return b"%b?%b" % (path, b"&".join(kept)) if kept else path

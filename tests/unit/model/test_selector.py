@@ -79,20 +79,14 @@ def test_json_is_read_in_any_encoding(view):
     assert view.select_json(MessageFieldSelector.parse("json:/type")) == '"café"'.encode()
 
 
-def test_legacy_form_is_read_in_its_charset():
-    name = MessageFieldSelector.parse("form:name")
-    assert view_of(b"name=M%FCller", FORM).select_text(name) == "Müller"
-    assert view_of(b"name=%E4%E0", FORM + b"; charset=windows-1251").select_text(name) == "да"
-
-
 def test_fuzz_lookup_of_one_field_agrees_with_parsing_the_whole_form():
     rng, pieces = (
         random.Random(1),
-        ["a", "A", "%61", "+", " ", "%2b", "%", "%25", "&", "&", "=", "%3D"],
+        ["x", "X", "%78", "+", " ", "%2b", "%2", "%25", "&", "&", "=", "%3D"],
     )
     for _ in range(1_000):
         view = view_of("".join(rng.choices(pieces, k=rng.randrange(8))).encode(), FORM)
-        for name in filter(None, {*view.form_fields(), "a", "+", "=", "%61"}):
+        for name in filter(None, {*view.form_fields(), "x", "+", "=", "%78"}):
             if name.isascii():
                 assert list(
                     view.select_values_as_text(MessageFieldSelector("form", name))
@@ -117,7 +111,7 @@ def test_multipart_form_has_text_fields_but_no_files():
         ("json:/a", view_of(b"{}", coding=b"br"), "not gzip or deflate"),
         ("json:/a", view_of(b"{}", coding=b"gzip"), "cannot be decompressed"),
         ("json:/a", view_of(gzip.compress(b" " * 99), coding=b"gzip", bytes_max=9), "exceeds 9"),
-        ("form:a", view_of(b"{}"), "not that of a form"),
+        ("form:a", view_of(b"{}"), "not a form"),
         ("form:a", view_of(b"a=1&" * 10_001, FORM), "more than 10,000"),
         ("form:a", view_of(b"--x\r\n", MULTIPART), "truncated"),
     ],

@@ -96,7 +96,7 @@ def test_template_selects_text_fields_beside_a_file():
         ("json", b'{"private": ', FORM, [], "neither valid JSON nor a form"),
         ("json", b"private", JSON, [GZIP], "cannot be decompressed"),
         ("json", UPLOAD % (b"private", b"x"), MULTIPART, [], "has an uploaded file"),
-        ({"a": "form:a"}, b'{"private": 1}', JSON, [], "not that of a form"),
+        ({"a": "form:a"}, b'{"private": 1}', JSON, [], "not a form"),
         ({"a": "json:/a"}, b"private=1", FORM, [], "not valid JSON"),
     ],
 )

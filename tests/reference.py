@@ -15,9 +15,9 @@ from inspect import cleandoc
 from itertools import groupby
 from pathlib import Path
 
-from crowd.config import aliases, destinations, options, value_types  # noqa: F401 - destinations add keys
+from crowd.config import aliases, destinations, options, toml_values, value_types  # noqa: F401 - destinations add keys
 from crowd.config.schema import SubtableSchema
-from crowd.config.table_reader import REQUIRED, format_toml
+from crowd.config.table_reader import REQUIRED
 
 PAGE = Path(__file__).parents[1] / "docs/reference/configuration.md"
 RENAMED_PAGE = PAGE.with_name("renamed.md")
@@ -80,7 +80,7 @@ def describe_default_and_values(option):
     elif option.default is REQUIRED:
         default = "Required"
     else:
-        toml = f"`{format_toml(option.default)}`"
+        toml = f"`{toml_values.format_value(option.default)}`"
         if values.startswith("`") and toml in values:
             return values.replace(toml, f"{toml} (default)", 1) + "."
         default = "Default " + re.sub(r"(?<=`)\d{5,}", lambda found: f"{int(found[0]):_}", toml)

@@ -6,11 +6,9 @@ for every array of tables, where general-purpose writers put short ones inline.
 
 from __future__ import annotations
 
-import json
-import re
 from typing import Any
 
-_BARE = re.compile(r"[A-Za-z0-9_-]+\Z")
+from crowd.config.toml_values import format_key, format_pairs, quote_for_file
 
 
 def format_toml(content: dict[str, Any]) -> str:
@@ -28,30 +26,11 @@ def format_toml(content: dict[str, Any]) -> str:
             tables += [(f"[[{_format_key(key)}]]", table) for table in value]
         else:
             scalars[key] = value
-    sections = ["\n".join([header, *_format_key_value_lines(table)]) for header, table in tables]
-    return "\n\n".join([*_format_key_value_lines(scalars), *sections]) + "\n"
-
-
-def _format_key_value_lines(table: dict[str, Any]) -> list[str]:
-    return [f"{_format_key(key)} = {_format_value(value)}" for key, value in table.items()]
+    sections = [
+        "\n".join([header, *format_pairs(table, quote_for_file)]) for header, table in tables
+    ]
+    return "\n\n".join([*format_pairs(scalars, quote_for_file), *sections]) + "\n"
 
 
 def _format_key(key: str) -> str:
-    return key if _BARE.match(key) else _format_string(key)
-
-
-def _format_string(text: str) -> str:
-    # JSON's escapes are valid in TOML, which also requires DEL to be escaped.
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
-
-
-def _format_value(value: Any) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, str):
-        return _format_string(value)
-    if isinstance(value, dict):
-        return "{ " + ", ".join(_format_key_value_lines(value)) + " }" if value else "{}"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(_format_value, value)) + "]"
-    return repr(value)
+    return format_key(key, quote_for_file)

@@ -8,7 +8,6 @@ values, including defaults, are recorded for ``crowd check``.
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter
 from contextlib import suppress
@@ -20,6 +19,7 @@ import msgspec
 
 from crowd.config import environment
 from crowd.config.suggestions import suggest_key
+from crowd.config.toml_values import format_key, format_value
 from crowd.config.value_type import Interpolation, InvalidArrayElementError
 from crowd.model.errors import ConfigurationError
 
@@ -32,8 +32,6 @@ REQUIRED: Final = object()
 """Sentinel default for a mandatory key."""
 
 _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*:/*)?([^/?#\\]*)(.*)", re.DOTALL)
-
-_BARE: Final = re.compile(r"[A-Za-z0-9_-]+\Z")
 
 _FORMATTED_MAX: Final = 120
 """Maximum characters of a value quoted in a problem, to keep the message on one line."""
@@ -181,7 +179,7 @@ class TableReader:
         # Variables stay unexpanded in a value that may be secret, because settings go to CI logs.
         shown = written if type_.format_invalid else value
         setting = EffectiveSetting(
-            key, format_toml(shown), is_default, type_.expected, default, help_text
+            key, format_value(shown), is_default, type_.expected, default, help_text
         )
         self.report.settings.append(setting)
         return str(self.report.directory.absolute() / parsed) if type_.is_local_path else parsed
@@ -330,7 +328,7 @@ class TableReader:
 
 
 def _join(prefix: str, name: str) -> str:
-    return f"{prefix}.{_format_key(name)}" if prefix else _format_key(name)
+    return f"{prefix}.{format_key(name)}" if prefix else format_key(name)
 
 
 def _is_interpolated(text: str, where: Interpolation) -> bool:
@@ -353,7 +351,7 @@ def repeated_strings(strings: Iterable[str]) -> list[str]:
 
 def format_for_error(value: object) -> str:
     """Format a value as TOML, on one line of limited length."""
-    return _truncate(format_toml(value))
+    return _truncate(format_value(value))
 
 
 def format_redacted(_: object) -> str:
@@ -364,10 +362,10 @@ def format_redacted(_: object) -> str:
 def format_with_strings_redacted(value: object) -> str:
     """Format a value's type and keys, omitting strings because they may be secrets."""
     if isinstance(value, dict) and value:
-        return _truncate("{ " + ", ".join(f"{_format_key(key)} = …" for key in value) + " }")
+        return _truncate("{ " + ", ".join(f"{format_key(key)} = …" for key in value) + " }")
     if isinstance(value, str | list) and value:
         return "a string" if isinstance(value, str) else "an array"
-    return format_toml(value)
+    return format_value(value)
 
 
 def format_url_redacted(value: object) -> str:
@@ -385,27 +383,3 @@ def format_url_redacted(value: object) -> str:
 
 def _truncate(text: str) -> str:
     return text if len(text) <= _FORMATTED_MAX else text[:_FORMATTED_MAX] + "…"
-
-
-def _format_key(key: str) -> str:
-    """Format a key as TOML, quoting it if necessary."""
-    return key if _BARE.match(key) else _quote_toml_string(key)
-
-
-def _quote_toml_string(text: str) -> str:
-    """Quote a TOML string, escaping terminal control and bidirectional text characters."""
-    quoted = json.dumps(text, ensure_ascii=False)
-    return "".join(one if one.isprintable() else f"\\U{ord(one):08x}" for one in quoted)
-
-
-def format_toml(value: object) -> str:
-    if isinstance(value, str):
-        return _quote_toml_string(value)
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(format_toml, value)) + "]"
-    if isinstance(value, dict):
-        pairs = ", ".join(f"{_format_key(key)} = {format_toml(value[key])}" for key in value)
-        return "{ " + pairs + " }" if pairs else "{}"
-    return str(value)

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from crowd.config import toml_values
 from crowd.config.aliases import RENAMED_VALUES
 from crowd.config.schema import Option
 from crowd.config.successors import with_successors_restored
-from crowd.config.table_reader import format_toml, format_url_redacted
+from crowd.config.table_reader import format_url_redacted
 from crowd.config.value_types import is_secret_reference
 from crowd.model.definition import ConsumerDefinition
 from crowd.model.units import DURATION_UNITS
@@ -87,7 +88,7 @@ def _format_value(name: str, option: Option[Any], value: Any) -> str:
         value = list(value)
     if isinstance(value, str):
         value = RENAMED_VALUES.get(f"consumer.{name}", {}).get(value, value)
-    return format_toml(value if option.type.format_invalid is None else _redact(value))
+    return toml_values.format_value(value if option.type.format_invalid is None else _redact(value))
 
 
 def _with_unit(amount: int | tuple[int, ...], units: dict[str, int]) -> str | list[Any]:

@@ -11,8 +11,8 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from crowd.cli.output import CommandOutput, print_output
-from crowd.config import value_types
-from crowd.config.table_reader import format_for_error, format_toml
+from crowd.config import toml_values, value_types
+from crowd.config.table_reader import format_for_error
 
 if TYPE_CHECKING:
     import argparse
@@ -58,6 +58,6 @@ def format_key_and_config(name: str, key: str) -> list[str]:
         key,
         "",
         "[[route.key]]",
-        f"name = {format_toml(name)}",
-        f"sha256 = [{format_toml(sha256(key.encode('ascii')).hexdigest())}]",
+        f"name = {toml_values.format_value(name)}",
+        f"sha256 = [{toml_values.format_value(sha256(key.encode('ascii')).hexdigest())}]",
     ]

@@ -1,4 +1,4 @@
-"""Parsing of sizes, durations, rates and times, such as ``"1 MiB"``, ``"5 s"`` and ``"200/s"``.
+"""Parsing and formatting of sizes, durations, rates and times, such as ``"5 s"`` and ``"200/s"``.
 
 Invalid text raises ValueError. So does a number without a unit: 30 could mean seconds or
 milliseconds. Callers check ranges.
@@ -123,6 +123,19 @@ def _format_whole_seconds(seconds: int) -> bytes:
 def format_count(count: int, noun: str) -> str:
     """Format a count with its noun: ``"1 message"``, ``"1,200 messages"``."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def format_duration(duration_s: float, *, coarse: bool = False) -> str:
+    """Format a duration as ``"2 h 5 min"`` (at least 1 s), or if `coarse` as ``"2 hours"``."""
+    if duration_s < (120 if coarse else 90):
+        return f"{max(0 if coarse else 1, round(duration_s))} s"
+    minutes = round(duration_s / 60)
+    if not coarse:
+        return f"{minutes} min" if minutes < 90 else f"{minutes // 60} h {minutes % 60} min"
+    for unit, unit_s in (("days", 86_400), ("hours", 3_600)):
+        if duration_s >= 2 * unit_s:
+            return f"{round(duration_s / unit_s)} {unit}"
+    return f"{minutes} minutes"
 
 
 def _parse_quantity(text: str, units: dict[str, int], noun: str) -> int:

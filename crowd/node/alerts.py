@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.model.units import format_count
+from crowd.model.units import format_count, format_duration
 from crowd.node.consumer_warnings import DUPLICATE, ORPHANED
 from crowd.raft.membership import MembershipState
 from crowd.replica.backpressure import LOW_DISK_FACTOR
@@ -191,7 +191,7 @@ def local_node_alerts(engine: RaftEngine, checks: Mapping[str, tuple[bool, str]]
 def unreachable_node_alert(name: str, address: str, unreachable_for_s: float | None) -> Alert:
     why = "The cluster still has a quorum, but may not survive another node failure."
     if unreachable_for_s is not None:
-        why += f" It has been unreachable for {_format_duration(unreachable_for_s)}."
+        why += f" It has been unreachable for {format_duration(unreachable_for_s, coarse=True)}."
     do = f"Restart the node at {address}; it catches up automatically. If it is already running, check the network, and the nodes' logs for connection errors"
     return Alert("CrowdNodeDown", name, f"Node {name} is unreachable", why, do)
 
@@ -240,7 +240,7 @@ def consumer_alerts(
             found.append(Alert("CrowdConsumerFull", name, title, why, do, dead_list))
             break
     if not (found or report.paused) and backlog_age_s > OLD_BACKLOG_S:
-        title = f"{name} is falling behind: its oldest pending message is {_format_duration(backlog_age_s)} old"
+        title = f"{name} is falling behind: its oldest pending message is {format_duration(backlog_age_s, coarse=True)} old"
         why = f"The consumer has {format_count(report.backlog, 'pending message')}, and is receiving {report.per_s:,g} per second"
         do = "If the consumer can handle more load, raise its `concurrency` or `rate`"
         # Retries are the cause if the rest of the backlog would drain within a minute.
@@ -261,10 +261,10 @@ def consumer_alerts(
 
 
 def _describe_open_breaker(report: DeliveryProgress) -> str:
-    since = "" if report.since_s is None else f" for {_format_duration(report.since_s)}"
+    since = "" if report.since_s is None else f" for {format_duration(report.since_s, coarse=True)}"
     last = f" Last error: {report.last_answer}." if report.last_answer else ""
     next_s = report.held_for_s or 0.0
-    again = f"in {_format_duration(next_s)}" if next_s >= 1 else "now"
+    again = f"in {format_duration(next_s, coarse=True)}" if next_s >= 1 else "now"
     waits = format_count(report.backlog, "pending message")
     return f"Circuit breaker open{since}.{last} The consumer has {waits}; nothing has been lost. Next retry {again}"
 
@@ -293,14 +293,6 @@ def idempotency_eviction_alerts(ledger: Ledger) -> list[Alert]:
     why = f"Evicted {format_count(counters.evicted, 'key')} before the idempotency window ended, so a producer's late retry may create a duplicate message"
     do = "Raise `limits.idempotency_keys`, or shorten `limits.idempotency_window`"
     return [Alert("CrowdKeysForgotten", "", title, why, do)]
-
-
-def _format_duration(duration_s: float) -> str:
-    """Format a duration, rounded to a single unit."""
-    for unit, size in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
-        if duration_s >= 2 * size:
-            return f"{duration_s / size:.0f} {unit}s"
-    return f"{duration_s:.0f} s"
 
 
 def _format_size(size_bytes: int) -> str:

@@ -35,7 +35,7 @@ from crowd.cli.terminal import (
     require_confirmation,
 )
 from crowd.model.errors import CrowdError, UsageError
-from crowd.model.units import format_count
+from crowd.model.units import format_count, format_duration
 
 if TYPE_CHECKING:
     import argparse
@@ -175,14 +175,6 @@ def format_replay_preview(preview: JsonObject) -> list[str]:
     summary = f"{messages} will be {action} to {consumer}, starting from {format_time(preview['first_us'])}"
     warnings = [f"warning: {each}" for each in preview.get("warnings", [_OLDER_NODE])]
     return [f"{summary}; {log_start}", duration, *warnings]
-
-
-def format_duration(duration_s: float) -> str:
-    """Format a duration, rounded to seconds or minutes."""
-    minutes = round(duration_s / 60)
-    if duration_s < 90:
-        return f"{max(1, round(duration_s))} s"
-    return f"{minutes} min" if minutes < 90 else f"{minutes // 60} h {minutes % 60} min"
 
 
 def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str) -> ExitStatus:

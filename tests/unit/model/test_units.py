@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from crowd.model.units import (
     DURATION_UNITS,
     SIZE_UNITS,
+    format_duration,
     format_utc_time,
     normalize_rate_unit,
     parse_duration_us,
@@ -135,3 +136,19 @@ def test_integer_size_is_exact(number, unit):
 @given(st.integers(0, 10**12), st.sampled_from([*DURATION_UNITS.items()]))
 def test_integer_duration_is_exact(number, unit):
     assert parse_duration_us(f"{number}{unit[0]}") == number * unit[1]
+
+
+@pytest.mark.parametrize(
+    ("duration_s", "fine", "coarse"),
+    [
+        (0.2, "1 s", "0 s"),
+        (89, "89 s", "89 s"),
+        (100, "2 min", "100 s"),
+        (120, "2 min", "2 minutes"),
+        (5_400, "1 h 30 min", "90 minutes"),
+        (7_500, "2 h 5 min", "2 hours"),
+        (172_800, "48 h 0 min", "2 days"),
+    ],
+)
+def test_duration_is_rounded_to_a_readable_unit(duration_s, fine, coarse):
+    assert (format_duration(duration_s), format_duration(duration_s, coarse=True)) == (fine, coarse)

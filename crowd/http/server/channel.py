@@ -44,6 +44,7 @@ from crowd.http.server.request_parser import (
     TUNNEL,
     RequestParser,
 )
+from crowd.http.server.send_progress import SendProgress
 from crowd.http.server.streamed_body import StreamedRequestBody
 from crowd.http.server.trusted_proxies import normalize_peer_address
 from crowd.sockets.direct_write import DirectWriteProtocol
@@ -141,6 +142,8 @@ class HTTPChannel(DirectWriteProtocol):
     It is one class because reading, responding and timing out all change the same request queue,
     pause flags and deadline. At most `PARSE_BYTES_MAX` of input is parsed at a time.
     """
+
+    _send_progress: SendProgress | None = None  # created when a write first times out
 
     def __init__(self, server: HTTPServerState) -> None:
         self._server = server
@@ -731,7 +734,7 @@ class HTTPChannel(DirectWriteProtocol):
             self.deadline_s = now_s + self.limits.linger_s
             self._close_after_flush()
         elif stream is not None and stream.deadline_s <= now_s:
-            self.abort()
+            self._abort_unless_client_is_receiving(stream)
         elif self.streamed_body is not None and not self.streamed_body.awaits_request_body:
             self._timer.restart_body_timeout(now_s)
             self._set_deadline(self._server.response_deadline_s)
@@ -750,7 +753,21 @@ class HTTPChannel(DirectWriteProtocol):
         elif stream is not None:  # the upstream request has its own timeouts
             self._set_deadline(self._server.response_deadline_s)
         else:
+            self._abort_unless_client_is_receiving(None)
+
+    def _abort_unless_client_is_receiving(self, stream: ResponseStreamControl | None) -> None:
+        """Reset the connection, unless that would truncate a response that is still being read."""
+        if self._send_progress is None:
+            self._send_progress = SendProgress()
+        sock = getattr(self.transport, "socket", None)  # also through TLS and PROXY protocol
+        now_s = self._server.now_s
+        if not self._send_progress.is_receiving(sock, now_s):
             self.abort()
+        elif stream is None:  # the end of the last response is in the kernel's buffer
+            self.deadline_s = now_s + self.limits.linger_s
+        else:
+            stream.deadline_s = now_s + self.limits.unread_s
+            self._set_deadline(_INF)
 
     def abort(self) -> None:
         self.transport.abortConnection()

@@ -34,8 +34,8 @@ class HTTPServerLimits(msgspec.Struct, frozen=True):
     body_s: float = 60.0  # For a body; renewed as long as it averages `body_bytes_per_s`.
     body_bytes_per_s: int = 500  # A phone with poor coverage still sends a few KB/s.
     response_s: float = 120.0  # Far above `acknowledge_within`: only a lost response hits it.
-    # Time for a client to drain the write buffer, which holds at least 64 KiB: a minimum rate of 2
-    # KiB/s. A response of n bytes therefore occupies a slot for at most n / 2 KiB seconds.
+    # Time for a client to drain the write buffer. It is renewed while the client is receiving data
+    # (`send_progress`), because the kernel's buffer can hide that for longer.
     unread_s: float = 30.0
     half_closed_s: float = 3.0  # For a proxied request whose client is probably gone.
     linger_s: float = 2.0  # For a rejected client to read the response before the close.

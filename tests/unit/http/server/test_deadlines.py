@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import select
+import socket
+import sys
+from contextlib import suppress
+
 import pytest
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
@@ -168,3 +173,54 @@ def test_request_gets_full_timeout_after_waiting_for_budget(make_server, post, h
     assert waiter.statuses == [200]
     server.wait(2)
     assert waiter.statuses == [200, 408]
+
+
+class FullSocket:
+    """A loopback connection whose sender has filled the kernel's buffers."""
+
+    def __init__(self):
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            self.receiver = socket.socket()
+            self.receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 << 10)
+            self.receiver.connect(listener.getsockname())
+            self.sender, _ = listener.accept()
+        self.sender.setblocking(False)
+        self._fill()
+
+    def _fill(self):
+        with suppress(BlockingIOError):
+            while True:
+                self.sender.send(bytes(1 << 16))
+
+    def read_some(self):
+        self._fill()
+        for _ in range(8):
+            self.receiver.recv(1 << 16, socket.MSG_WAITALL)
+        select.select([self.receiver], [], [])
+
+
+@pytest.fixture
+def full_socket():
+    if sys.platform != "linux":
+        pytest.skip("only Linux counts acknowledged bytes")
+    full = FullSocket()
+    with full.sender, full.receiver:
+        yield full
+
+
+@pytest.mark.parametrize("is_last_write", [False, True])
+def test_slow_client_is_reset_only_after_it_stops_reading(server, full_socket, is_last_write):
+    """The transport reports no progress in either case, not even while it is closing."""
+    reader, upstream = asked(server, GET[:-2] + b"Connection: close\r\n\r\n")
+    reader.transport.socket = full_socket.sender
+    upstream.says(ANSWER + b"abc")
+    if is_last_write:
+        upstream.says(b"def")
+    else:
+        reader.channel.pauseProducing()
+    for _ in range(5):
+        full_socket.read_some()
+        server.wait(55)
+    assert not reader.transport.aborted
+    server.wait(95)
+    assert reader.transport.aborted

@@ -92,13 +92,15 @@ def build_upstream_request_head(
     destination: HTTPAddress,
     visited_node_ids: Iterable[bytes],
     extra_lines: bytes = b"",
+    *,
+    adds_via: bool = True,
 ) -> HeadAndUsesConnectionAuth:
     """Return the head of a proxied request, and whether it carries NTLM or Negotiate.
 
     `visited_node_ids` lists the nodes that it has passed, ending with this one.
     """
     lines, uses_connection_auth = serialize_proxied_request_head(
-        request, destination, always_content_length=False
+        request, destination, always_content_length=False, adds_via=adds_via
     )
     head = b"%b%b%b: %b\r\n\r\n" % (lines, extra_lines, THROUGH, b", ".join(visited_node_ids))
     return head, uses_connection_auth

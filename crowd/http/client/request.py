@@ -8,7 +8,7 @@ The method, target, body and end-to-end headers are preserved, including header 
 from __future__ import annotations
 
 import re
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 from urllib.parse import urlsplit
 
@@ -168,7 +168,9 @@ class _RequestHeaderTemplate(msgspec.Struct, frozen=True):
     authorization_indexes: tuple[int, ...]
 
 
-def _build_request_header_template(names: HeaderNames) -> _RequestHeaderTemplate:
+def _build_request_header_template(
+    names: HeaderNames, *, adds_via: bool = True
+) -> _RequestHeaderTemplate:
     lowered = [name.lower() for name in names]
     last = {name: index for index, name in enumerate(lowered)}
     length = lowered.index(b"content-length") if b"content-length" in last else None
@@ -183,6 +185,8 @@ def _build_request_header_template(names: HeaderNames) -> _RequestHeaderTemplate
         header_line_template(name) if index is None else OMITTED
         for name, index in zip(_LIST_HEADERS, lists, strict=True)
     ]
+    if not adds_via:  # it is the last of the list headers
+        lists[-1], added[-1] = None, OMITTED
     # These two are preserved: admission stores them only from trusted proxies, the outermost of
     # which saw the producer's own request.
     added.append(OMITTED if b"x-forwarded-host" in last else b"%b")
@@ -199,10 +203,17 @@ def _build_request_header_template(names: HeaderNames) -> _RequestHeaderTemplate
 
 
 _TEMPLATES: Final = HeaderTemplateCache(_build_request_header_template)
+_TEMPLATES_WITHOUT_VIA: Final = HeaderTemplateCache(
+    partial(_build_request_header_template, adds_via=False)
+)
 
 
 def serialize_proxied_request_head(
-    message: Message, destination: HTTPAddress, *, always_content_length: bool = True
+    message: Message,
+    destination: HTTPAddress,
+    *,
+    always_content_length: bool = True,
+    adds_via: bool = True,
 ) -> HeadAndUsesConnectionAuth:
     """Return the serialized request head, and whether it uses NTLM or Negotiate authentication.
 
@@ -210,7 +221,7 @@ def serialize_proxied_request_head(
     header only with `always_content_length`.
     """
     names, values = zip(*message.headers) if message.headers else ((), ())  # noqa: B905  all pairs
-    template = _TEMPLATES[names]
+    template = (_TEMPLATES if adds_via else _TEMPLATES_WITHOUT_VIA)[names]
     host = b"" if template.host_index is None else values[template.host_index]
     client, scheme = message.client or b"unknown", message.scheme
     node = client if _TOKEN.match(client) else _format_forwarded_for_value(client)

@@ -86,14 +86,17 @@ _KINDS: Final = {
 # 4.1.18) maps the separators in a header name to the same character.
 _CROWD_PREFIX: Final = re.compile(rb"crowd[^a-z0-9]")
 
-# Likewise for X_Forwarded_For. No proxy uses that spelling, and it could override the real header.
+# Likewise for X_Forwarded_For and X_Real_IP. No proxy uses that spelling, and it could override the
+# real header.
 _FORWARDING_LOOKALIKE: Final = re.compile(
     rb"(?!x-forwarded-[a-z0-9-]*\Z)x[^a-z0-9]forwarded[^a-z0-9]"
+    rb"|(?!x-real-ip\Z)x[^a-z0-9]real[^a-z0-9]ip\Z"
 )
 
-# Only a trusted proxy may state the original host and scheme: APIs build links from them.
+# Only a trusted proxy may state the original host and scheme, from which APIs build links, or the
+# client's address in X-Real-IP, which unlike X-Forwarded-For has no entry from crowd.
 _PROXY_ONLY_NAMES: Final = re.compile(
-    rb"forwarded\Z|x-forwarded-(?:host|port|prefix|proto|protocol|scheme|ssl)\Z"
+    rb"forwarded\Z|x-real-ip\Z|x-forwarded-(?:host|port|prefix|proto|protocol|scheme|ssl)\Z"
 )
 
 # CGI-style servers would frame a message by these spellings, but llhttp would not.

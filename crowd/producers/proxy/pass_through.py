@@ -188,16 +188,18 @@ class PassThroughRequest(ProxiedRequest):
     def _send_upstream(
         self, message: Message, visited_node_ids: Sequence[bytes], client_connection: object
     ) -> Deferred[Any]:
+        # Without Via, because nginx and IIS do not compress the response to a request that has it.
         if self._upload is None:
             return self._upstream.send_request(
-                message, visited_node_ids, client_connection, b"", UnstoredRequestExchange
-            )
+                message, visited_node_ids, client_connection, b"", UnstoredRequestExchange,
+                adds_via=False,
+            )  # fmt: skip
         headers = tuple(each for each in message.headers if each[0].lower() != b"content-length")
         message = msgspec.structs.replace(message, headers=headers)
         hop = build_hop_by_hop_header_lines(self._upload, is_websocket=self._upgrades)
         exchange = partial(FullDuplexExchange, source=self._upload, is_websocket=self._upgrades)
         return self._upstream.send_request(
-            message, visited_node_ids, client_connection, hop, exchange
+            message, visited_node_ids, client_connection, hop, exchange, adds_via=False
         )
 
     def _start_streaming(self, stream: ResponseStream, head: ProxiedResponseHead) -> None:

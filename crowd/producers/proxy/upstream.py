@@ -129,6 +129,7 @@ class Upstream:
         self, message: Message, visited_node_ids: Iterable[bytes], client_connection: object = None,
         extra_header_lines: bytes = b"",
         make_exchange: Callable[..., StreamedResponseExchange] = StreamedResponseExchange,
+        *, adds_via: bool = True,
     ) -> Deferred[Any]:  # fmt: skip
         """Send a request. Fires with a treq response once the head arrives; cancelling aborts it.
 
@@ -144,7 +145,7 @@ class Upstream:
         if auth_headers:
             message = replace_headers(message, auth_headers)
         head, uses_connection_auth = build_upstream_request_head(
-            message, self._destination, visited_node_ids, extra_header_lines
+            message, self._destination, visited_node_ids, extra_header_lines, adds_via=adds_via
         )
         ntlm_client_key = client_connection if uses_connection_auth else None
         return self._client.send_request(make_exchange(head, message.body, ntlm_client_key))

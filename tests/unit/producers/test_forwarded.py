@@ -16,6 +16,7 @@ CLAIMS = (
     b"X-Forwarded-Prefix: //other.example",
     b"X-Forwarded-Scheme: https",
     b"X-Forwarded-Ssl: on",
+    b"X-Real-IP: 198.51.100.1",
     b"Forwarded: for=198.51.100.1;host=other.example",
 )
 PLAIN = (b"X-Forwarded-For: 198.51.100.1", b"Via: 1.0 fred", b"X-Forwarded-User: me", b"X-A: b")
@@ -24,6 +25,8 @@ TWINS = (
     b"x-forwarded_host: other.example",
     b"X_FORWARDED-PROTO: https",
     b"X.Forwarded.For: 9.9.9.9",
+    b"X_Real_IP: 9.9.9.9",
+    b"x-real_ip: 9.9.9.9",
 )
 
 

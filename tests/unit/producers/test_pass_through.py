@@ -208,6 +208,21 @@ class TestRouting:
         assert (client.statuses, proxy.is_idle) == ([200] * 3, True)
 
 
+class TestHeaders:
+    @pytest.mark.parametrize("request_bytes", [head(b"GET"), head(b"PUT", b"/a", EXPECT, length=1)])
+    def test_via_is_not_added(self, proxy, request_bytes):
+        _, api = proxy.open(request_bytes)
+        assert b"Via" not in api.taken()
+
+    def test_via_of_an_earlier_proxy_is_unchanged(self, proxy):
+        _, api = proxy.open(head(b"GET", b"/a", b"Via: 1.1 edge"))
+        assert b"\r\nVia: 1.1 edge\r\n" in api.taken()
+
+    def test_client_cannot_choose_its_address(self, proxy):
+        _, api = proxy.open(head(b"GET", b"/a", b"X-Real-IP: 10.9.9.9"))
+        assert b"10.9.9.9" not in api.taken()
+
+
 class TestAdmission:
     @pytest.mark.parametrize(
         "request_bytes",

@@ -25,6 +25,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
 from crowd.admin.server import AdminServer, RunningNodeServices
+from crowd.admin.shared_token import read_shared_token
 from crowd.admin.token import load_or_create_token
 from crowd.config import options
 from crowd.config.loader import load_with_defaults_and_warnings
@@ -115,14 +116,7 @@ def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's nam
     try:
         path = None if options["config"] is None else Path(options["config"]).absolute()
         checked = options.load_configuration()
-        configuration = checked.configuration
-        cluster, name = configuration.cluster, configuration.node.name
-        peer_certificates = (
-            None if cluster is None else PeerCertificates(cluster, name, reactor, utc_now)
-        )
-        _validate_route_secrets(configuration, time.monotonic)
-        tls = configuration.node.tls
-        producer_tls = None if tls is None else ProducerTLS(tls, utc_now)
+        peer_certificates, producer_tls = load_credentials(checked.configuration, reactor)
         return Node(
             reactor,
             checked,
@@ -135,6 +129,21 @@ def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's nam
     except ConfigurationError as error:
         sys.stderr.write("".join(f"{problem}\n" for problem in error.problems))
         sys.exit(1)
+
+
+def load_credentials(
+    configuration: Configuration, clock: Any
+) -> tuple[PeerCertificates | None, ProducerTLS | None]:
+    """Load the certificates, and verify the secrets without which a node does not start.
+
+    Raises ConfigurationError.
+    """
+    node, cluster = configuration.node, configuration.cluster
+    peers = None if cluster is None else PeerCertificates(cluster, node.name, clock, utc_now)
+    _validate_route_secrets(configuration, time.monotonic)
+    if node.admin_token is not None:
+        read_shared_token(node.admin_token)
+    return peers, None if node.tls is None else ProducerTLS(node.tls, utc_now)
 
 
 def describe_fatal_error(error: FatalError, directory: str) -> str:
@@ -296,6 +305,7 @@ class Node(Service):
             peer_certificate_expiry=None if peer is None else lambda: peer.security.expires,
         )  # fmt: skip
         self._admin = AdminServer(self._reactor, components, token, self._rng, self._run_in_thread)
+        self._load_shared_token()
         systemd = SystemdNotifier(os.environ, os.getpid())
         checks = self._admin.status.readiness_checks
         self._readiness_reporter = ReadinessReporter(
@@ -340,6 +350,8 @@ class Node(Service):
         self.ingress.reload_tls()
         if self._peer_certificates is not None:
             self._peer_certificates.reload()
+        if self._load_shared_token():
+            self._log.info("shared admin token rotated")
         try:
             token = load_or_create_token(self._configuration.node.directory)
         except DataDirectoryError as error:
@@ -349,6 +361,16 @@ class Node(Service):
             return
         if self._admin.auth.rotate_token(token):
             self._log.info("admin token rotated")
+
+    def _load_shared_token(self) -> bool:
+        """Read ``node.admin_token``; return whether it changed. A failure is only logged."""
+        if (reference := self._configuration.node.admin_token) is None:
+            return False
+        try:
+            return self._admin.auth.rotate_shared_token(read_shared_token(reference))
+        except ConfigurationError as error:
+            self._log.error("{error}; keeping the current token", error=error)
+            return False
 
     def _on_listen_failed(self, failure: Any, endpoint: str) -> None:
         detail = f"cannot listen on {endpoint}: {describe_failure(failure)}"

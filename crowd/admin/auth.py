@@ -30,14 +30,23 @@ class EmptyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AdminAuth:
-    """Bearer token check for admin requests. An empty `token` rejects every request."""
+    """Bearer token check for admin requests. An empty token matches no request.
+
+    `token` is the node's own. The cluster's shared token, once set, grants the same access.
+    """
 
     def __init__(self, token: str) -> None:
         self._token = token
+        self._shared_token = ""
 
     def rotate_token(self, token: str) -> bool:
-        """Replace the accepted token; return whether it changed."""
+        """Replace the node's own token; return whether it changed."""
         before, self._token = self._token, token
+        return before != token
+
+    def rotate_shared_token(self, token: str) -> bool:
+        """Replace the shared token; return whether it changed."""
+        before, self._shared_token = self._shared_token, token
         return before != token
 
     def require_token(self, request: Any) -> None:
@@ -51,12 +60,14 @@ class AdminAuth:
         given = request.requestHeaders.getRawHeaders(b"Authorization", [])
         scheme, _, token = given[0].partition(b" ") if len(given) == 1 else (b"", b"", b"")
         # Compare in constant time, so that timing does not reveal how much of a guess is right.
-        is_valid = hmac.compare_digest(token.strip(), self._token.encode("ascii"))
-        if not self._token or scheme.lower() != b"bearer" or not is_valid:
+        accepted = [each.encode("ascii") for each in (self._token, self._shared_token) if each]
+        matches = [hmac.compare_digest(token.strip(), each) for each in accepted]
+        if scheme.lower() != b"bearer" or not any(matches):
+            shared = "the token in node.admin_token, or " if self._shared_token else ""
             raise AdminRequestError(
                 NO_TOKEN,
                 f"{'invalid' if given else 'missing'} admin token; send 'Authorization: Bearer' "
-                "with the contents of the file `token` in the node's data directory",
+                f"with {shared}the contents of the file `token` in the node's data directory",
             )
 
     def is_authenticated(self, request: Any) -> bool:

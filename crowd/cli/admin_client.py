@@ -48,6 +48,8 @@ JsonObject = dict[str, Any]
 class AdminEndpoint(msgspec.Struct, frozen=True):
     """Client for one node's admin API: its URL, its token file if known, and an optional CA file.
 
+    ``shared_token`` is the node's ``node.admin_token``, which is preferred to ``token_file``.
+
     Requests raise AdminResponseError for an error response, and AdminClientError if the node is
     unreachable or its response is invalid.
     """
@@ -55,9 +57,19 @@ class AdminEndpoint(msgspec.Struct, frozen=True):
     admin: str
     token_file: Path | None
     cacert: str | None = None
+    shared_token: str | None = None
 
     def read_token(self) -> str:
-        """Read the admin token. Raises CrowdError if the token file is unknown or unreadable."""
+        """Read the admin token. Raises CrowdError if no token is known and readable."""
+        if self.shared_token is not None:
+            # Imported here because most commands need no token.
+            from crowd.admin.shared_token import read_shared_token  # noqa: PLC0415
+
+            try:
+                return read_shared_token(self.shared_token)
+            except ConfigurationError:
+                if self.token_file is None or not os.access(self.token_file, os.R_OK):
+                    raise
         if self.token_file is None:
             raise CrowdError(
                 "this command requires the admin token; pass --token-file, or --directory with the node's data directory"
@@ -69,6 +81,12 @@ class AdminEndpoint(msgspec.Struct, frozen=True):
             return self.read_token()
         except CrowdError:  # for example, the file belongs to another user
             return None
+
+    def _own_token_other_than(self, rejected: str | None) -> str | None:
+        if rejected is None or self.shared_token is None:
+            return None
+        own = AdminEndpoint(self.admin, self.token_file).read_token_if_available()
+        return None if own == rejected else own
 
     def request(
         self, method: str, path: str, value: Any = None, *, token: str | None = None
@@ -96,13 +114,19 @@ class AdminEndpoint(msgspec.Struct, frozen=True):
         """Yield a successful response. Errors in reading or decoding it become AdminClientError."""
         url = self.admin
         connection = create_connection(url, timeout_s, self.cacert)
-        headers, body = auth_headers(url, token), None
+        headers, body = {}, None
         if value is not None:
             headers["Content-Type"] = "application/json"
             body = msgspec.json.encode(value)
         try:
-            connection.request(method, path, body, headers)
+            connection.request(method, path, body, auth_headers(url, token) | headers)
             response = connection.getresponse()
+            # A node of an older release, or one that has not loaded the shared token yet, accepts
+            # only its own. A rejected request has no effect, so it is safe to repeat.
+            if response.status == 401 and (own := self._own_token_other_than(token)):
+                connection.close()
+                connection.request(method, path, body, auth_headers(url, own) | headers)
+                response = connection.getresponse()
             if (status := response.status) not in {200, 202}:
                 detail = _format_error_response(url, status, response.read(RESPONSE_BYTES_MAX))
                 raise AdminResponseError(detail, status=status)
@@ -160,10 +184,14 @@ def discover_endpoints(
     else:
         endpoints = endpoints_from_config_directory(folder)
     if len(endpoints) > 1 and token_is_implicit:
-        return endpoints  # ignore the environment's token: each node has its own
-    return [
-        AdminEndpoint(endpoint.admin, token_path or endpoint.token_file) for endpoint in endpoints
-    ]
+        # The environment's token is of use to several nodes only if they share one.
+        return [
+            msgspec.structs.replace(each, token_file=token_path)
+            if token_path and each.shared_token and not os.access(each.token_file or "", os.R_OK)
+            else each
+            for each in endpoints
+        ]
+    return [AdminEndpoint(each.admin, token_path) if token_path else each for each in endpoints]
 
 
 def endpoints_from_config_directory(directory: Path) -> list[AdminEndpoint]:
@@ -193,10 +221,10 @@ def _endpoints_from_config_files(
     files: Sequence[Path], *, ignore_invalid: bool = False
 ) -> list[AdminEndpoint]:
     # Imported here because configuration parsing takes longer to load than most commands run.
-    from crowd.cli.node_configs import load_token_files_by_admin_url  # noqa: PLC0415
+    from crowd.cli.node_configs import load_token_sources_by_admin_url  # noqa: PLC0415
 
-    token_files = load_token_files_by_admin_url(files, ignore_invalid=ignore_invalid)
-    return [AdminEndpoint(url, token_file) for url, token_file in token_files.items()]
+    sources = load_token_sources_by_admin_url(files, ignore_invalid=ignore_invalid)
+    return [AdminEndpoint(url, each.own, shared_token=each.shared) for url, each in sources.items()]
 
 
 def _format_error_response(admin: str, status: int, payload: bytes) -> str:

@@ -6,7 +6,7 @@ The files may describe nodes on several machines, including this one.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.admin.token import FILE_NAME
 from crowd.cli.terminal import print_error
@@ -22,16 +22,23 @@ if TYPE_CHECKING:
 LOOPBACK: Final = "http://127.0.0.1:"
 
 
-def load_token_files_by_admin_url(
+class TokenSources(NamedTuple):
+    """The file of a node's own token, and its ``node.admin_token``."""
+
+    own: Path
+    shared: str | None
+
+
+def load_token_sources_by_admin_url(
     files: Iterable[Path], *, ignore_invalid: bool = False
-) -> dict[str, Path]:
-    """Load configuration files; return the token file of each valid one's nodes by admin URL.
+) -> dict[str, TokenSources]:
+    """Load configuration files; return the tokens of each valid one's nodes by admin URL.
 
     An invalid file is skipped with a warning. If no file is usable, raises the first error:
     ConfigurationError, or ValueError for an unusable admin endpoint. With `ignore_invalid`, the files
     may belong to another project, and invalid ones are skipped silently.
     """
-    token_files: dict[str, Path] = {}
+    sources: dict[str, TokenSources] = {}
     problems: list[Exception] = []
     for file in files:
         try:
@@ -43,14 +50,14 @@ def load_token_files_by_admin_url(
         # URL. The node whose token file exists on this machine wins.
         for url, node in nodes:
             token = Path(node.directory) / FILE_NAME
-            if url not in token_files or token.is_file():
-                token_files[url] = token
+            if url not in sources or token.is_file():
+                sources[url] = TokenSources(token, node.admin_token)
     if problems and not ignore_invalid:
-        if not token_files:
+        if not sources:
             raise problems[0]
         for problem in problems:
             print_error(f"WARNING: skipping a node: {problem}")
-    return token_files
+    return sources
 
 
 def _node_admin_url(configuration: Configuration) -> str:

@@ -31,6 +31,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
     - ``hosts``: the accepted Host names. If empty, any is accepted.
     - ``trusted_proxies``: proxies trusted to report the client address in header ``proxy_field``.
     - ``workers``: the number of processes that serve producers. With 0, the main process does.
+    - ``admin_token``: a reference to the cluster's shared admin token; a file's path is absolute.
     - ``options``: see `crowd.config.options`.
     """
 
@@ -45,6 +46,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
     balancers: tuple[str, ...] = ()
     tls: ProducerPortTLS | None = None
     workers: int = 0
+    admin_token: str | None = None
     options: tuple[tuple[str, str], ...] = ()
 
 
@@ -76,6 +78,9 @@ def read_node(table: TableReader, *, in_cluster: bool) -> NodeSettings:
     fields = options.NODE.parse_to_struct_kwargs(table, in_cluster=in_cluster)
     if fields["tls"] is not None:
         fields["tls"] = ProducerPortTLS(**fields["tls"])
+    kind, _, path = (fields["admin_token"] or "").partition(":")
+    if kind == "file":
+        fields["admin_token"] = f"file:{table.report.directory.absolute() / path}"
     node = NodeSettings(**fields)
     listeners = [value_types.parse_listener(text) for text in node.http]
     has_tls_listener = any(each.is_tls for each in listeners)

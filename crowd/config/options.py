@@ -128,6 +128,10 @@ NODE.add_field("peer", value_types.ENDPOINT, None, """
     Address on which the node listens for other members. Defaults to this node's port in `cluster.peers`, on all interfaces.""")
 NODE.add_field("admin", value_types.ENDPOINT, "tcp:2106:interface=127.0.0.1", """
     Address of the [admin API](http-api.md#admin-port). Keep it on loopback or a private network.""")
+NODE.add_field("admin_token", value_types.LOCAL_SECRET, None, """
+    [Admin token](http-api.md#admin-token) for the whole cluster, which the node accepts in addition to its own: 32 to 256
+    letters, digits or characters of `-._~+/=`. A relative path is resolved against the configuration file's directory.
+    `crowd init --single-file` sets this option.""")
 NODE.add_field("trusted_proxies", policy_types.TRUSTED_PROXIES, [], """
     Networks of reverse proxies that are trusted to report a producer's address, host and scheme. `"unix"` trusts all
     UNIX socket clients. Do not list a network from which producers connect directly: they could spoof any address.

@@ -12,6 +12,9 @@ to that of a per-node file, which is then validated as usual:
                                       certificate = "b.pem"
 
 Command-line flags take precedence over ``[nodes.NAME]``, which takes precedence over ``[node]``.
+
+The container image of 0.3.0 shared a file by writing ``NODE`` for the node's name. With ``--node``,
+that still works in the three keys in which its sample did so.
 """
 
 from __future__ import annotations
@@ -33,6 +36,9 @@ CLUSTER_KEYS: Final = ("certificate", "private_key")
 """The keys of ``[nodes.NAME]`` that belong to ``[cluster]``."""
 
 PEER_ADDRESS: Final = "peer_address"
+
+_PLACEHOLDER: Final = "NODE"
+"""Never part of a valid name, because names are in lower case."""
 
 
 class NodeSelection(msgspec.Struct, frozen=True):
@@ -76,6 +82,8 @@ def select_node(content: TomlTable, selection: NodeSelection, report: ConfigRepo
         name = _choose_name(selection.name or named, tuple(nodes), report)
         _merge_node_table(content, nodes, name, report)
         node.override("name", name, f"nodes.{name}")
+    elif selection.name is not None and _PLACEHOLDER in named:
+        _replace_placeholders(content, selection.name, report)
     elif selection.name is not None:
         if named and named != selection.name:
             expected = f"{format_for_error(named)}, the file's node.name"
@@ -86,6 +94,18 @@ def select_node(content: TomlTable, selection: NodeSelection, report: ConfigRepo
     ):  # fmt: skip
         if value:
             node.override(key, value, f"--{key.replace('_', '-')}")
+
+
+def _replace_placeholders(content: TomlTable, name: str, report: ConfigReport) -> None:
+    node, cluster = content["node"], content.get("cluster")
+    node["name"] = node["name"].replace(_PLACEHOLDER, name)
+    for key in CLUSTER_KEYS:
+        if isinstance(cluster, dict) and isinstance(cluster.get(key), str):
+            cluster[key] = cluster[key].replace(_PLACEHOLDER, name)
+    # 0.3.0 replaced it here too. Taken literally, it would start the node without its data.
+    if _PLACEHOLDER in str(node.get("data_dir")):
+        expected = f"no {_PLACEHOLDER}, which is not replaced in this key; set it in [nodes.NAME]"
+        report.add_problem("node.data_dir", format_for_error(node["data_dir"]), expected)
 
 
 def _pop_node_tables(content: TomlTable, report: ConfigReport) -> dict[str, TomlTable]:

@@ -535,6 +535,13 @@ SECRET: Final = ValueType(
     format_redacted,
     interpolation=Interpolation.SECRET_PATHS,
 )
+LOCAL_SECRET: Final = SECRET.replace(
+    expected='a reference such as "file:admin.token" or "env:ADMIN_TOKEN"',
+    # The path may be relative, because it does not enter the log.
+    parse=parser_from_predicate(
+        lambda value: _SECRET.match(_parse_text(value).replace("file:", "file:/", 1))
+    ),
+)
 USER: Final = ValueType(
     'a name without a colon, or a reference such as "file:/etc/crowd/user" or "env:USER"',
     "",

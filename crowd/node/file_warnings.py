@@ -70,6 +70,15 @@ def secret_warning(reference: str) -> str:
     return f"refers to {reference}, which begins or ends with whitespace; remove it, or it may be used as part of the secret"
 
 
+def unreadable_secret_warning(reference: str) -> str:
+    """Like `secret_warning`, but for the node's own machine, where every secret should exist."""
+    try:
+        load_secret_key(reference, os.getenv, _is_padded)
+    except SecretUnreadableError as error:
+        return f"refers to {reference}, which cannot be loaded: {error.why}"
+    return secret_warning(reference)
+
+
 def _is_padded(secret: Secret) -> bool:
     """Ignores line breaks, which crowd removes, and binary secrets, in which any byte is normal."""
     text = secret.reveal().strip(b"\r\n")

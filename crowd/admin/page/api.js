@@ -58,7 +58,7 @@ export async function* readJsonLines(response) {
 function promptForToken(hint) {
   const dialog = byId("login");
   byId("login-hint").textContent =
-    `${hint}Copy it from the "token" file in the data directory of node ${document.body.dataset.node}. It is kept until you close this tab.`;
+    `${hint}Enter the cluster's admin token, or copy the "token" file in the data directory of node ${document.body.dataset.node}. It is kept until you close this tab.`;
   byId("token").value = "";
   dialog.returnValue = "";
   dialog.showModal();
@@ -70,7 +70,7 @@ function promptForToken(hint) {
 byId("login-form").addEventListener("submit", (event) => {
   event.preventDefault();
   // Text pasted by mistake must still be a valid header value, or every later fetch would throw.
-  sessionStorage.setItem(TOKEN_KEY, encodeURIComponent(byId("token").value.trim()).slice(0, 99));
+  sessionStorage.setItem(TOKEN_KEY, encodeURI(byId("token").value.trim()).slice(0, 300));
   byId("login").close("entered");
 });
 byId("login-cancel").addEventListener("click", () => byId("login").close());

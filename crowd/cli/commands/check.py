@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from itertools import combinations
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -12,10 +14,11 @@ from crowd.config import options as config_options
 from crowd.config.loader import load_with_defaults_and_warnings, node_selections
 from crowd.config.shared_file import NodeSelection
 from crowd.config.table_reader import REQUIRED
+from crowd.config.value_types import split_address
 from crowd.model.definition import url_origin
 from crowd.model.errors import ConfigurationError, UsageError
 from crowd.model.units import format_count
-from crowd.node.file_warnings import all_warnings, secret_warning
+from crowd.node.file_warnings import all_warnings, secret_warning, unreadable_secret_warning
 
 if TYPE_CHECKING:
     import argparse
@@ -56,6 +59,11 @@ def add_arguments(command: CommandParser) -> None:
         metavar="NAME",
         help="check only this node of a shared file (default: check all, and print the settings of the first)",
     )
+    add(
+        "--secrets",
+        action="store_true",
+        help="also load the keys, certificates and secrets that the node needs; run it on the node, as its user",
+    )
     command.add_json_option("one JSON object per file, with every effective setting")
     command.set_defaults(run=run_check)
 
@@ -67,7 +75,7 @@ def run_check(options: argparse.Namespace) -> ExitStatus:
     problems: list[str] = []
     warning_count = 0
     for file in files:
-        verdict = check_file(file, options.node)
+        verdict = check_file(file, options.node, loads_secrets=options.secrets)
         problems += verdict.problems
         warning_count += len(verdict.warnings)
         if options.json:
@@ -86,7 +94,7 @@ def run_check(options: argparse.Namespace) -> ExitStatus:
     return 1 if problems else 0
 
 
-def check_file(file: str, node: str | None = None) -> FileVerdict:
+def check_file(file: str, node: str | None = None, *, loads_secrets: bool = False) -> FileVerdict:
     """Check each node that a file describes, or only `node`. Common findings appear once."""
     try:
         selections = node_selections(file) if node is None else [NodeSelection(node)]
@@ -94,15 +102,44 @@ def check_file(file: str, node: str | None = None) -> FileVerdict:
         return FileVerdict([], list(error.problems), [])
     nodes: list[CheckedConfiguration] = []
     problems: list[str] = []
+    warning_of = unreadable_secret_warning if loads_secrets else secret_warning
     for selection in selections:
         try:
-            nodes.append(load_with_defaults_and_warnings(file, selection, secret_warning))
+            nodes.append(load_with_defaults_and_warnings(file, selection, warning_of))
+            if loads_secrets:
+                _load_credentials(nodes[-1].configuration)
         except ConfigurationError as error:
             problems += error.problems
     if problems:
         return FileVerdict([], list(dict.fromkeys(problems)), [])
     warnings = dict.fromkeys(warning for each in nodes for warning in all_warnings(each))
-    return FileVerdict(nodes, [], list(warnings))
+    return FileVerdict(nodes, [], [*warnings, *_shared_data_dir_warnings(nodes)])
+
+
+def _load_credentials(configuration: Configuration) -> None:
+    """Raise the ConfigurationError with which an unusable key or secret would stop the node."""
+    # Imported here because they load the whole server.
+    from twisted.internet.task import Clock  # noqa: PLC0415
+
+    from crowd.service import load_credentials  # noqa: PLC0415
+
+    load_credentials(configuration, Clock())
+
+
+def _shared_data_dir_warnings(nodes: list[CheckedConfiguration]) -> Iterator[str]:
+    """Warn of nodes with one host and one data directory. ``--data-dir`` may still separate them."""
+    locations = {}
+    for node, cluster in ((each.configuration.node, each.configuration.cluster) for each in nodes):
+        if cluster is not None:
+            host, _ = split_address(cluster.peers[node.name])
+            is_loopback = host.startswith("127.") or host in {"localhost", "::1"}
+            locations[node.name] = ("" if is_loopback else host, Path(node.directory).resolve())
+    for first, second in combinations(locations, 2):
+        if locations[first] == locations[second]:
+            yield (
+                f"nodes {first} and {second} have the same host and the same data directory, "
+                f"{locations[first][1]}, so only one can start; set data_dir in each [nodes.NAME]"
+            )
 
 
 def _print_json(file: str, verdict: FileVerdict, *, is_strict: bool) -> None:

@@ -15,6 +15,7 @@ membership is recorded in the cluster's log.
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import string
 from pathlib import Path
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from crowd.admin.token import TOKEN_BYTES
 from crowd.cli.arguments import CommandParser, parse_port
 from crowd.cli.commands.check import check_file
 from crowd.cli.output import CommandOutput, print_output
@@ -54,6 +56,9 @@ PORT_STRIDE: Final = 10
 
 SHARED_FILE: Final = "cluster.toml"
 
+TOKEN_FILE: Final = "admin.token"  # noqa: S105  a file name
+"""The cluster's admin token, which only a shared file refers to."""
+
 LOOPBACK: Final = frozenset({"127.0.0.1", "localhost", "::1"})
 
 
@@ -73,6 +78,7 @@ class NewClusterSettings(msgspec.Struct, frozen=True):
     stored_paths: tuple[str, ...] = ()
     is_single_file: bool = False
     admin: str | None = None
+    data_dir: str | None = None
 
 
 class NewNodeAddress(msgspec.Struct, frozen=True):
@@ -80,6 +86,7 @@ class NewNodeAddress(msgspec.Struct, frozen=True):
     host: str
     port: int
     admin: str | None = None
+    data_dir: str | None = None
 
     @property
     def peer_address(self) -> str:
@@ -122,6 +129,11 @@ def add_arguments(command: CommandParser) -> None:
         metavar="ADDRESS",
         help="address of each node's admin API, such as :2106; needs one --host per node (default: loopback only)",
     )
+    add(
+        "--data-dir",
+        metavar="DIR",
+        help="each node's data directory, such as /var/lib/crowd; needs one --host per node (default: the node's name, beside the file)",
+    )
     add("--upstream", metavar="URL", help="deliver messages and proxy other requests to this API")
     add(
         "--store",
@@ -132,7 +144,7 @@ def add_arguments(command: CommandParser) -> None:
     add(
         "--single-file",
         action="store_true",
-        help=f"write one {SHARED_FILE} for all nodes, instead of a file for each",
+        help=f"write one {SHARED_FILE} and one {TOKEN_FILE} for all nodes, instead of a file for each",
     )
     add(
         "--add",
@@ -155,7 +167,7 @@ def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
         (options.nodes, options.cluster, options.upstream, options.store, options.single_file)
     )
     if options.renew:
-        if options.add or options.host or options.admin or describes_cluster:
+        if options.add or options.host or options.admin or options.data_dir or describes_cluster:
             raise UsageError("--renew cannot be combined with other options")
         return renew_node_certificates(directory)
     hosts = tuple(options.host or ["127.0.0.1"])
@@ -163,8 +175,12 @@ def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
         if len(hosts) > 1:
             raise UsageError(f"--host: found {len(hosts)} values; expected 1")
         if describes_cluster:
-            raise UsageError("--add can be combined only with --host, --port and --admin")
-        path = write_new_node_files(directory, options.add, hosts[0], options.port, options.admin)
+            raise UsageError(
+                "--add can be combined only with --host, --port, --admin and --data-dir"
+            )
+        path = write_new_node_files(
+            directory, options.add, hosts[0], options.port, options.admin, data_dir=options.data_dir
+        )
         content = read_toml_file(path)
         names = ", ".join(consumer["name"] for consumer in content.get("consumer", ()))
         if names and not node_names(content):
@@ -183,6 +199,7 @@ def _generate_cluster_or_node_files(options: argparse.Namespace) -> list[Path]:
         stored_paths=tuple(options.store or ()),
         is_single_file=options.single_file,
         admin=options.admin,
+        data_dir=options.data_dir,
     )
     try:
         paths = write_cluster_files(directory, settings, free_bytes=free_disk_bytes(directory))
@@ -206,8 +223,9 @@ def assign_node_names_and_ports(settings: NewClusterSettings) -> tuple[NewNodeAd
         raise ValueError(
             f"--port: found {settings.port}; expected a port that keeps all nodes' ports between 1 and 65535"
         )
-    if settings.admin is not None and len(set(settings.hosts)) < settings.nodes:
-        raise ValueError("--admin: found nodes on the same host; expected one --host per node")
+    for flag, value in (("--admin", settings.admin), ("--data-dir", settings.data_dir)):
+        if value is not None and len(set(settings.hosts)) < settings.nodes:
+            raise ValueError(f"{flag}: found nodes on the same host; expected one --host per node")
     hosts = settings.hosts * settings.nodes if stride else settings.hosts
     return tuple(
         NewNodeAddress(
@@ -215,6 +233,7 @@ def assign_node_names_and_ports(settings: NewClusterSettings) -> tuple[NewNodeAd
             hosts[number],
             settings.port + stride * number,
             settings.admin,
+            settings.data_dir,
         )
         for number in range(settings.nodes)
     )
@@ -240,7 +259,7 @@ def _build_shared_config(
 ) -> dict[str, Any]:
     generated = {
         "cluster": {"name": settings.cluster, "ca_file": "authority.pem"},
-        "node": {},
+        "node": {"admin_token": f"file:{TOKEN_FILE}"},
         "nodes": {node.name: _node_table(node) for node in nodes},
     }
     return deep_merge(_common_tables(settings), generated)
@@ -249,7 +268,7 @@ def _build_shared_config(
 def _node_table(node: NewNodeAddress) -> dict[str, Any]:
     """Return a node's ``[nodes.NAME]`` table."""
     return {
-        "data_dir": node.name,
+        "data_dir": node.data_dir or node.name,
         "listen": [node.listen_address(node.port)],
         "peer": node.listen_address(node.port + 1),
         "admin": node.admin or f"127.0.0.1:{node.port + 2}",
@@ -303,6 +322,8 @@ def write_cluster_files(
         files[f"{node.name}.pem"], files[f"{node.name}.key"] = create_node_certificate(
             authority, authority_key, settings.cluster, node.name, [node.host]
         )
+    if settings.is_single_file:
+        files[TOKEN_FILE] = f"{secrets.token_hex(TOKEN_BYTES)}\n".encode()
     files |= {name: text.encode() for name, text in texts.items()}
     directory.mkdir(parents=True, exist_ok=True)
     _create_files(directory, files)
@@ -310,7 +331,13 @@ def write_cluster_files(
 
 
 def write_new_node_files(
-    directory: Path, name: str, host: str, port: int | None, admin: str | None = None
+    directory: Path,
+    name: str,
+    host: str,
+    port: int | None,
+    admin: str | None = None,
+    *,
+    data_dir: str | None = None,
 ) -> Path:
     """Write a new node's files to a cluster's `directory`; return its configuration's path.
 
@@ -328,7 +355,7 @@ def write_new_node_files(
         port = _next_producer_port(peers, host)
     if not 1 <= port <= 65_535 - 2:
         raise ValueError(f"--port: found {port}; expected 1 to {65_535 - 2}")
-    node = NewNodeAddress(name, host, port, admin)
+    node = NewNodeAddress(name, host, port, admin, data_dir)
     if name in peers:
         raise DataDirectoryError(f"{directory}: node {name} already exists")
     for path in sorted(directory.glob("*.toml")):
@@ -429,7 +456,9 @@ def _read_cluster_settings_and_peers(directory: Path) -> tuple[NewClusterSetting
     content = read_toml_file(paths[0])
     extra = {key: value for key, value in content.items() if key not in {"node", "cluster"}}
     extra["node"] = {
-        key: value for key, value in content.get("node", {}).items() if key == "retain"
+        key: value
+        for key, value in content.get("node", {}).items()
+        if key in {"retain", "admin_token"}
     }
     return NewClusterSettings(cluster=clusters.pop(), extra=extra), peers
 
@@ -454,8 +483,8 @@ def _create_files(directory: Path, files: dict[str, bytes]) -> None:
 
 
 def _create_file(path: Path, content: bytes) -> None:
-    # Set the mode at creation, so that others can never read a private key.
-    mode = 0o600 if ".key" in path.suffixes else 0o644
+    # Set the mode at creation, so that others can never read a private key or the token.
+    mode = 0o600 if ".key" in path.suffixes or path.name == TOKEN_FILE else 0o644
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 from typing import TYPE_CHECKING
 
 from twisted.python import usage
@@ -10,8 +11,6 @@ from crowd.model.errors import UsageError
 from crowd.node.flags import FLAGS, REPEATABLE
 
 if TYPE_CHECKING:
-    import argparse
-
     from crowd.cli.arguments import CommandParser
     from crowd.cli.terminal import ExitStatus
 
@@ -28,6 +27,8 @@ def add_arguments(command: CommandParser) -> None:
             *names, f"--{flag.name}", dest=flag.name, metavar=flag.metavar, help=flag.help,
             action="append" if flag.name in REPEATABLE else "store",
         )  # fmt: skip
+    # The image's entry point was twistd in 0.3.0, so containers may still pass its flag.
+    command.add_argument("-d", "--directory", help=argparse.SUPPRESS)
     command.set_defaults(run=run_node)
 
 
@@ -40,6 +41,8 @@ def run_node(options: argparse.Namespace) -> ExitStatus:
         given = getattr(options, flag.name)
         values = given if isinstance(given, list) else [given]
         arguments += [f"--{flag.name}={value}" for value in values if value is not None]
+    if options.directory is not None:
+        arguments.append(f"--directory={options.directory}")
     server = twistd.ServerOptions()  # type: ignore[attr-defined, no-untyped-call]  # Twisted's
     try:
         server.parseOptions(arguments)  # type: ignore[no-untyped-call]  # Twisted's

@@ -2,7 +2,7 @@
 
 The cluster's files are in one directory, as ``crowd init`` writes them, with each node's PID file
 and log next to its configuration. A process counts as a node only if its command line names that
-configuration, so a PID that another program has reused is never signalled.
+configuration and no other node, so a PID that another program has reused is never signalled.
 """
 
 from __future__ import annotations
@@ -34,13 +34,15 @@ from crowd.cli.commands.init import (
     write_cluster_files,
 )
 from crowd.config.encoding import decode_text_file
-from crowd.config.loader import load_file
+from crowd.config.loader import load_file, node_selections
 from crowd.config.value_types import admin_url
 from crowd.model.errors import ConfigurationError, CrowdError
 from crowd.sockets.child_process import child_environment
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
+
+    from crowd.config.shared_file import NodeSelection
 
 READY_TIMEOUT_S: Final = 60.0
 """Start-up timeout. A node reads its whole journal, at a few seconds per gigabyte."""
@@ -57,7 +59,7 @@ _TAIL_LINES: Final = 20
 
 
 class LocalNode(msgspec.Struct, frozen=True):
-    """A node's addresses, PID and configuration file, as ``cluster/up`` prints them."""
+    """A node's addresses, PID, configuration file and log, as ``cluster/up`` prints them."""
 
     name: str
     http: str
@@ -65,6 +67,11 @@ class LocalNode(msgspec.Struct, frozen=True):
     peer: str
     pid: int
     config: str
+    log: str = ""
+
+    @property
+    def pid_file(self) -> Path:
+        return Path(self.log).with_suffix(".pid")
 
 
 class NodeNotReadyError(CrowdError):
@@ -94,7 +101,7 @@ def start_stopped_nodes(directory: Path, settings: NewClusterSettings) -> list[L
             for each in assign_node_names_and_ports(settings):
                 _require_free_ports(each.name, (each.port, each.port + 2))
             write_cluster_files(directory, settings)
-        nodes = [_load_node(config) for config in list_config_files(directory)]
+        nodes = _load_nodes(directory)
         for node in nodes:
             if not node.pid:
                 _require_free_ports(
@@ -107,7 +114,7 @@ def stop_cluster(directory: Path) -> list[str]:
     """Stop the cluster in `directory`; return the names of the nodes that were running."""
     directory = directory.absolute()
     with _lock_directory(directory):
-        nodes = [_load_node(config) for config in list_config_files(directory)]
+        nodes = _load_nodes(directory)
         running = [node for node in nodes if node.pid]
         for node in running:
             os.kill(node.pid, signal.SIGTERM)
@@ -118,7 +125,7 @@ def stop_cluster(directory: Path) -> list[str]:
             if is_running(node):
                 os.kill(node.pid, signal.SIGKILL)
         for node in nodes:
-            Path(node.config).with_suffix(".pid").unlink(missing_ok=True)
+            node.pid_file.unlink(missing_ok=True)
     return [node.name for node in running]
 
 
@@ -128,20 +135,27 @@ def list_config_files(directory: Path) -> list[Path]:
 
 def is_running(node: LocalNode) -> bool:
     """Return whether the node's PID is alive and still belongs to that node."""
-    return _is_node_process(node.pid, node.config)
+    return _is_node_process(node.pid, node.config, node.name)
 
 
-def _load_node(config: Path) -> LocalNode:
-    configuration = load_file(config)
+def _load_nodes(directory: Path) -> list[LocalNode]:
+    files = list_config_files(directory)
+    return [_load_node(file, selection) for file in files for selection in node_selections(file)]
+
+
+def _load_node(config: Path, selection: NodeSelection) -> LocalNode:
+    configuration = load_file(config, selection)
+    log = config.with_name(f"{selection.name or config.stem}.log")
     node, cluster = configuration.node, configuration.cluster
-    pid = _read_pid_file(config.with_suffix(".pid"))
+    pid = _read_pid_file(log.with_suffix(".pid"))
     return LocalNode(
         name=node.name,
         http=admin_url(node.http[0]),
         admin=admin_url(node.admin),
         peer=cluster.peers[node.name] if cluster is not None else "",
-        pid=pid if _is_node_process(pid, str(config)) else 0,
+        pid=pid if _is_node_process(pid, str(config), node.name) else 0,
         config=str(config),
+        log=str(log),
     )
 
 
@@ -149,13 +163,14 @@ def _spawn_node(node: LocalNode) -> LocalNode:
     """Start a node in its own session, so that it outlives this process."""
     config = Path(node.config)
     twistd = Path(sys.executable).with_name("twistd")
-    with config.with_suffix(".log").open("ab") as log:
+    flags = ["--config", str(config), f"--node={node.name}"]
+    with Path(node.log).open("ab") as log:
         process = subprocess.Popen(  # noqa: S603 - runs crowd itself, with a generated path
-            [sys.executable, str(twistd), "-n", "--pidfile=", "crowd", "--config", str(config)],
+            [sys.executable, str(twistd), "-n", "--pidfile=", "crowd", *flags],
             stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=child_environment(),
             cwd=config.parent, start_new_session=True,
         )  # fmt: skip
-    config.with_suffix(".pid").write_text(f"{process.pid}\n")
+    node.pid_file.write_text(f"{process.pid}\n")
     return msgspec.structs.replace(node, pid=process.pid)
 
 
@@ -196,7 +211,7 @@ def _wait_until_node_ready(node: LocalNode, nodes: Sequence[LocalNode], deadline
         if attempt % _POLLS_PER_MEMBER_CHECK == 0 and _is_missing_from_membership(node, nodes):
             raise NodeNotReadyError(
                 f"node {node.name} is not a cluster member: add it with `crowd member add {node.name} "
-                f"{node.peer}`. If the node was removed on purpose, delete {node.config}"
+                f"{node.peer}`. If the node was removed on purpose, delete its configuration ({node.config})"
             )
         time.sleep(_POLL_INTERVAL_S)
 
@@ -220,7 +235,7 @@ def _is_ready(node: LocalNode) -> bool:
 
 
 def _read_log_tail(node: LocalNode) -> str:
-    lines = Path(node.config).with_suffix(".log").read_text("utf-8", "replace").splitlines()
+    lines = Path(node.log).read_text("utf-8", "replace").splitlines()
     return "\n".join(lines[-_TAIL_LINES:])
 
 
@@ -231,14 +246,16 @@ def _read_pid_file(file: Path) -> int:
         return 0  # never started, or the PID file was left incomplete
 
 
-def _is_node_process(pid: int, config: str) -> bool:
+def _is_node_process(pid: int, config: str, name: str) -> bool:
     if not pid:
         return False
     try:
         command = _read_command_line(pid)
     except (FileNotFoundError, ProcessLookupError):
         return False
-    return os.fsencode(config) in command.split(b"\0")
+    words = os.fsdecode(command).split("\0")
+    selected = {word.removeprefix("--node=") for word in words if word.startswith("--node=")}
+    return config in words and selected <= {name}
 
 
 def _read_command_line(pid: int) -> bytes:

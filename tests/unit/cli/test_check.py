@@ -191,3 +191,30 @@ def test_unknown_command_gets_one_suggestion(capsys, command, advice):
     with pytest.raises(SystemExit, match="2"):
         main([command, "--config", "f"])
     assert advice in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("hosts", "status"), [([], 1), (["--host", "10.0.0.1", "--host", "10.0.0.2"], 0)]
+)
+def test_nodes_on_one_host_need_different_data_directories(check, hosts, status):
+    assert main(["init", ".", "--single-file", "--nodes", "2", *hosts]) == 0
+    text = Path("cluster.toml").read_text().replace('data_dir = "b"', 'data_dir = "b/../a"')
+    found, _, err = check(text + CONSUMER, "--strict")
+    assert (found, "nodes a and b have the same host" in err) == (status, bool(status))
+
+
+@pytest.mark.parametrize("missing", ["a.key", "authority.pem", "admin.token"])
+def test_secrets_flag_finds_a_file_without_which_the_node_would_not_start(check, missing):
+    assert main(["init", ".", "--single-file"]) == 0
+    text = Path("cluster.toml").read_text() + CONSUMER
+    assert check(text, "--node", "a", "--secrets", "--strict")[0] == 0
+    Path(missing).unlink()
+    assert check(text, "--node", "a", "--strict")[0] == 0
+    status, _, err = check(text, "--node", "a", "--secrets")
+    assert (status, missing in err) == (1, True)
+
+
+def test_secrets_flag_warns_of_a_consumers_missing_secret(check):
+    status, _, err = check(CONSUMER + 'auth.bearer = "file:/nonexistent"', "--secrets")
+    assert status == 0
+    assert "refers to file:/nonexistent, which cannot be loaded" in err

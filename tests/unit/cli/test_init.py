@@ -17,7 +17,7 @@ from crowd.cli.commands.init import (
     write_cluster_files,
     write_new_node_files,
 )
-from crowd.cli.node_configs import load_token_files_by_admin_url
+from crowd.cli.node_configs import load_token_sources_by_admin_url
 from crowd.cli.toml_text import format_toml
 from crowd.config.loader import load_file
 from crowd.model.errors import ConfigurationError, CrowdError, DataDirectoryError
@@ -304,7 +304,7 @@ def test_admin_address_applies_to_every_new_node(tmp_path, layout):
     init = ["init", str(tmp_path), "--admin", ":2106"]
     assert main([*init, *layout, "--nodes", "2", "--host", "10.0.0.1", "--host", "10.0.0.2"]) == 0
     assert main([*init, "--add", "c", "--host", "10.0.0.3"]) == 0
-    urls = load_token_files_by_admin_url(tmp_path.glob("*.toml"))
+    urls = load_token_sources_by_admin_url(tmp_path.glob("*.toml"))
     assert sorted(urls) == [f"http://10.0.0.{number}:2106" for number in (1, 2, 3)]
 
 

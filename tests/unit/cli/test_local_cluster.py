@@ -100,3 +100,16 @@ def test_startup_failure_is_reported_with_the_nodes_last_output(tmp_path):
     with pytest.raises(CrowdError, match=r"node a exited:\n.*a\.pem"):
         start_cluster(tmp_path, NewClusterSettings())
     assert config.exists()
+
+
+@pytest.mark.processes
+def test_nodes_of_a_shared_file_run_as_separate_processes(tmp_path):
+    settings = NewClusterSettings(nodes=2, port=find_free_base_port(23_704, 2), is_single_file=True)
+    write_cluster_files(tmp_path, settings)
+    try:
+        nodes = start_cluster(tmp_path, settings)
+        assert [node.log for node in nodes] == [f"{tmp_path}/a.log", f"{tmp_path}/b.log"]
+        assert start_cluster(tmp_path, settings) == nodes
+    finally:
+        stopped = stop_cluster(tmp_path)
+    assert stopped == ["a", "b"]

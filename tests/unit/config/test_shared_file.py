@@ -100,7 +100,9 @@ def test_init_describes_the_same_nodes_in_either_layout(tmp_path, capsys):
     assert capsys.readouterr() == (f"{file}\n", "")
     assert list(file.parent.glob("*.toml")) == [file]
     for name in "abc":
-        own = from_text((tmp_path / f"own/{name}.toml").read_text(), "f", file.parent)
+        text = (tmp_path / f"own/{name}.toml").read_text()
+        text = text.replace("[node]\n", '[node]\nadmin_token = "file:admin.token"\n')
+        own = from_text(text, "f", file.parent)
         assert load_file(file, NodeSelection(name)) == own
 
 
@@ -137,3 +139,36 @@ def test_offline_commands_select_a_node(tmp_path, capsys, command):
     assert main([*arguments, "--node", "b"]) == 1
     expected = "missing" if "restore" in command else str(tmp_path / "b")
     assert expected in capsys.readouterr().err
+
+
+TEMPLATE = """
+node = { name = "NODE", directory = "/data" }
+[cluster]
+name = "x"
+peers = { a = "10.0.0.1:2105", b = "10.0.0.2:2115" }
+certificate = "/NODE.pem"
+private_key = "/NODE.key"
+authority = "ca.pem"
+[[consumer]]
+name = "api"
+url = "http://api/NODE_DOWN"
+"""
+
+
+def test_template_of_the_old_image_gets_the_name_only_in_three_keys():
+    expected = TEMPLATE.replace('"NODE"', '"b"').replace("/NODE.", "/b.")
+    assert load(TEMPLATE, "b") == load(expected)
+
+
+def test_placeholder_in_the_data_directory_is_an_error():
+    with pytest.raises(ConfigurationError, match="no NODE, which is not replaced in this key"):
+        load(TEMPLATE.replace("/data", "/data/NODE"), "b")
+
+
+def test_init_sets_one_data_directory_only_for_nodes_on_different_hosts(tmp_path):
+    init, flag = ["init", str(tmp_path)], ["--data-dir", "/data"]
+    assert main([*init, "--single-file", *flag]) != 0
+    assert main([*init, "--single-file", "--nodes", "1", "--host", "10.0.0.1", *flag]) == 0
+    assert main([*init, "--add", "b", "--host", "10.0.0.2", *flag]) == 0
+    for name in "ab":
+        assert load_file(tmp_path / "cluster.toml", NodeSelection(name)).node.directory == "/data"

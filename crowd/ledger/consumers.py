@@ -61,6 +61,9 @@ class FilteredOutMessages:
     def __contains__(self, position: int) -> bool:
         return position in self._positions
 
+    def __iter__(self) -> Iterator[tuple[int, int]]:
+        return iter(self._positions)
+
     def add_range(self, first: int, last: int) -> None:
         """Record messages `first` to `last` as filtered out; if full, forget the oldest eighth."""
         if last > self.horizon:
@@ -223,11 +226,11 @@ class Consumer:
         self,
         count_and_bytes_by_route: Iterable[tuple[RouteId, int, int]],
         position_before: Position,
-    ) -> None:
+    ) -> bool:
         """Count a newly accepted batch of messages, which starts at `position_before` + 1.
 
         Those on the consumer's routes become pending, or are skipped if its backlog is full and it
-        is configured to skip.
+        is configured to skip. Returns whether they were skipped.
         """
         route_mask, count = self._subscriptions[-1].route_mask, 0
         is_skipped = self._skips_when_full and self.is_backlog_full
@@ -238,13 +241,14 @@ class Consumer:
         if not (count or is_skipped):  # return early: there may be hundreds of consumers
             if self.watermark == position_before:  # the backlog is empty
                 self.watermark = self._index.last
-            return
+            return False
         self.total_count += count
         self.change_count += 1
         if self.watermark == position_before:
             self._advance_watermark_to_pending_message()
         if is_skipped:
             self.skip_range(Position(position_before + 1), self._index.last)
+        return is_skipped
 
     def skip_messages_through(self, position: Position) -> None:
         """Skip all existing messages up to `position`, at an operator's request."""
@@ -333,6 +337,17 @@ class Consumer:
         if watermark > before:
             self.watermark = Position(watermark)
             self.settled.discard_through(watermark)
+
+    def unsettled_ranges(self, first: int, last: int) -> Iterator[tuple[int, int]]:
+        """Yield the unsettled ranges from `first` to `last`, which may span other routes' messages."""
+        first, last = max(first, self.watermark + 1), min(last, self._index.last)
+        return self.settled.gaps(first, last) if first <= last else iter(())
+
+    def pending_ranges_within(self, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+        """Yield the ranges of this consumer's pending messages within the inclusive `ranges`."""
+        for start, end in ranges:
+            for first, last in self.unsettled_ranges(start, end):
+                yield from self._subscribed_position_ranges(first, last)
 
     def pending_positions(self, after: Position, limit: int) -> list[Position]:
         """Return up to `limit` (at least 1) pending positions above `after`, in ascending order.

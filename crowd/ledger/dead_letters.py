@@ -216,15 +216,19 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         self._removed.extend(numbers)
         return removed
 
-    def remove_delivered(self, recipient: ConsumerId, numbers: Iterable[DeadLetterNumber]) -> None:
+    def remove_delivered(
+        self, recipient: ConsumerId, numbers: Iterable[DeadLetterNumber]
+    ) -> list[DeadLetterEntry]:
         """Remove the dead letters in `numbers` that were queued for, and delivered to, `recipient`.
 
         One that was redirected to another consumer in the meantime stays. If it was then redirected
-        back it is removed, because its current recipient has received it.
+        back it is removed, because its current recipient has received it. Returns those removed.
         """
         delivered = (each for each in self._existing_entries(numbers) if each.target == recipient)
-        for entry in self._remove_entries(delivered):
+        removed = self._remove_entries(delivered)
+        for entry in removed:
             self._by_consumer[entry.consumer].counters.delivered += 1
+        return removed
 
     def queue_for_replay(self, deliver_to: ConsumerId, numbers: Iterable[DeadLetterNumber]) -> None:
         """Queue dead letters for redelivery to `deliver_to`, unless their retries never stopped."""
@@ -234,9 +238,11 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
                 table.remove_from_state_index(entry)
                 table.add_to_state_index(entry.number, "replay", deliver_to)
 
-    def purge(self, numbers: Iterable[DeadLetterNumber]) -> None:
-        for entry in self._remove_entries(self._existing_entries(numbers)):
+    def purge(self, numbers: Iterable[DeadLetterNumber]) -> list[DeadLetterEntry]:
+        removed = self._remove_entries(self._existing_entries(numbers))
+        for entry in removed:
             self._by_consumer[entry.consumer].counters.purged += 1
+        return removed
 
     def purge_by_position(self, positions: Iterable[Position]) -> None:
         found = {
@@ -247,11 +253,15 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         }
         self.purge(sorted(found))
 
-    def remove_expired(self, numbers: Iterable[DeadLetterNumber], is_expired: ExpiryCheck) -> None:
-        """Delete the entries in `numbers` that are dead and past their retention period."""
+    def remove_expired(
+        self, numbers: Iterable[DeadLetterNumber], is_expired: ExpiryCheck
+    ) -> list[DeadLetterEntry]:
+        """Delete and return the entries in `numbers` that are dead and past their retention period."""
         dead = (each for each in self._existing_entries(numbers) if each.state == "dead")
-        for entry in self._remove_entries(filter(is_expired, dead)):
+        removed = self._remove_entries(filter(is_expired, dead))
+        for entry in removed:
             self._by_consumer[entry.consumer].counters.expired += 1
+        return removed
 
     def on_consumer_removed(self, consumer: ConsumerId) -> None:
         """Stop delivering dead letters to a removed consumer, by changing their state to dead."""
@@ -324,6 +334,10 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
     def find_dead_letter_number(self, consumer: ConsumerId, position: Position) -> int | None:
         """Return the dead-letter number of a consumer's message, or None if it has none."""
         return self._by_consumer.get(consumer, _NO_DEAD_LETTERS).number_by_position.get(position)
+
+    def has_message_of_any_consumer(self, position: Position) -> bool:
+        """Return whether a message is a dead letter of any consumer, even of a removed one."""
+        return any(position in table.number_by_position for table in self._by_consumer.values())
 
     def has_message(self, consumer: ConsumerId, position: Position) -> bool:
         return self.find_dead_letter_number(consumer, position) is not None

@@ -48,6 +48,7 @@ from crowd.model.definition import IdempotencyKeyLimits
 from crowd.model.idempotency import (
     DIGEST_BYTES,
     DIGESTS_BYTES,
+    EVENT_REQUEST_DIGEST,
     KEY_ID_BYTES,
     KEY_RECORD_BYTES,
     MISMATCH,
@@ -183,8 +184,20 @@ class IdempotencyTable:
 
     def key_id_of(self, position: int) -> bytes | None:
         """Return the id of the key of the message at `position`; None if it has none any more."""
-        found = (partition.key_id_of(position) for partition in self._partitions.values())
-        return next(filter(None, found), None)
+        return self._record_of(position)[:KEY_ID_BYTES] or None
+
+    def has_event_id(self, position: int) -> bool:
+        """Return whether the message at `position` has a key that is an event id."""
+        return self._record_of(position)[DIGEST_BYTES:DIGESTS_BYTES] == EVENT_REQUEST_DIGEST
+
+    def position_of(self, key_digest: bytes) -> int | None:
+        """Return the position of the message that is stored under a key, if there is one."""
+        record = self._index.find_record(key_digest[:KEY_ID_BYTES])
+        return None if record is None else message_position_of_key_record(record)
+
+    def _record_of(self, position: int) -> bytes:
+        found = (partition.record_of(position) for partition in self._partitions.values())
+        return next(filter(None, found), b"")
 
     def find_duplicates(
         self, idempotency_keys: PackedIdempotencyKeys, log_time_us: int

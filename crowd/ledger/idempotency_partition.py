@@ -137,14 +137,14 @@ class IdempotencyKeyPartition:
                 block.number, block.last_us, bytes(records)
             )
 
-    def key_id_of(self, position: int) -> bytes | None:
-        """Return the id of the key of the message at `position`, if it is stored here."""
+    def record_of(self, position: int) -> bytes | None:
+        """Return the record of the key of the message at `position`, if it is stored here."""
         number = self._count_closed_blocks_before(position)
         is_closed = number < len(self.closed_blocks)
         records = self.closed_blocks[number].section if is_closed else self._open
         if (slot := _find_key_record_by_position(records, position)) is None:
             return None
-        return bytes(records[slot * RECORD_BYTES : slot * RECORD_BYTES + KEY_ID_BYTES])
+        return bytes(records[slot * RECORD_BYTES : (slot + 1) * RECORD_BYTES])
 
     def _count_closed_blocks_before(self, position: int) -> int:
         return bisect_left(

@@ -193,6 +193,9 @@ class Ledger(LedgerQueries):
         if config.node not in self.members:
             return
         last_consumer = self._definitions.last_consumer
+        before = {
+            each.id: (each.definition, each.route_mask) for each in self.non_replay_consumers()
+        }
         if not self._definitions.try_merge_config(
             config,
             self.format,
@@ -201,6 +204,7 @@ class Ledger(LedgerQueries):
             self.resolve_start_position,
         ):
             return
+        self.missed.on_config_applied(self, before)
         if config.keys:
             self.idempotency.set_limits(config.keys, self.log_time_us)
         for consumer in self.consumers.values():  # a new consumer may start before erased messages
@@ -243,6 +247,7 @@ class Ledger(LedgerQueries):
         if isinstance(command, MarkMessagesFilteredOut):
             consumer.drop_filtered_out_messages(command.ranges)
         elif isinstance(command, MarkMessagesDelivered):
+            self.missed.before_delivered(self, consumer, command.ranges)
             consumer.settle(command.ranges)
         elif isinstance(command, StoreRetryStates):
             self._retry_states.save(command)
@@ -255,6 +260,7 @@ class Ledger(LedgerQueries):
             for each in (consumer, *self._replays_delivering_to(consumer.definition.name)):
                 each.paused = command.action == "pause"
         elif isinstance(command, SkipMessages):
+            self.missed.on_skipped(self, consumer, consumer.unsettled_ranges(1, command.through))
             consumer.skip_messages_through(command.through)
         elif isinstance(command, RemoveConsumer):
             self._remove_consumer(consumer, command)
@@ -268,6 +274,7 @@ class Ledger(LedgerQueries):
         if not (positions and self.erasures.can_record_more_erasures):
             return
         self.erasures.record_erasure(positions, self.applied_index, self.compactable_position)
+        self.missed.on_final(self, positions)
         self.dead_letters.purge_by_position(positions)
         for consumer in self.consumers.values():
             consumer.skip_ranges([(position, position) for position in positions])
@@ -275,13 +282,16 @@ class Ledger(LedgerQueries):
 
     def _delete_dead_letters(self, command: RemoveDeliveredDeadLetters | PurgeDeadLetters) -> None:
         if isinstance(command, RemoveDeliveredDeadLetters):
-            self.dead_letters.remove_delivered(command.consumer, command.letters)
-        elif command.reason == "age":
-            self.dead_letters.remove_expired(
+            delivered = self.dead_letters.remove_delivered(command.consumer, command.letters)
+            self.missed.on_final(self, [each.position for each in delivered])
+            return
+        if command.reason == "age":
+            deleted = self.dead_letters.remove_expired(
                 command.letters, partial(self._is_dead_letter_expired, self.log_time_us)
             )
         else:
-            self.dead_letters.purge(command.letters)
+            deleted = self.dead_letters.purge(command.letters)
+        self.missed.on_dead_letters_deleted(self, deleted)
 
     def _remove_consumer(self, consumer: Consumer, command: RemoveConsumer) -> None:
         if command.backlog == "refuse" and consumer.backlog:
@@ -299,6 +309,7 @@ class Ledger(LedgerQueries):
         self._definitions.remove_consumer(consumer, self.applied_index, self.log_time_us)
         self.dead_letters.on_consumer_removed(consumer.id)
         self.erasures.on_consumer_removed(self.applied_index, consumer)
+        self.missed.on_consumer_removed(consumer.id)
         self._retry_states.remove(consumer.id)
         for replay in self._replays_delivering_to(name):
             self._remove_consumer(replay, RemoveConsumer(consumer=replay.id, backlog="drop"))
@@ -464,7 +475,8 @@ class Ledger(LedgerQueries):
             self._definitions.accepted[route] += count
         totals = _message_count_and_bytes_by_route(routes, sizes, count_by_route)
         for consumer in self.consumers.values():
-            consumer.add_batch_to_backlog(totals, before)
+            if consumer.add_batch_to_backlog(totals, before):
+                self.missed.on_skipped(self, consumer, [(before + 1, self.last_position)])
 
     # --- State digest -----------------------------------------------------------------------------
 
@@ -497,12 +509,15 @@ class Ledger(LedgerQueries):
         ]
 
     def _snapshot_fields_added_after_format_1(self) -> SnapshotFields:
-        """Return the snapshot's erased messages, former cluster ids and consumer-rejected messages.
+        """Return the snapshot's former cluster ids, and its erased, rejected and missed messages.
 
         Empty fields at the end are omitted, so that older versions can read the snapshot.
         """
         origins = list(map(msgspec.structs.astuple, self.ids.origins))
+        parts: SnapshotFields
         parts = [self.erasures.snapshot_state(), origins, self._rejections.snapshot_state()]
+        if missed := self.missed.replicated.snapshot_state():
+            return [*parts[:2], parts[2] or None, missed]
         while parts and not parts[-1]:
             parts.pop()
         return parts
@@ -582,6 +597,7 @@ class Ledger(LedgerQueries):
         self._applied_requests.restore(header.applied_requests)
         self.erasures.restore(header.accepted.erased)
         self._rejections.restore(header)
+        self.missed.replicated.restore(header)
         self.ids = MessageIdCodec(header.tag or "", header.accepted.predecessors)
 
 

@@ -11,11 +11,13 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
+from crowd.ledger import resends
 from crowd.ledger.dead_letters import DeadLetterEntry, DeadLetterTable
 from crowd.ledger.definitions import Route, RoutesAndConsumers
 from crowd.ledger.erasures import ErasureTracker
 from crowd.ledger.idempotency import IdempotencyTable
 from crowd.ledger.members import MemberState, MemberTable
+from crowd.ledger.missed_messages import MissedMessageTracker
 from crowd.ledger.position_chunk import CHUNK_ROWS
 from crowd.ledger.position_index import LogLocation, MessageSpanInLogEntry, PositionIndex
 from crowd.ledger.rejections import ConsumerRejectedMessages
@@ -26,6 +28,7 @@ from crowd.ledger.time_index import TimeToPositionIndex
 from crowd.model.command import Index, Term
 from crowd.model.definition import parse_consumer_start_point
 from crowd.model.idempotency import (
+    DuplicateMessageRange,
     PackedDuplicateRanges,
     PackedIdempotencyKeys,
     batch_offsets_of_duplicates,
@@ -83,6 +86,7 @@ class LedgerQueries:
         self._applied_requests = OperatorRequestDeduplicator()
         self.idempotency = IdempotencyTable()
         self.erasures = ErasureTracker(self.position_index)
+        self.missed = MissedMessageTracker()
         self._rejections = ConsumerRejectedMessages()
         self._batch_hash = bytes(32)  # hash chain over every accepted batch
         self._watermark_bytes = (Position(0), 0)  # cache: a watermark and the bytes up to it
@@ -114,6 +118,16 @@ class LedgerQueries:
         """
         spans = self.idempotency.find_duplicates(idempotency_keys, self.log_time_us)
         return spans if len(batch_offsets_of_duplicates(spans)) == message_count else b""
+
+    def keys_to_propose(self, route: RouteId, keys: PackedIdempotencyKeys) -> PackedIdempotencyKeys:
+        """Return a request's keys, adjusted so that a resend of an abandoned event is stored."""
+        return resends.replace_abandoned_keys(self, route, keys)
+
+    def has_abandoned_original(
+        self, route: RouteId, duplicates: Sequence[DuplicateMessageRange]
+    ) -> bool:
+        """Return whether a request has an event that was omitted although its original is lost."""
+        return resends.has_abandoned_original(self, route, duplicates)
 
     # --- Routes, consumers and messages -----------------------------------------------------------
 

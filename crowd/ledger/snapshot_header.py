@@ -113,12 +113,20 @@ class LastAppliedEntryFields(CborStruct, frozen=True):
     log_time_us: Amount
 
 
+_MissedMessages = tuple[
+    bytes,
+    Annotated[tuple[tuple[_Id, bytes], ...], Meta(max_length=CONSUMERS_MAX)],
+    tuple[tuple[_Id, Annotated[RouteId, _POSITIVE], _Position], ...],
+]
+
+
 class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     """Snapshot of the running totals over all accepted message batches.
 
     - ``erased``: the positions of erased messages, as a serialized `RangeSet`.
     - ``predecessors``: the clusters that this one was restored from.
     - ``rejected``: the state of `ConsumerRejectedMessages`, from log format 3 on.
+    - ``missed``: the state of `MissedMessageRecord`, from log format 4 on.
     """
 
     last_position: _Position
@@ -128,6 +136,7 @@ class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     erased: bytes = b""
     predecessors: Annotated[tuple[PredecessorCluster, ...], Meta(max_length=PREDECESSORS_MAX)] = ()
     rejected: tuple[_Position, bytes] | None = None
+    missed: _MissedMessages | None = None
 
 
 class RelocationSnapshot(CborStruct, frozen=True):

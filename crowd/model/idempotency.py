@@ -47,6 +47,9 @@ PRODUCER_TAGS_SINCE: Final = 2
 DIGESTS_BYTES: Final = 2 * DIGEST_BYTES
 """Length of a key digest followed by a request digest."""
 
+EVENT_REQUEST_DIGEST: Final = bytes(DIGEST_BYTES)
+"""The request digest of an event id, which matches whatever the request contains."""
+
 NO_KEY: Final = b""
 """The digests of a message that has no key."""
 

@@ -29,7 +29,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.codec import cbor_byte_string_header, pack
-from crowd.model.idempotency import DIGEST_BYTES, KEY_ID_BYTES
+from crowd.model.idempotency import DIGEST_BYTES, EVENT_REQUEST_DIGEST, KEY_ID_BYTES
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 
 if TYPE_CHECKING:
@@ -113,4 +113,4 @@ def pack_event_id_digests(
     `key_namespace` and `sender_hash` are as in `pack_key_and_request_digests`.
     """
     key_digest = sha256(pack((route_path, key_namespace, event_source, event_id))).digest()
-    return _replace_suffix_with_sender_hash(key_digest, sender_hash) + bytes(DIGEST_BYTES)
+    return _replace_suffix_with_sender_hash(key_digest, sender_hash) + EVENT_REQUEST_DIGEST

@@ -6,6 +6,7 @@ and need only one Deferred.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -14,6 +15,7 @@ import msgspec
 from crowd.model.command import encode_command
 from crowd.model.errors import KeyReusedError, OutcomeUnknownError, RefusedError
 from crowd.model.idempotency import (
+    DIGESTS_BYTES,
     MISMATCH,
     BulkRequestResult,
     DuplicateOfStoredMessage,
@@ -24,8 +26,6 @@ from crowd.model.idempotency import (
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from crowd.model.command import AcceptMessages
     from crowd.model.message import RouteId
 
@@ -81,6 +81,18 @@ class PendingRequest(msgspec.Struct):
             pack_idempotency_key(0, self.keys) if self.keys and not self.bulk_count else self.keys
         )
 
+    @key_records.setter
+    def key_records(self, records: bytes) -> None:
+        self.keys = records if self.bulk_count else records[-DIGESTS_BYTES:]
+
+
+RESEND_DETAIL: Final = (
+    "an earlier copy of this event reached no consumer, and this node did not know that yet; "
+    "send the request again"
+)
+
+AbandonedOriginalCheck = Callable[["RouteId", Sequence[DuplicateMessageRange]], bool]
+"""Returns whether a request's duplicates include one whose original will never be delivered."""
 
 MESSAGE_OVERHEAD_BYTES: Final = 16
 """Maximum overhead of a message in an entry: its route id and two lengths."""
@@ -123,14 +135,21 @@ class ProposedMessageBatch:
         self.requests = self.requests[self.notified :]
         self.notified = 0
 
-    def notify_committed(self, first_position: int, duplicate_spans: bytes) -> None:
+    def notify_committed(
+        self,
+        first_position: int,
+        duplicate_spans: bytes,
+        has_abandoned_original: AbandonedOriginalCheck,
+    ) -> None:
         """Send the waiting producers the positions that their committed messages received.
 
         Duplicates received none. `crowd.model.idempotency` defines how their list is packed.
         """
         if duplicate_spans:
             duplicates = list(unpack_duplicate_message_ranges(duplicate_spans))
-            self._notify_committed_with_duplicates(first_position, duplicates)
+            self._notify_committed_with_duplicates(
+                first_position, duplicates, has_abandoned_original
+            )
             return
         for number, request in enumerate(self.requests):
             count = request.bulk_count
@@ -140,7 +159,10 @@ class ProposedMessageBatch:
             first_position += count or 1
 
     def _notify_committed_with_duplicates(
-        self, first_position: int, duplicates: Sequence[DuplicateMessageRange]
+        self,
+        first_position: int,
+        duplicates: Sequence[DuplicateMessageRange],
+        has_abandoned_original: AbandonedOriginalCheck,
     ) -> None:
         offset = at = 0
         for number, request in enumerate(self.requests):
@@ -149,7 +171,11 @@ class ProposedMessageBatch:
             while at < len(duplicates) and duplicates[at][0] < end:
                 at += 1
             own = duplicates[begin:at]
-            if number >= self.notified:
+            is_lost = bool(own) and has_abandoned_original(request.route, own)
+            if is_lost and number >= self.notified:
+                # Not a refusal, because a bulk request's other messages may be stored.
+                request.waiter.errback(OutcomeUnknownError(RESEND_DETAIL))
+            elif number >= self.notified:
                 send_accept_result(request.waiter, first_position, offset, count, own)
             first_position += end - offset - sum([size for _, size, _ in own])
             offset = end

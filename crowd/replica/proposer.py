@@ -19,6 +19,9 @@ has applied the rejection (`crowd.replica.recent_rejections`). If it is already 
 proposer replaces its session. The ledger then shows definitively which proposals were accepted, and the
 other requests of the remaining ones are proposed again.
 
+The resend of an event whose first copy reached no consumer is not a duplicate: it is proposed under
+another key (`crowd.ledger.resends`).
+
 Reactor thread only. `accept_message` is on the hot path and allocates only one Deferred and one
 struct. `accept_requests` takes a worker's batch and avoids the Deferred.
 """
@@ -42,6 +45,7 @@ from crowd.model.errors import (
 )
 from crowd.model.histogram import LatencyHistogram
 from crowd.model.idempotency import (
+    EVENT_REQUEST_DIGEST,
     NO_KEY,
     pack_idempotency_key,
     shift_keys_within_batch,
@@ -202,7 +206,7 @@ class Proposer:
         waiter: Deferred[Any] = Deferred()
         if self.refusal is not None or route in self.refusals:
             refusal = self.refusal or self.refusals[route]
-            self._reject_unless_duplicate(waiter, refusal, idempotency_digests, 0)
+            self._reject_unless_duplicate(waiter, refusal, route, idempotency_digests, 0)
             return waiter
         now_s = self._clock.seconds()
         size = len(message) + len(idempotency_digests) + MESSAGE_OVERHEAD_BYTES
@@ -258,7 +262,7 @@ class Proposer:
                 if refusal is None:
                     refusal = self._queue_full_error_for_bulk_request(count, size)
             if refusal is not None:
-                self._reject_unless_duplicate(waiter, refusal, keys, count)
+                self._reject_unless_duplicate(waiter, refusal, route, keys, count)
                 continue
             if count:
                 self._queued_bulk_bytes += size
@@ -282,6 +286,7 @@ class Proposer:
         self,
         waiter: AcceptResultReceiver,
         error: RefusedError,
+        route: RouteId,
         idempotency_keys: bytes,
         bulk_message_count: int,
     ) -> None:
@@ -293,6 +298,7 @@ class Proposer:
         if idempotency_keys and self._ledger is not None:
             if not bulk_message_count:
                 idempotency_keys = pack_idempotency_key(0, idempotency_keys)
+            idempotency_keys = self._ledger.keys_to_propose(route, idempotency_keys)
             if packed := self._ledger.find_duplicates(idempotency_keys, bulk_message_count or 1):
                 duplicates = list(unpack_duplicate_message_ranges(packed))
                 unused_position = duplicates[0][2]  # no message is stored
@@ -339,7 +345,8 @@ class Proposer:
                 self._last_batch_size = len(batch.requests)
                 self._record_ack_latencies(batch)
                 duplicates = sessions.duplicate_messages_of_proposal(session, number)
-                batch.notify_committed(position, duplicates)
+                assert self._ledger is not None
+                batch.notify_committed(position, duplicates, self._ledger.has_abandoned_original)
 
     def _record_ack_latencies(self, batch: ProposedMessageBatch) -> None:
         """Record how long each producer in a committed batch waited for its acknowledgement."""
@@ -449,6 +456,12 @@ class Proposer:
             queue.popleft()
             if count:
                 self._queued_bulk_bytes -= request.size_bytes
+            # Event ids end in zeros. This test spares other keys the lookup.
+            if key and key.endswith(EVENT_REQUEST_DIGEST) and self._ledger is not None:
+                request.key_records = self._ledger.keys_to_propose(
+                    request.route, request.key_records
+                )
+                key = request.keys
             if key:
                 if self._rejections.last_index and self._is_stale(request):
                     stale.append(request)

@@ -56,6 +56,12 @@ class FakeLedger:
     def duplicate_messages_of_proposal(self, session, number):
         return pack_duplicate_message_ranges(self.without.get((session, number), []))
 
+    def keys_to_propose(self, route, keys):
+        return keys
+
+    def has_abandoned_original(self, route, duplicates):
+        return False
+
     def find_duplicates(self, keys, messages):
         spans = []
         for place, count, key, request in unpack_idempotency_keys(keys):

@@ -1,0 +1,95 @@
+"""Acceptance of a provider's resend of an event whose first copy was abandoned.
+
+A message is *abandoned* if no current consumer of its route has received it, none still holds it as
+a pending message or dead letter, and it was not erased. Its event id must not suppress a resend.
+
+The ledger keeps the id, because older members must compute the same state. Instead, the receiving
+node proposes the resend under a *successor key*, a hash of the key and the abandoned position:
+
+1. Event e is stored under key K at position 5, and the consumer's filter excludes it.
+2. Nodes a and b each receive a resend, and both derive K' from K and 5.
+3. The first proposal is stored at position 9. The second is an ordinary duplicate of 9.
+4. If 9 is abandoned too, the next resend follows K to K', and derives K'' from K' and 9.
+
+A node that lags proposes K, and gets a duplicate of 5. By then it has applied all earlier entries,
+so `has_abandoned_original` detects the mistake, and the provider is asked to retry.
+
+An ``Idempotency-Key`` is never freed in this way: its client expects the first request's result.
+Successor keys are stored and compared across nodes and versions, so their input must never change.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from crowd.model.idempotency import (
+    EVENT_REQUEST_DIGEST,
+    KEY_ID_BYTES,
+    pack_idempotency_key,
+    unpack_idempotency_keys,
+)
+from crowd.model.message import Position
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.ledger.queries import LedgerQueries
+    from crowd.model.idempotency import DuplicateMessageRange, PackedIdempotencyKeys
+    from crowd.model.message import RouteId
+
+SUCCESSORS_MAX: Final = 64
+"""Maximum keys followed per request, at a few microseconds each. An event that was abandoned this
+often is stored without deduplication.
+"""
+
+
+def replace_abandoned_keys(
+    ledger: LedgerQueries, route: RouteId, keys: PackedIdempotencyKeys
+) -> PackedIdempotencyKeys:
+    """Return a request's keys, with the successor in place of each id of an abandoned message."""
+    return b"".join(
+        pack_idempotency_key(offset, current + request, count)
+        for offset, count, key, request in unpack_idempotency_keys(keys)
+        if (current := current_key(ledger, route, key) if request == EVENT_REQUEST_DIGEST else key)
+    )
+
+
+def current_key(ledger: LedgerQueries, route: RouteId, key: bytes) -> bytes:
+    """Return the key digest under which to propose an event; empty to propose it without a key."""
+    table = ledger.idempotency
+    for _ in range(SUCCESSORS_MAX):
+        position = table.position_of(key)
+        if position is None:
+            return key
+        digest = sha256(key[:KEY_ID_BYTES] + position.to_bytes(8, "big")).digest()
+        successor = digest[:KEY_ID_BYTES] + key[KEY_ID_BYTES:]  # the end identifies the producer
+        # A stored successor decides, even if this node does not remember why it was needed.
+        if table.position_of(successor) is None and not is_abandoned(ledger, route, position):
+            return key
+        key = successor
+    return b""
+
+
+def has_abandoned_original(
+    ledger: LedgerQueries, route: RouteId, duplicates: Sequence[DuplicateMessageRange]
+) -> bool:
+    """Return whether one of a request's events was omitted as the duplicate of an abandoned one."""
+    return any(
+        ledger.idempotency.has_event_id(position) and is_abandoned(ledger, route, position)
+        for _, _, position in duplicates
+    )
+
+
+def is_abandoned(ledger: LedgerQueries, route: RouteId, position: int) -> bool:
+    """Return whether the message at `position` is abandoned. It may have been compacted."""
+    tracker, at = ledger.missed, Position(position)
+    subscribers = [each for each in ledger.non_replay_consumers() if each.route_mask >> route & 1]
+    return (
+        bool(subscribers)  # otherwise nobody would receive the resend either
+        and all(tracker.was_missed(each, route, position) for each in subscribers)
+        and all(each.is_settled(at) for each in ledger.consumers.values())
+        and not ledger.dead_letters.has_message_of_any_consumer(at)
+        and not ledger.erasures.is_erased(at)
+        and not tracker.is_final(position)
+    )

@@ -77,7 +77,9 @@ from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore, SqliteDeadLetterBackend
 from crowd.storage.journal import DiskFileSystem, IoThread
 from crowd.waiting.client import ConsumerResponseRelay
+from crowd.waiting.policy import waiting_hooks
 from crowd.waiting.registry import WaitingClientRegistry
+from crowd.waiting.table import WaiterTable
 from crowd.workers.process import spawn_worker
 from crowd.workers.supervisor import WorkerSupervisor, build_route_table_update
 from crowd.workers.worker_handle import MainProcessServices
@@ -210,6 +212,7 @@ class Node(Service):
         self._letters = IoThread(reactor, "crowd-letters")
         self._filesystem = DiskFileSystem()
         self.engine = self._make_engine()
+        self._waiters = WaiterTable()
         self.dispatcher = self._make_dispatcher()
         self._record = ConfigRecord(
             self._filesystem, self._background, configuration.node.directory
@@ -217,7 +220,7 @@ class Node(Service):
         self._config = ConfigFileProposer(
             reactor, self.engine, self.dispatcher, configuration, self._record
         )
-        self._waits = WaitingClientRegistry(reactor, self.engine, self.dispatcher.awaited)
+        self._waits = WaitingClientRegistry(reactor, self.engine, self._waiters)
         self._admin_port: Any = None
         self._notifier = self._make_notifier()
         self._history = ThroughputHistory(
@@ -465,6 +468,7 @@ class Node(Service):
             engine.ledger,
             engine,
             sender,
+            waiting_hooks(self._waiters),
             lambda: engine.are_producers_awaiting_commit,
             self._exit_on_fatal_error,
             time.thread_time,

@@ -108,11 +108,6 @@ class BatchPipeline(DeliveryPipeline):
     def _send_batch(self, batch: Sequence[ScheduledAttempt], sender: MessageSender) -> None:
         self.stats.counts.attempts += len(batch)
         ids, messages = self._deps.ledger.ids, self._batched_messages
-        awaited = [
-            offset
-            for offset, attempt in enumerate(batch)
-            if messages[attempt.position].headers[-1:] == self._wait_mark
-        ]
         repeatable = self.scheduler.settings.idempotent
         positions, items = [attempt.position for attempt in batch], []
         for position, attempt in zip(positions, batch, strict=True):
@@ -121,6 +116,7 @@ class BatchPipeline(DeliveryPipeline):
                 message_id, position, attempt.number, self.is_replay, False, repeatable
             )
             items.append((messages.pop(position), metadata))
+        self.waiting.before_send_batch(items)
         size = sum(len(message.body) for message, _ in items)
         received_us = [message.received_us for message, _ in items]
         self._deps.memory.reserve(self, size)
@@ -133,9 +129,7 @@ class BatchPipeline(DeliveryPipeline):
         deferred.addErrback(
             lambda failure: [self._errors.failure_to_result(failure)] * len(positions)
         )
-        deferred.addCallback(
-            self._on_batch_results, positions, size, started_s, received_us, awaited
-        )
+        deferred.addCallback(self._on_batch_results, positions, size, started_s, received_us)
         deferred.addErrback(self._on_handler_error)
 
     def _send_message(
@@ -145,15 +139,11 @@ class BatchPipeline(DeliveryPipeline):
 
     def _on_batch_results(
         self, results: Sequence[AttemptResult], positions: Sequence[Position], size_bytes: int,
-        started_s: float, received_us: Sequence[int], waiting_client_offsets: Sequence[int],
+        started_s: float, received_us: Sequence[int],
     ) -> None:  # fmt: skip
-        """Process a batch's results. Clients are waiting for the messages at `waiting_client_offsets`."""
         self._deps.memory.release(self, size_bytes)
         if self._closed:
-            late = dict(zip(positions, results, strict=True))
-            self._propose_late_successful_attempts(
-                late, {positions[each] for each in waiting_client_offsets}
-            )
+            self._propose_late_successful_attempts(dict(zip(positions, results, strict=True)))
             return
         deps, scheduler, stats = self._deps, self.scheduler, self.stats
         now_s = deps.clock.seconds()
@@ -172,10 +162,5 @@ class BatchPipeline(DeliveryPipeline):
             self._reporter.schedule_proposal_of_results(now_s)
         if not scheduler.settings.idempotent:
             self._reporter.propose_outcomes_soon(now_s)
-        for offset in waiting_client_offsets:
-            position = positions[offset]
-            if outcomes[offset] is Outcome.DELIVERED:
-                self._notify_client("delivered", position, results[offset], now_s)
-            elif any(each.position == position for each in dead):
-                self._notify_client("dead", position, results[offset], now_s)
+        self.waiting.on_batch_results(positions, results, outcomes, dead, now_s)
         self._request_poll()

@@ -33,7 +33,6 @@ from crowd.delivery.containment import (
 )
 from crowd.delivery.message_reader import LogEntryMessageCache, ParsedMessageCache
 from crowd.delivery.pipeline import DeliveryPipeline, PipelineDependencies
-from crowd.delivery.response_waiters import ClientsAwaitingDelivery
 from crowd.delivery.scheduling.attempt_history import AttemptHistory
 from crowd.delivery.scheduling.outcome import describe_result, describe_result_in_full
 from crowd.delivery.stats import DeliveryCounters
@@ -47,6 +46,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.interfaces import RaftLeaderOperations, SenderFactory
     from crowd.delivery.scheduling.retry_state import SavedSchedulerState
+    from crowd.delivery.waiting_hooks import WaitingHooks
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock, Timer
@@ -135,13 +135,14 @@ class Dispatcher(Service):
     _log = Logger()
     name = "dispatcher"
 
-    def __init__(
+    def __init__(  # noqa: PLR0913, PLR0917  each dependency is one argument
         self,
         clock: Clock,
         rng: random.Random,
         ledger: LedgerQueries,
         leadership: RaftLeaderOperations,
         senders: SenderFactory,
+        waiting: WaitingHooks,
         has_waiting_producers: Callable[[], bool],
         on_fatal: Callable[[FatalError], None],
         cpu_time_s: Callable[[], float] | None = None,
@@ -161,12 +162,12 @@ class Dispatcher(Service):
         self._run_ended_s = 0.0  # thread CPU time when the last run ended or was deferred
         self._responses_s = 0.0  # time spent handling responses since then
         entries = LogEntryMessageCache(leadership.reader.read_messages)
-        self.awaited = ClientsAwaitingDelivery()
+        self.awaited = waiting.waiters
         self.attempts = AttemptHistory()
         self.memory = InFlightMemoryBudget()
         self.awaited.should_ack_early = self._should_ack_client_early
         self._deps = PipelineDependencies(
-            clock, rng, ledger, leadership, entries, senders, self.awaited, self.attempts,
+            clock, rng, ledger, leadership, entries, senders, waiting.for_pipeline, self.attempts,
             self.memory, self._request_dispatch_run, self._is_dispatch_run_due,
             self._on_pipeline_error, ParsedMessageCache(ledger), self._may_have_reached_others,
         )  # fmt: skip
@@ -278,7 +279,7 @@ class Dispatcher(Service):
         pipeline = self._pipelines.get(consumer)
         if pipeline is not None:
             try:
-                return pipeline.should_ack_client_early(position)
+                return pipeline.waiting.should_ack_early(position)
             except Exception as error:  # noqa: BLE001  only this consumer is affected
                 self._on_pipeline_error(pipeline, error)
         return consumer in self.failures

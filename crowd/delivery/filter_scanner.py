@@ -22,19 +22,17 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
-from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.model.command import MarkMessagesFilteredOut
-from crowd.model.message import Position, make_waiting_client_header
 from crowd.model.selector import MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
     from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
-    from crowd.delivery.response_waiters import ClientsAwaitingDelivery
+    from crowd.delivery.waiting_hooks import PipelineWaits
     from crowd.ledger.filter_history import FilterText
     from crowd.ledger.queries import LedgerQueries
-    from crowd.model.message import ConsumerId, Message
+    from crowd.model.message import ConsumerId, Message, Position
     from crowd.model.message_filter import MessageFilter
 
 SCAN_MESSAGES_MAX: Final = 128
@@ -51,15 +49,14 @@ class UndeliverableByFilterError(Exception):
 class FilterScanner:
     def __init__(
         self, consumer: ConsumerId, message_filter: MessageFilter, ledger: LedgerQueries,
-        leadership: RaftLeaderOperations, reader: MessageReader, waiters: ClientsAwaitingDelivery, start_s: float,
+        leadership: RaftLeaderOperations, reader: MessageReader, waiting: PipelineWaits, start_s: float,
     ) -> None:  # fmt: skip
         self._consumer = consumer
         self._filter = message_filter
         self._ledger = ledger
         self._leadership = leadership
         self._reader = reader
-        self._waiters = waiters
-        self._wait_mark = (make_waiting_client_header(consumer),)
+        self._waiting = waiting
         self._cursor = ledger.delivery_watermark(consumer)  # the last position examined
         self._queued_through = self._cursor  # the queue needs no position up to here
         self._recheck_through = 0  # the last position that was queued without passing the filter
@@ -135,11 +132,7 @@ class FilterScanner:
             self._cursor = position
             if (message := self._message_to_drop(position, stored)) is not None:
                 excluded.append(position)
-                if message.headers[-1:] == self._wait_mark:
-                    result = WaitingClientResult("filtered")
-                    self._waiters.notify_waiters_after_commit(
-                        self._consumer, position, result, now_s
-                    )
+                if self._waiting.on_filtered(position, message, now_s):
                     self._propose_at_s = now_s
             read_bytes += self._reader.bytes_processed_to_decode(position, stored)
             if read_bytes > READ_BYTES_MAX:

@@ -20,7 +20,6 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.credentials.http_auth import HTTPAuthCredentials
 from crowd.credentials.secrets import SecretKeyring
-from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.delivery.oauth2 import TokenSource
 from crowd.delivery.redaction import redact_results, redact_secrets, redact_text
@@ -33,6 +32,7 @@ from crowd.delivery.scheduling.outcome import (
     parse_retry_after_s,
 )
 from crowd.delivery.scheduling.redirect import URL_LENGTH_MAX, classify_redirect
+from crowd.delivery.waiting_hooks import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.http.client.buffered_exchange import (
     ERROR_BODY_BYTES_MAX,
     BufferedExchange,

@@ -19,7 +19,6 @@ from twisted.python.failure import Failure
 
 from crowd.config.options import BODY_CONVERSION, REPLAY_TEXT, message_filter_of
 from crowd.config.replays import is_replay
-from crowd.delivery.client_response import consumer_gets_unmodified_request, has_response_for_client
 from crowd.delivery.containment import AttemptErrorTranslator
 from crowd.delivery.dead_letter_loader import DeadLetterLoader
 from crowd.delivery.filter_scanner import FilterScanner, UndeliverableByFilterError
@@ -29,41 +28,36 @@ from crowd.delivery.message_reader import REPAIR_WAIT_S, MessageReader, inspects
 from crowd.delivery.progress_reporter import ProgressReporter, restore_retry_state
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, SameKeyReplayBarrier
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, ReplayTextFilter
-from crowd.delivery.response_passthrough import GATE_POLL_S, ResponseRelay
 from crowd.delivery.scheduling.order import OrderingKeyExtractor
-from crowd.delivery.scheduling.outcome import (
-    Outcome,
-    is_write_rejected_by_consumer,
-    outcome_of,
-)
+from crowd.delivery.scheduling.outcome import Outcome, outcome_of
 from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 from crowd.delivery.scheduling.scheduler import DeliveryScheduler
 from crowd.delivery.scheduling.settings import SchedulerSettings
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.delivery.stats import DeliveryStats
+from crowd.delivery.waiting_hooks import PipelineParts, consumer_gets_unmodified_request
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.command import MarkMessagesDelivered, RemoveDeliveredDeadLetters
 from crowd.model.errors import MalformedMessageError, MessageProcessingError
-from crowd.model.message import make_waiting_client_header
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Container, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.budgets import InFlightMemoryBudget
     from crowd.delivery.interfaces import MessageSender, RaftLeaderOperations, SenderFactory
     from crowd.delivery.message_reader import LogEntryMessageCache, ParsedMessageCache
-    from crowd.delivery.response_waiters import ClientsAwaitingDelivery, FinalDeliveryState
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
-    from crowd.delivery.scheduling.outcome import AttemptResult
+    from crowd.delivery.scheduling.outcome import AttemptResult, ClientErrorAction
     from crowd.delivery.scheduling.retry_state import (
         PendingMessage,
         SavedSchedulerState,
         ScheduledAttempt,
     )
+    from crowd.delivery.waiting_hooks import PipelineWaits
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock
     from crowd.model.definition import ConsumerDefinition
@@ -75,6 +69,9 @@ previous leader's lease ends half a second after its last contact with a quorum;
 requests that it had just started.
 """
 
+GATE_POLL_S: Final = 0.01
+"""How soon a write that another consumer may still reject is examined again."""
+
 _IDEMPOTENT_METHODS: Final = frozenset({b"PUT", b"DELETE"})  # RFC 9110, 9.2.2
 
 
@@ -85,7 +82,7 @@ class PipelineDependencies(NamedTuple):
     leadership: RaftLeaderOperations
     entries: LogEntryMessageCache
     senders: SenderFactory
-    waiters: ClientsAwaitingDelivery
+    waiting: Callable[[PipelineParts], PipelineWaits]
     history: AttemptHistory
     memory: InFlightMemoryBudget
     request_run: Callable[..., None]
@@ -107,9 +104,7 @@ class _InFlightMessage(msgspec.Struct, gc=False):
     started_s: float | None = None  # None if nothing was sent
     received_us: int = 0  # 0 for a replayed message
     safe_to_resend: bool = True
-    asks_to_wait: bool = False  # the request asked to wait for this consumer
-    had_waiter: bool = False  # its client was still waiting when the attempt started
-    relays_response: bool = False  # the client gets the response, whatever the status
+    is_awaited: bool = False  # the request asked to wait for this consumer
 
 
 class DeliveryPipeline:
@@ -142,8 +137,7 @@ class DeliveryPipeline:
         self._recent_senders: list[MessageSender] = []  # the previous and the current one
         self._closed = self._is_replaced = False
         self._rate_text = ""
-        self._seen_successes = 0  # the breaker's delivery count after the last result
-        self._wait_mark = (make_waiting_client_header(consumer),)
+        self._inherited_through = ledger.last_position  # an earlier pipeline may have sent these
         self._skipped = ledger.consumers[consumer].skipped_positions  # covered by the watermark
 
         now_s = clock.seconds()
@@ -165,13 +159,6 @@ class DeliveryPipeline:
             self._postpone_first_attempt("waiting for earlier attempts to finish", now_s)
 
         self._reader = reader = MessageReader(ledger, leadership, deps.entries, settings.order)
-        self._scanner: FilterScanner | None = None
-        if (message_filter := message_filter_of(definition)) is not None:
-            # A replaced pipeline's attempts in flight may still turn out to be deliveries.
-            start_s = now_s if predecessor is None else self._load_from_s
-            self._scanner = FilterScanner(
-                consumer, message_filter, ledger, leadership, reader, deps.waiters, start_s
-            )
         self.stats = DeliveryStats(
             consumer, ledger, deps.history, leadership.current_log_timestamp_us, now_s
         )
@@ -181,7 +168,17 @@ class DeliveryPipeline:
         self._reporter = ProgressReporter(
             consumer, scheduler, ledger, leadership, reader, deps.history
         )
-        self._passthrough = ResponseRelay(consumer, scheduler, deps.waiters, ledger, clock, reader)
+        self.waiting = deps.waiting(PipelineParts(
+            consumer, clock, ledger, scheduler, reader, self._reporter, lambda: self.definition,
+            self._request_poll, deps.may_have_reached_others,
+        ))  # fmt: skip
+        self._scanner: FilterScanner | None = None
+        if (message_filter := message_filter_of(definition)) is not None:
+            # A replaced pipeline's attempts in flight may still turn out to be deliveries.
+            start_s = now_s if predecessor is None else self._load_from_s
+            self._scanner = FilterScanner(
+                consumer, message_filter, ledger, leadership, reader, self.waiting, start_s
+            )
         text = REPLAY_TEXT.value_or_default(definition)  # fixed for a replay's lifetime
         self._replay_filter = (
             None if text is None else ReplayTextFilter(text, reader.read_encoded_unless_corrupt)
@@ -267,6 +264,13 @@ class DeliveryPipeline:
             position, self.scheduler.settings.order.ordering_key_of(message)
         )
 
+    def may_have_sent(self, position: Position) -> bool:
+        """Return whether a message for this consumer may have been sent, or is queued for that."""
+        if position <= self._inherited_through:
+            return True
+        is_excluded = self._scanner is not None and self._scanner.has_excluded(position)
+        return position <= self.scheduler.queue.cursor and not is_excluded
+
     # --- Polling ---
 
     def is_due_to_run(self, now_s: float) -> bool:
@@ -286,8 +290,7 @@ class DeliveryPipeline:
         if state.skipped_positions is not self._skipped:
             self._skipped = state.skipped_positions
             scheduler.drop_skipped_messages(self._skipped)
-        self._deps.waiters.notify_waiters_of_committed(self.consumer, ledger, now_s)
-        self._passthrough.respond_to_clients_before_timeout(now_s)
+        self.waiting.on_poll(now_s)
         if self._barrier is not None:
             self._barrier.read_ordering_keys_of_replays()
             queue.requeue_messages_blocked_by_replay()
@@ -306,12 +309,8 @@ class DeliveryPipeline:
             self._queue_messages_containing_text(self._replay_filter, now_s)
         elif count > 0:
             pending = self._pending_positions(queue.cursor, count)
-            self._queue_messages_in_scheduler(
-                self._positions_not_awaiting_upstream(pending, now_s), now_s
-            )
+            self._queue_messages_in_scheduler(self._loadable(pending, now_s), now_s)
             self._has_more = bool(pending) and queue.cursor < ledger.last_position
-            if not pending:
-                self._passthrough.on_no_more_messages_to_load()
         if not count and queue.cursor < ledger.last_position:
             self._has_more = True  # load them as soon as the scheduler has capacity
 
@@ -320,15 +319,13 @@ class DeliveryPipeline:
             return self._scanner.next_positions_passing_filter(after, limit)
         return self._deps.ledger.pending_positions(self.consumer, after, limit)
 
-    def _positions_not_awaiting_upstream(
-        self, pending: Sequence[Position], now_s: float
-    ) -> Sequence[Position]:
+    def _loadable(self, pending: Sequence[Position], now_s: float) -> Sequence[Position]:
         """Return the leading messages of `pending` that may be delivered to this consumer now.
 
         The list ends at the first message for which a client awaits another consumer's response: if
         that consumer rejects the request, no other may receive it.
         """
-        count = self._passthrough.count_not_awaiting_upstream(pending, now_s)
+        count = self.waiting.count_loadable(pending, now_s)
         if count == len(pending):
             return pending
         self._load_from_s = now_s + GATE_POLL_S
@@ -340,9 +337,7 @@ class DeliveryPipeline:
             return
         cursor = self.scheduler.queue.cursor
         pending = self._pending_positions(cursor, SCAN_MESSAGES_MAX)
-        scanned, unmatched = text_filter.search_bodies(
-            self._positions_not_awaiting_upstream(pending, now_s)
-        )
+        scanned, unmatched = text_filter.search_bodies(self._loadable(pending, now_s))
         delay_s = REPAIR_WAIT_S if text_filter.hit_corrupt_entry else SCAN_EVERY_S
         self._load_from_s = now_s + delay_s
         self._queue_messages_in_scheduler(scanned, now_s, unmatched)
@@ -385,9 +380,8 @@ class DeliveryPipeline:
             scheduler.uncommitted.next_redelivery_timeout_s(),
             self.dead_letters.scan_due_s,
             self.dead_letters.keys_due_s,
-            deps.waiters.next_commit_check_s(self.consumer),
             self.stats.burst.ends_at_s(),
-            self._passthrough.waiter_check_due_s(),
+            self.waiting.next_poll_s(),
         ]
         if self._scanner is not None:
             dues.append(self._scanner.next_filter_run_s())
@@ -447,9 +441,6 @@ class DeliveryPipeline:
         if stored is None:
             scheduler.postpone(position, now_s + REPAIR_WAIT_S)
             return
-        # With several ordering keys, one message's delay says nothing about the others.
-        if attempt.number == 1 and not scheduler.settings.order.key_depends_on_content:
-            self._passthrough.update_is_lagging_at_first_attempt(position)
         self._send_attempt(attempt, sender, stored, position)
 
     def _decode_for_sending(
@@ -503,21 +494,12 @@ class DeliveryPipeline:
             message.method in _IDEMPOTENT_METHODS
             and consumer_gets_unmodified_request(self.definition)
         )
-        on_slow_body = None
-        # Dead letters are never awaited: their clients got a response long ago.
-        if message.headers[-1:] == self._wait_mark and attempt.position > 0:
-            sent.asks_to_wait = True
-            # Waiters register quickly, so by the time of a retry the waiter table is reliable.
-            is_first = attempt.number == 1
-            sent.had_waiter = is_first or deps.waiters.is_waiting(self.consumer, position)
-            sent.relays_response = self._passthrough.is_response_relay_requested(message.headers)
-            if sent.relays_response and not sent.safe_to_resend:
-                self._passthrough.send_504_if_client_times_out(position)
-            on_slow_body = partial(self._arm_502_for_slow_response_body, position)
         metadata = DeliveryMetadata(
-            deps.ledger.ids.id_for_position(position), position, attempt.number, is_replay,
-            sent.asks_to_wait, sent.safe_to_resend, on_slow_body,
+            deps.ledger.ids.id_for_position(position), position, attempt.number, is_replay, False,
+            sent.safe_to_resend,
         )  # fmt: skip
+        metadata = self.waiting.before_send(attempt, message, metadata)
+        sent.is_awaited = metadata.awaited
         deps.memory.reserve(self, size)
         try:
             deferred = self._send_message(sender, message, metadata)
@@ -536,9 +518,7 @@ class DeliveryPipeline:
         """Release an attempt's memory and handle its result; cheaper than a chain of callbacks."""
         try:
             self._deps.memory.release(self, sent.size_bytes)
-            delayed = None
-            if sent.relays_response:
-                delayed = self._passthrough.hold_error_until_client_registers(result, sent.position)
+            delayed = self.waiting.hold_result(sent.position, result) if sent.is_awaited else None
             if delayed is None:
                 self._on_attempt_result(result, sent)
             else:
@@ -553,75 +533,36 @@ class DeliveryPipeline:
         return sender.attempt(message, metadata)
 
     def _on_attempt_result(self, result: AttemptResult, sent: _InFlightMessage) -> None:
-        """Pass an attempt's result to the scheduler, the statistics and any waiting client."""
-        position, relays, awaited = sent.position, sent.relays_response, sent.had_waiter
         if self._closed:
-            self._propose_late_successful_attempts(
-                {position: result}, {position} if awaited or relays else ()
-            )
+            self._propose_late_successful_attempts({sent.position: result})
             return
-        deps, scheduler, passthrough = self._deps, self.scheduler, self._passthrough
-        now_s = deps.clock.seconds()
-        dead_before, was_open = len(scheduler.uncommitted.dead), scheduler.breaker.is_open
-        if relays:
-            awaited = passthrough.may_have_waiting_client(position)
-        else:
-            awaited = awaited or deps.waiters.is_waiting(self.consumer, position)
-        key = scheduler.queue.ordering_key_of(position) if position > 0 else None
-        is_returned = relays and passthrough.client_deadline_allows_response(position)
-        is_returned = is_returned and has_response_for_client(result)
-        overrides = scheduler.settings.overrides
-        is_rejected = sent.asks_to_wait and is_write_rejected_by_consumer(result, overrides)
-        is_rejected = is_rejected and (
-            is_returned if relays else passthrough.client_may_receive_response(position)
-        )
-        is_logged = is_rejected and self._reporter.ensure_log_can_store_rejections()
-        # The state `rejected` promises that the write is logged as such, never got a 200, and goes
-        # to no other consumer. If that cannot be promised, it becomes a dead letter instead.
-        is_response_relayed = is_returned and (
-            not is_rejected or (is_logged and self._can_drop_rejected_write(position))
-        )
-        learns_outcome = is_returned or (awaited and not relays)
+        now_s = self._deps.clock.seconds()
+        # The effect of a client error depends on whether a waiting client receives it.
+        complete = partial(self._complete_attempt, sent, result, now_s)
+        outcome = self.waiting.on_result(sent.position, result, now_s, complete)
+        self._schedule_run_after_result(now_s, is_delivered=outcome is Outcome.DELIVERED)
+
+    def _complete_attempt(
+        self, sent: _InFlightMessage, result: AttemptResult, now_s: float,
+        on_client_error: ClientErrorAction,
+    ) -> tuple[Outcome, bool]:  # fmt: skip
+        """Pass a result to the scheduler, the statistics and the reporter (`CompleteAttempt`)."""
+        scheduler, position = self.scheduler, sent.position
+        dead_before = len(scheduler.uncommitted.dead)
         outcome = scheduler.complete_attempt(
-            position, result, now_s, deps.rng.random(), is_response_relayed=is_response_relayed,
-            is_client_waiting=learns_outcome, safe_to_resend=sent.safe_to_resend,
+            position, result, now_s, self._deps.rng.random(), on_client_error=on_client_error,
+            safe_to_resend=sent.safe_to_resend,
         )  # fmt: skip
-        is_delivered = outcome is Outcome.DELIVERED
         is_dead = len(scheduler.uncommitted.dead) > dead_before
         self.stats.record_attempt(
             position, result, outcome, now_s, sent.started_s, sent.received_us
         )
         self.stats.count_result(result, outcome, now_s, is_dead_lettered=is_dead)
-        if key is not None:
-            passthrough.record_head_of_line_result(key, is_failing=not (is_delivered or is_dead))
-        if is_delivered or is_dead:
+        if outcome is Outcome.DELIVERED or is_dead:
             self._reporter.schedule_proposal_of_results(now_s)
-            if is_logged:
-                self._reporter.queue_upstream_rejection(position, is_dead_letter=is_dead)
-        if scheduler.breaker.delivered != self._seen_successes:
-            self._seen_successes = scheduler.breaker.delivered
-            passthrough.bypass.record_success(was_breaker_open=was_open)
-        elif (
-            not is_delivered and position > 0 and consumer_gets_unmodified_request(self.definition)
-        ):
-            passthrough.record_failure(position, result, outcome)
-        if sent.asks_to_wait:
-            passthrough.clear_client_timeout_error(position)
         if not sent.safe_to_resend:
             self._reporter.propose_outcomes_soon(now_s)  # until then a new leader would repeat it
-        if awaited and (is_delivered or is_dead):
-            state: FinalDeliveryState = (
-                "dead" if is_dead else "rejected" if is_logged else "delivered"
-            )
-            self._notify_client(state, position, result, now_s, relays_response=relays)
-        elif awaited and relays:
-            deps.waiters.ack_waiters_without_response(self.consumer, position, now_s)
-        self._schedule_run_after_result(now_s, is_delivered=is_delivered)
-
-    def _can_drop_rejected_write(self, position: Position) -> bool:
-        if self._passthrough.may_be_acknowledged(position):
-            return False
-        return not self._deps.may_have_reached_others(self.consumer, position)
+        return outcome, is_dead
 
     def _schedule_run_after_result(self, now_s: float, *, is_delivered: bool) -> None:
         self.needs_poll = True
@@ -635,43 +576,6 @@ class DeliveryPipeline:
         """Discard the pipeline: an error in a result handler leaves the scheduler inconsistent."""
         assert failure.value is not None
         self._deps.on_error(self, failure.value)
-
-    # --- Waiting clients ---
-
-    def should_ack_client_early(self, position: Position) -> bool:
-        """Return whether a waiting client should get a plain 200 now, as delivery is delayed."""
-        should_ack_early = self._passthrough.should_ack_client_early(position)
-        if self.scheduler.bypass_queue:
-            self._request_poll()
-        return should_ack_early
-
-    def may_have_sent(self, position: Position) -> bool:
-        """Return whether a message for this consumer may have been sent, or is queued for that."""
-        if position <= self._passthrough.inherited_through:
-            return True
-        is_excluded = self._scanner is not None and self._scanner.has_excluded(position)
-        return position <= self.scheduler.queue.cursor and not is_excluded
-
-    def _arm_502_for_slow_response_body(self, position: Position) -> None:
-        self._passthrough.send_502_if_client_times_out(position)
-        self._request_poll()
-
-    def _notify_client(
-        self, state: FinalDeliveryState, position: Position, result: AttemptResult, now_s: float,
-        *, relays_response: bool = False,
-    ) -> None:  # fmt: skip
-        """Tell a message's waiting client how the delivery ended.
-
-        A dead letter or a relayed response is reported only once Raft has committed the outcome.
-        """
-        waiters = self._deps.waiters
-        if state == "dead" or relays_response:
-            report = self._passthrough.result_for_waiting_client(state, result)
-            waiters.notify_waiters_after_commit(self.consumer, position, report, now_s)
-            self._reporter.propose_outcomes_soon(now_s)
-        else:
-            report = self._passthrough.result_for_waiting_client("delivered", result)
-            waiters.notify_waiters_without_commit(self.consumer, position, report, now_s)
 
     # --- Shutdown ---
 
@@ -695,25 +599,15 @@ class DeliveryPipeline:
         self.close()
         return self.scheduler.export_state(now_s)
 
-    def _propose_late_successful_attempts(
-        self, results: Mapping[Position, AttemptResult], with_waiting_clients: Container[Position]
-    ) -> None:
-        """Log deliveries that succeeded after a change of settings replaced this pipeline.
-
-        `with_waiting_clients` has the messages whose clients were waiting when the attempts
-        started.
-        """
+    def _propose_late_successful_attempts(self, results: Mapping[Position, AttemptResult]) -> None:
+        """Log deliveries that succeeded after a change of settings replaced this pipeline."""
         deps, now_s = self._deps, self._deps.clock.seconds()
         delivered = []
         for position, result in results.items() if self._is_replaced else ():
             if outcome_of(result, self.scheduler.settings.overrides) is Outcome.DELIVERED:
                 delivered.append(position)
                 self.stats.record_attempt(position, result, Outcome.DELIVERED, now_s)
-                if position in with_waiting_clients or deps.waiters.is_waiting(
-                    self.consumer, position
-                ):
-                    report = self._passthrough.result_for_waiting_client("delivered", result)
-                    deps.waiters.notify_waiters_after_commit(self.consumer, position, report, now_s)
+                self.waiting.on_late_delivery(position, result, now_s)
         if messages := sorted(position for position in delivered if position > 0):
             deps.leadership.try_propose(
                 MarkMessagesDelivered(self.consumer, positions_to_ranges(messages))

@@ -55,7 +55,7 @@ AWAIT_TIMEOUT_MS_MAX: Final = 60_000
 
 RESPONSE_HEADERS_MAX: Final = 256
 INLINE_BODY_BYTES_MAX: Final = 1 << 20
-"""Limits on a consumer's response in one message (see `crowd.delivery.response_waiters`)."""
+"""Limits on a consumer's response in one message (see `crowd.waiting.table`)."""
 
 LEGACY_BODY_BYTES_MAX: Final = 64 << 10
 """Maximum response body accepted by a node that supports only log format 1 (version 0.1.0)."""

@@ -18,30 +18,30 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from crowd.delivery.client_response import (
-    LOST,
-    NO_MEMORY,
-    REJECTION_UNKNOWN,
-    build_502_response_unavailable,
-)
 from crowd.http.server.problems import DEAD_LETTER, problem_reply
 from crowd.http.server.response import make_reply
 from crowd.model.message import RESPONSE_MARK, ConsumerId, make_waiting_client_header
 from crowd.producers.status_api import STATUS_PATH_PREFIX
 from crowd.waiting.large_response import CHUNK_BYTES, LargeResponseWriter
+from crowd.waiting.results import (
+    LOST,
+    NO_MEMORY,
+    REJECTION_UNKNOWN,
+    build_502_response_unavailable,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.response_waiters import WaitingClientResult
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
     from crowd.model.clock import Clock
     from crowd.model.message import Position, RouteId
     from crowd.producers.waiting_hooks import Acknowledge
+    from crowd.waiting.table import WaitingClientResult
 
 _STATE: Final = b"Crowd-State"
 _CORS: Final = b"access-control-"

@@ -2,7 +2,7 @@
 
 Only the leader delivers messages, so a node registers each wait with the leader, either locally or
 over the peer connection (`crowd.peers.wire.SubscribeToDelivery`). The leader's side is
-``crowd.delivery.response_waiters``, and ``crowd.waiting.client`` builds the HTTP
+``crowd.waiting.table``, and ``crowd.waiting.client`` builds the HTTP
 response. A wait does not affect its message, which is already accepted.
 
 A wait continues across a leader change. The old leader may have logged a rejection, and the client
@@ -23,14 +23,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from twisted.internet.defer import Deferred, succeed
 
-from crowd.delivery.client_response import (
-    LOST,
-    NO_MEMORY,
-    REJECTION_UNKNOWN,
-    build_502_response_unavailable,
-    consumer_gets_unmodified_request,
-)
-from crowd.delivery.response_waiters import UNKNOWN, WaitingClientResult
+from crowd.delivery.waiting_hooks import consumer_gets_unmodified_request
 from crowd.model.message import ConsumerId, Position
 from crowd.peers.wire import (
     INLINE_BODY_BYTES_MAX,
@@ -40,6 +33,13 @@ from crowd.peers.wire import (
     ResponseBodyChunkAck,
     SubscribeToDelivery,
 )
+from crowd.waiting.results import (
+    LOST,
+    NO_MEMORY,
+    REJECTION_UNKNOWN,
+    build_502_response_unavailable,
+)
+from crowd.waiting.table import UNKNOWN, WaitingClientResult
 from crowd.waiting.transfer import (
     CHUNKS_SINCE,
     ConsumerResponseChunker,
@@ -50,11 +50,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
     from crowd.config.loader import Configuration
-    from crowd.delivery.response_waiters import ClientsAwaitingDelivery, FinalDeliveryState
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
     from crowd.replica.engine import RaftEngine
     from crowd.replica.peer_dispatcher import DeliveryWaitMessage
+    from crowd.waiting.table import FinalDeliveryState, WaiterTable
 
 WAITS_MAX: Final = 1_024
 """Maximum concurrent waits per node. Each holds a connection but no body: about 1 KiB."""
@@ -100,7 +100,7 @@ class ResponseWaitCounters(msgspec.Struct):
 class WaitingClientRegistry:
     """Registry of this node's HTTP clients that wait for a consumer's response to their message."""
 
-    def __init__(self, clock: Clock, engine: RaftEngine, waiters: ClientsAwaitingDelivery) -> None:
+    def __init__(self, clock: Clock, engine: RaftEngine, waiters: WaiterTable) -> None:
         self.preferred_consumers: Sequence[str] = ()
         """The configuration file's consumer names, in order, to choose whose response is returned."""
         self.upstream_routes: Container[str] = ()

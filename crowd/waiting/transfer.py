@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.peers.wire import ResponseBodyChunk
+from crowd.waiting.table import WaitingClientResult
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, fail, succeed
 
-from crowd.delivery.client_response import REJECTION_UNKNOWN
-from crowd.delivery.response_waiters import UNKNOWN, WaitingClientResult
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import ConsumerId, MessageIdCodec
 from crowd.model.struct import INTEGER_MAX
 from crowd.producers.status_api import NotFoundReason
+from crowd.waiting.results import REJECTION_UNKNOWN
+from crowd.waiting.table import UNKNOWN, WaitingClientResult
 from crowd.workers.wire import (
     AwaitDeliveryResult,
     CancelDeliveryWait,

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from crowd.delivery.response_waiters import UNKNOWN
 from crowd.model.errors import MalformedFrameError
 from crowd.model.idempotency import NO_KEY, BulkRequestResult, DuplicateOfStoredMessage
 from crowd.model.metrics import MetricType, parse_sample_key
 from crowd.producers.status_api import NotFoundReason
 from crowd.replica.proposal import max_encoded_size_of_messages
 from crowd.sockets.frames import FRAME_BYTES_MAX
+from crowd.waiting.table import UNKNOWN
 from crowd.workers.proposal_client import PROPOSAL_BYTES_MAX, WINDOW_BYTES
 from crowd.workers.wire import (
     AwaitDeliveryResult,
@@ -41,13 +41,13 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.response_waiters import WaitingClientResult
     from crowd.ledger.message_status import MessageStatus
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
     from crowd.producers.status_api import MessageStatusSource
     from crowd.replica.proposal import AcceptResult, ProducerRequest
     from crowd.waiting.client import DeliveryResultSource
+    from crowd.waiting.table import WaitingClientResult
     from crowd.workers.ipc import WorkerIpcConnection
     from crowd.workers.wire import MetricSamples, RouteTableUpdate, ToWorker
 

@@ -35,7 +35,9 @@ from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder, p
 from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.waiting.client import ConsumerResponseRelay
+from crowd.waiting.policy import waiting_hooks
 from crowd.waiting.registry import WaitingClientRegistry
+from crowd.waiting.table import WaiterTable
 from tests.bench.batching import Stage
 from tests.bench.traffic import Traffic, response
 from tests.unit.replica.cluster import Cluster
@@ -161,6 +163,7 @@ class Workload:
 
         dispatcher = Dispatcher(
             clock, self.stage.cluster.chance, engine.ledger, engine, sender,
+            waiting_hooks(WaiterTable()),
             lambda: engine.are_producers_awaiting_commit, sys.exit,
         )  # fmt: skip
         engine.applied_hooks.append(dispatcher.on_entries_applied)

@@ -56,6 +56,8 @@ from crowd.model.command import (
 )
 from crowd.model.definition import BatchLimits, ConsumerDefinition, RetryPolicy, RouteDefinition
 from crowd.model.message import ConsumerId, Position, RouteId, encode_message
+from crowd.waiting.policy import waiting_hooks
+from crowd.waiting.table import WaiterTable
 from tests.bench.traffic import Traffic, response
 
 _TRAFFIC = Traffic()
@@ -212,6 +214,7 @@ async def dispatched(log):
         log.ledger,
         log,
         lambda known: HTTPSender(reactor, known, lambda: True, dispatcher.record_reactor_time_s),
+        waiting_hooks(WaiterTable()),
         lambda: False,
         print,
     )

@@ -32,7 +32,7 @@ def _awaits_rejection(truth, pipeline):
     if pipeline.consumer not in around.ledger.consumers:
         return False
     pending = around.ledger.pending_positions(pipeline.consumer, pipeline.scheduler.queue.cursor, 1)
-    if not (pending and around.waiters.has_waiter_for(pending[0])):
+    if not (pending and pipeline.waiting._waiters.has_waiter_for(pending[0])):
         return False
     return RESPONSE_MARK in decode_message(truth.positions[pending[0]][1]).headers
 

@@ -772,7 +772,7 @@ DELIVERY = (
     Mutation(
         "report a dead letter before its commit",
         "a waiting client gets the result dead only once the ledger has the letter",
-        "crowd/delivery/response_waiters.py",
+        "crowd/waiting/table.py",
         "        self._cache_result(consumer, position, result, now_s, is_safe_to_report=False)\n",
         "        self._cache_result(consumer, position, result, now_s, is_safe_to_report=False)\n        self.end_waits(consumer, position, result)\n",
         profile="waiting",
@@ -780,16 +780,16 @@ DELIVERY = (
     Mutation(
         "treat cached results as confirmed",
         "a late query also gets only results that the ledger confirms",
-        "crowd/delivery/response_waiters.py",
+        "crowd/waiting/table.py",
         "now_s, is_safe_to_report=False)\n", "now_s, is_safe_to_report=True)\n",
         profile="waiting",
     ),
     Mutation(
         "report a rejection that a skip overtook",
         "a client gets the API's rejection only if the log records it",
-        "crowd/delivery/response_waiters.py",
+        "crowd/waiting/table.py",
         'self.result = WaitingClientResult("settled", reply.status, reply.headers, reply.body)', "return True",
-        test="tests/unit/delivery/test_response_waiters.py::"
+        test="tests/unit/waiting/test_table.py::"
         "test_rejection_that_a_skip_overtakes_is_not_reported_as_final",
     ),
     Mutation(

@@ -7,7 +7,8 @@ from tests.simulation.mutation import Mutation
 LEDGER = "crowd/ledger/ledger.py"
 PIPELINE = "crowd/delivery/pipeline.py"
 PLAN = "crowd/delivery/scheduling/scheduler.py"
-BYPASS = "crowd/delivery/scheduling/breaker_bypass.py"
+POLICY = "crowd/waiting/policy.py"
+BYPASS = "crowd/waiting/breaker_bypass.py"
 ENGINE = "crowd/replica/engine.py"
 PROPOSER = "crowd/replica/proposer.py"
 STALE = "tests/unit/replica/test_recent_rejections.py::"
@@ -23,8 +24,8 @@ FRONT = (
         "crowd/producers/api.py", "with_cookies=may_get_consumer_response", "with_cookies=False", profile="front",
     ),
     Mutation(
-        "a rejection is a delivery", "a rejection that the client receives is logged", PIPELINE,
-        "is_rejected = sent.asks_to_wait and is_write_rejected_by_consumer(result, overrides)", "is_rejected = False",
+        "a rejection is a delivery", "a rejection that the client receives is logged", POLICY,
+        "if not is_write_rejected_by_consumer(result, self._scheduler.settings.overrides):", "if True:",
         profile="front",
     ),
     Mutation(
@@ -60,13 +61,13 @@ FRONT = (
         test=STALE + "test_leader_that_restarted_from_a_checkpoint_drops_the_attempt",
     ),
     Mutation(
-        "reject what others received", "a write that another consumer may have is a dead letter", PIPELINE,
-        "not self._deps.may_have_reached_others(self.consumer, position)", "True", profile="rejections",
+        "reject what others received", "a write that another consumer may have is a dead letter", POLICY,
+        "not self._pipeline.may_have_reached_others(self._consumer, position)", "True", profile="rejections",
     ),
     Mutation(
         "release during a rejection", "other consumers wait until a rejection is committed",
-        "crowd/delivery/response_passthrough.py", "if position in being_rejected:", "if False:",
-        test="tests/unit/delivery/test_rejections.py::test_other_consumers_wait_for_a_rejection_that_commits_after_the_wait_ends",
+        "crowd/waiting/gate.py", "if position in being_rejected:", "if False:",
+        test="tests/unit/waiting/test_rejections.py::test_other_consumers_wait_for_a_rejection_that_commits_after_the_wait_ends",
     ),
     Mutation(
         "a rejected write is replayed", "replays and new consumers skip rejected writes", LEDGER,
@@ -82,12 +83,12 @@ FRONT = (
         "log a rejection despite old members", "RecordConsumerRejections needs every member's support",
         "crowd/delivery/progress_reporter.py",
         "if not self._leadership.formats.describe_upgrade_blockers(REJECT_SINCE):", "if True:",
-        test="tests/unit/delivery/test_rejections.py::test_rejection_is_a_dead_letter_while_a_member_is_too_old",
+        test="tests/unit/waiting/test_rejections.py::test_rejection_is_a_dead_letter_while_a_member_is_too_old",
     ),
     Mutation(
         "others get a rejected write", "other consumers wait for the API's outcome",
-        "crowd/delivery/response_passthrough.py", "if len(self._ledger.consumers) > 1:", "if False:",
-        test="tests/unit/delivery/test_rejections.py::test_other_consumers_get_only_the_writes_that_were_not_rejected",
+        POLICY, "elif len(self._ledger.consumers) > 1:", "elif False:",
+        test="tests/unit/waiting/test_rejections.py::test_other_consumers_get_only_the_writes_that_were_not_rejected",
     ),
     Mutation(
         "repeat what may be processed", "idempotent = false makes a dead letter", PLAN,
@@ -111,17 +112,17 @@ FRONT = (
     Mutation(
         "only the oldest probes", "a message that always fails does not block the rest", PLAN,
         "        if not breaker.is_second_probe:\n", "        if True:\n",
-        test="tests/unit/delivery/test_breaker_bypass.py::test_oldest_messages_that_always_fail_do_not_block_the_rest_forever[500]",
+        test="tests/unit/waiting/test_breaker_bypass.py::test_oldest_messages_that_always_fail_do_not_block_the_rest_forever[500]",
     ),
     Mutation(
         "no bypass", "one client's failures do not affect another", BYPASS,
         "if streak is None or streak.is_consumer_down_for_client(client_id):", "if True:",
-        test="tests/unit/delivery/test_breaker_bypass.py::test_anonymous_clients_behind_one_address_get_the_apis_response",
+        test="tests/unit/waiting/test_breaker_bypass.py::test_anonymous_clients_behind_one_address_get_the_apis_response",
     ),
     Mutation(
         "bypass in an outage", "an API that fails for everybody is shielded", BYPASS,
         "if streak is None or streak.is_consumer_down_for_client(client_id):", "if streak is None:",
-        test="tests/unit/delivery/test_breaker_bypass.py::test_api_that_fails_for_everybody_is_shielded",
+        test="tests/unit/waiting/test_breaker_bypass.py::test_api_that_fails_for_everybody_is_shielded",
     ),
     Mutation(
         "bypass without a limit", "concurrency applies to waiting clients", PLAN,
@@ -158,12 +159,12 @@ FRONT = (
     ),
     Mutation(
         "reject an acknowledged write", "a write that got a 200 becomes a dead letter instead",
-        "crowd/delivery/pipeline.py", "if self._passthrough.may_be_acknowledged(position):", "if False:",
-        test="tests/unit/delivery/test_rejections.py::test_write_that_may_have_got_a_200_is_kept_when_a_retry_gets_its_rejection",
+        POLICY, "if is_inherited or self._waiters.may_be_acknowledged(self._consumer, position):", "if False:",
+        test="tests/unit/waiting/test_rejections.py::test_write_that_may_have_got_a_200_is_kept_when_a_retry_gets_its_rejection",
     ),
     Mutation(
         "release a wait during its rejection", "a wait outlasts the commit of its rejection",
-        "crowd/delivery/response_waiters.py", " and position not in table.rejected:", ":",
+        "crowd/waiting/table.py", " and position not in table.rejected:", ":",
         test="tests/unit/waiting/test_registry.py::test_wait_that_expires_during_a_slow_commit_gets_the_rejection",
     ),
 )  # fmt: skip

@@ -34,7 +34,8 @@ LAYERS = (
 """Packages from the top down: each may import itself and those below it."""
 
 PURE = (
-    "crowd.config", "crowd.delivery.response_waiters", "crowd.delivery.formats", "crowd.delivery.scheduling",
+    "crowd.config", "crowd.waiting.table", "crowd.waiting.states", "crowd.waiting.window", "crowd.waiting.breaker_bypass",
+    "crowd.delivery.formats", "crowd.delivery.scheduling",
     "crowd.http.client.failure", "crowd.http.client.proxy_headers", "crowd.http.client.lenient_head",
     "crowd.http.client.egress_filter", "crowd.http.client.request",
     "crowd.http.server.trusted_proxies", "crowd.ledger", "crowd.model", "crowd.producers.admission",

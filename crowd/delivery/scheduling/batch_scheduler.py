@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
+    ClientErrorAction,
     Outcome,
     has_one_response_for_whole_batch,
     is_failure_returned_to_client,
@@ -266,9 +267,12 @@ class BatchScheduler(DeliveryScheduler):
 
     def complete_attempt(
         self, position: Position, result: AttemptResult, now_s: float, random_fraction: float,
-        **options: bool,
+        *, on_client_error: ClientErrorAction = ClientErrorAction.RETRY, safe_to_resend: bool = True,
     ) -> Outcome:  # fmt: skip
-        outcome = super().complete_attempt(position, result, now_s, random_fraction, **options)
+        outcome = super().complete_attempt(
+            position, result, now_s, random_fraction, on_client_error=on_client_error,
+            safe_to_resend=safe_to_resend,
+        )  # fmt: skip
         if self.breaker.is_open:
             self._requeue_batch()
         return outcome

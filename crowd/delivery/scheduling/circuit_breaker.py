@@ -15,7 +15,7 @@ The second probe follows a failure within milliseconds, so it is hardly ever the
 consumer recovered: after an outage the oldest message arrives first.
 
 Invariant: while the breaker is open at most one probe is in flight. Only waiting clients bypass it
-(``crowd.delivery.scheduling.breaker_bypass``).
+(``crowd.waiting.breaker_bypass``).
 """
 
 from __future__ import annotations

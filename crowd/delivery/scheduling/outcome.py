@@ -48,6 +48,17 @@ class Outcome(Enum):
     """Possibly processed. Retried, as delivery is at least once (I4), but counted separately."""
 
 
+class ClientErrorAction(Enum):
+    """What a client error (`is_failure_returned_to_client`) does to its message."""
+
+    RETRY = "retry"
+    """No client receives the error, so it is a failure like any other."""
+    DEAD_LETTER = "dead letter"
+    """A waiting client receives it and may act on it, so the message must not be sent again."""
+    SETTLE = "settle"
+    """The client receives it as the API's own response. It does not affect the circuit breaker."""
+
+
 class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
     """A consumer's response to a delivery attempt.
 

@@ -41,6 +41,7 @@ from crowd.delivery.scheduling.dead_letter_policy import (
 )
 from crowd.delivery.scheduling.feedback import AttemptFeedback
 from crowd.delivery.scheduling.outcome import (
+    ClientErrorAction,
     ConsumerResponse,
     Outcome,
     dead_letter_error_text,
@@ -453,15 +454,11 @@ class DeliveryScheduler:
 
     def complete_attempt(
         self, position: Position, result: AttemptResult, now_s: float, random_fraction: float,
-        *, is_client_waiting: bool = False, is_response_relayed: bool = False,
-        safe_to_resend: bool = True,
+        *, on_client_error: ClientErrorAction = ClientErrorAction.RETRY, safe_to_resend: bool = True,
     ) -> Outcome:  # fmt: skip
         """Process an attempt's result and return its outcome. `random_fraction` is for jitter.
 
-        - `is_client_waiting`: a 3xx or 4xx is reported to a waiting client, and is not retried.
-        - `is_response_relayed`: the client gets the consumer's response itself, so such a status
-          counts as a delivery, without affecting the circuit breaker.
-        - `safe_to_resend`: if False, a request that may have been processed becomes a dead letter.
+        Unless `safe_to_resend`, a request that may have been processed becomes a dead letter.
         """
         if not isinstance(result, ConsumerResponse) and result.kind is FailureKind.FENCED:
             self.postpone(position, now_s)
@@ -470,11 +467,15 @@ class DeliveryScheduler:
         outcome, was_breaker_open = outcome_of(result, overrides), self.breaker.is_open
         if outcome is Outcome.DELIVERED:
             self._feedback.record_success(now_s)
-        elif is_response_relayed and is_failure_returned_to_client(result, overrides):
+        elif on_client_error is ClientErrorAction.SETTLE and is_failure_returned_to_client(
+            result, overrides
+        ):
             self._feedback.is_unreachable = False
         else:
             self._feedback.record_failure(result, outcome, flight, now_s)
-            if is_client_waiting and is_failure_returned_to_client(result, overrides):
+            if on_client_error is ClientErrorAction.DEAD_LETTER and is_failure_returned_to_client(
+                result, overrides
+            ):
                 outcome = Outcome.DEAD
             self._retry_or_dead_letter(
                 flight, flight.message, result, outcome, now_s, random_fraction,

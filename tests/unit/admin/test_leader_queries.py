@@ -20,6 +20,8 @@ from crowd.delivery.dispatcher import Dispatcher
 from crowd.model.command import ApplyConfig
 from crowd.model.message import Position, message_id
 from crowd.peers.wire import AdminStatusQuery, AdminStatusReply
+from crowd.waiting.policy import waiting_hooks
+from crowd.waiting.table import WaiterTable
 from tests.unit.delivery.rig import FakeSender, stored
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
@@ -35,7 +37,8 @@ class Member:
         self.batches, self.open, self.closed = [], [], []
         self.dispatcher = Dispatcher(
             cluster.clock, random.Random(1), engine.ledger, engine,
-            lambda definition: FakeSender(self, definition), lambda: False, cluster.fatal.append,
+            lambda definition: FakeSender(self, definition), waiting_hooks(WaiterTable()),
+            lambda: False, cluster.fatal.append,
         )  # fmt: skip
         engine.applied_hooks.append(self.dispatcher.on_entries_applied)
         lead, step_down = self.dispatcher.start_delivering, self.dispatcher.stop_delivering

@@ -33,6 +33,8 @@ from crowd.model.definition import (
 )
 from crowd.model.disclosure import own_text
 from crowd.model.message import Message, RouteId, encode_message
+from crowd.waiting.policy import waiting_hooks
+from crowd.waiting.table import WaiterTable
 
 OK = ConsumerResponse(200)
 DOWN = AttemptFailure(FailureKind.CONNECT, own_text("refused"))
@@ -185,7 +187,7 @@ class Node:
         self.closed = []
         self.dispatcher = Dispatcher(
             cluster.clock, random.Random(1), cluster.ledger, cluster, self.sender,
-            producers_wait, self.fatal.append, cpu_time_s,
+            waiting_hooks(WaiterTable()), producers_wait, self.fatal.append, cpu_time_s,
         )  # fmt: skip
         cluster.listeners.append(self.dispatcher)
         self.dispatcher.startService()

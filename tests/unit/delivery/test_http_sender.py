@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import formatEvent, globalLogPublisher
 
-from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
+from crowd.delivery.waiting_hooks import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.definition import BatchLimits, ConsumerDefinition, ResponseStatusRules, RetryPolicy

@@ -24,6 +24,8 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.definition import BatchLimits, ConsumerDefinition, RetryPolicy
 from crowd.model.message import Message, Position, message_id
+from crowd.waiting.policy import waiting_hooks
+from crowd.waiting.table import WaiterTable
 from tests.bulk_format import read_bulk
 from tests.unit.delivery.rig import Cluster, stored
 
@@ -304,7 +306,7 @@ def test_dispatcher_indexes_batches_and_dead_letters_rejected_documents(reactor,
     dispatcher = Dispatcher(
         reactor, random.Random(1), cluster.ledger, cluster,
         lambda known: HTTPSender(reactor, known, lambda: True, lambda _: None),
-        lambda: False, fatal.append,
+        waiting_hooks(WaiterTable()), lambda: False, fatal.append,
     )  # fmt: skip
     cluster.listeners.append(dispatcher)
     cluster.accept(*[stored(b'{"name": %d}' % n if n % 10 else b"{}") for n in range(200)])

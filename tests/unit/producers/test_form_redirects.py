@@ -8,11 +8,11 @@ import pytest
 
 from crowd.config import value_types
 from crowd.config.policy import AdmissionPolicy, RateLimitPolicy
-from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.model.errors import BacklogFullError
 from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import Position
 from crowd.producers.admission.verdict import RejectionReason
+from crowd.waiting.table import WaitingClientResult
 
 PAGE = "https://shop.example/thanks"
 OTHER = "/call-us"

@@ -14,11 +14,11 @@ from crowd.config.policy import (
     CorsPolicy,
     RateLimitPolicy,
 )
-from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.model.errors import NoQuorumError
 from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import Position
 from crowd.waiting.client import CONDITIONAL_S, HALF_CLOSED_S
+from crowd.waiting.table import WaitingClientResult
 
 KEY = ApiKeyPolicy("shop", (sha256(b"crowd_one").hexdigest(),))
 SHOWN = b"Authorization: Bearer crowd_one"

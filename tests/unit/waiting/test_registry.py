@@ -7,7 +7,6 @@ import random
 import msgspec
 import pytest
 
-from crowd.delivery.response_waiters import ClientsAwaitingDelivery, WaitingClientResult
 from crowd.model.command import (
     ApplyConfig,
     MarkMessagesDelivered,
@@ -23,6 +22,7 @@ from crowd.peers.wire import (
     SubscribeToDelivery,
 )
 from crowd.waiting.registry import WAITS_MAX, WaitingClientRegistry
+from crowd.waiting.table import WaiterTable, WaitingClientResult
 from crowd.waiting.transfer import ConsumerResponseReassembler
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
@@ -33,7 +33,7 @@ FIRST = ConsumerId(1)
 @pytest.fixture
 def cluster():
     made = Cluster().start().run(4)
-    made.awaited = {name: ClientsAwaitingDelivery() for name in made.names}
+    made.awaited = {name: WaiterTable() for name in made.names}
     made.waits = {
         name: WaitingClientRegistry(made.clock, made.engines[name], made.awaited[name])
         for name in made.names

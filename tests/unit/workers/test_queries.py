@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.client_response import REJECTION_UNKNOWN
-from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import MessageIdCodec
 from crowd.model.struct import encode_value
 from crowd.producers.status_api import NotFoundReason
+from crowd.waiting.results import REJECTION_UNKNOWN
+from crowd.waiting.table import WaitingClientResult
 from crowd.workers.queries import QUERIES_MAX, DeliveryQueryClient
 from crowd.workers.wire import (
     AwaitDeliveryResult,

@@ -10,12 +10,12 @@ import pytest
 from twisted.logger import capturedLogs
 
 from crowd.config.loader import from_text
-from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.model.errors import BacklogFullError, ConfigurationError, KeyReusedError, NoQuorumError
 from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import decode_message
 from crowd.model.metrics import parse_sample_key
 from crowd.producers.ingress import DRAIN_S
+from crowd.waiting.table import WaitingClientResult
 from crowd.workers.supervisor import (
     DELAY_MAX_S,
     EXIT_GRACE_S,

@@ -6,7 +6,6 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
-from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.model.errors import BacklogFullError, KeyReusedError, MalformedFrameError, NoQuorumError
 from crowd.model.idempotency import (
     BulkRequestResult,
@@ -15,6 +14,7 @@ from crowd.model.idempotency import (
 )
 from crowd.model.message import MessageIdCodec
 from crowd.model.struct import encode_value
+from crowd.waiting.table import WaitingClientResult
 from crowd.workers.ipc import WorkerIpcConnection
 from crowd.workers.wire import (
     AwaitDeliveryResult,

@@ -17,6 +17,7 @@ from crowd.delivery.scheduling.order import OrderingKeyExtractor
 from crowd.delivery.scheduling.outcome import (
     REJECTIONS_MIN,
     AttemptFailure,
+    ClientErrorAction,
     ConsumerResponse,
     Outcome,
     OutcomesByStatus,
@@ -493,13 +494,21 @@ def test_rejection_returned_to_the_producer_is_final():
     started(scheduler)
     assert (
         scheduler.complete_attempt(
-            Position(1), ConsumerResponse(404), 0.0, 0.5, is_client_waiting=True
+            Position(1),
+            ConsumerResponse(404),
+            0.0,
+            0.5,
+            on_client_error=ClientErrorAction.DEAD_LETTER,
         )
         is Outcome.DEAD
     )
     assert (
         scheduler.complete_attempt(
-            Position(2), ConsumerResponse(500), 0.0, 0.5, is_client_waiting=True
+            Position(2),
+            ConsumerResponse(500),
+            0.0,
+            0.5,
+            on_client_error=ClientErrorAction.DEAD_LETTER,
         )
         is Outcome.RETRY
     )

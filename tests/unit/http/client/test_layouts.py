@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 
-from crowd.delivery.client_response import client_result_from_response
 from crowd.http.client.header_templates import NAMES_BYTES_MAX, TEMPLATES_MAX, HeaderTemplateCache
 from crowd.http.client.proxy_headers import build_proxied_response_head
 from crowd.http.client.request import parse_destination, serialize_proxied_request_head
 from crowd.model.message import HTTP_1_0_MARK, Message
+from crowd.waiting.results import client_result_from_response
 
 ORDINARY = [b"Accept", b"X-A", b"100%b", b"%", b"Cookie", b"Date"]
 REQUEST_NAMES = [

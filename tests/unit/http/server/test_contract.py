@@ -17,7 +17,6 @@ from twisted.internet import defer, endpoints, protocol, reactor, task
 from twisted.trial.unittest import TestCase
 
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy, CertificatePolicy, CorsPolicy
-from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory, ProducerListener
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
@@ -40,6 +39,7 @@ from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI, NotFoundReason
 from crowd.sockets.tls import make_certificate_options, read_certificates, read_private_key
 from crowd.waiting.client import ConsumerResponseRelay
+from crowd.waiting.table import WaitingClientResult
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.scheduling.breaker_bypass import CLIENTS_FOR_OUTAGE, CircuitBreakerBypassPolicy
 from crowd.delivery.scheduling.outcome import AttemptFailure, Outcome
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import PauseOrResumeConsumer
+from crowd.waiting.breaker_bypass import CLIENTS_FOR_OUTAGE, CircuitBreakerBypassPolicy
 from tests.unit.delivery.front import API, BUFFERED, Front, response
 from tests.unit.delivery.rig import DOWN
 

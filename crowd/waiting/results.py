@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.response_waiters import WaitingClientResult
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, describe_result, outcome_of
 from crowd.http.client.header_templates import HeaderTemplateCache
 from crowd.http.server.problems import (
@@ -20,24 +19,19 @@ from crowd.http.server.problems import (
     RESPONSE_UNAVAILABLE,
     problem_reply,
 )
+from crowd.waiting.table import WaitingClientResult
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.delivery.response_waiters import Field, FinalDeliveryState
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.http.client.header_templates import HeaderNames
-    from crowd.model.definition import ConsumerDefinition
-
-BODY_BYTES_MAX: Final = 16 << 20
-"""Largest response body that is returned. It is buffered until the outcome is in the log."""
+    from crowd.waiting.table import Field, FinalDeliveryState
 
 RESPONSE_HEADERS_MAX: Final = 256
 HEAD_BYTES_MAX: Final = 32 << 10
 """Limits of a response's headers: the peer protocol's count, and the size of a request's head."""
 
-TOO_LARGE: Final = f"the API's response is over {BODY_BYTES_MAX >> 20} MiB"
-INCOMPLETE: Final = "the API's response is a stream or is incomplete"
 NO_MEMORY: Final = "this node is already buffering too many large responses"
 LOST: Final = "the API's response was lost between crowd's nodes"
 
@@ -51,12 +45,6 @@ _HOP_BY_HOP: Final = frozenset({
 })  # fmt: skip
 _SET_BY_CROWD: Final = frozenset({b"content-length", b"date", b"idempotent-replayed"})
 _VIA: Final = (b"Via", b"1.1 crowd")
-
-
-def consumer_gets_unmodified_request(definition: ConsumerDefinition) -> bool:
-    """Return whether a consumer gets the client's request as is, so it can respond to it."""
-    is_http = definition.url.startswith(("http://", "https://"))
-    return is_http and definition.form == "request" and definition.batch is None
 
 
 def has_response_for_client(result: AttemptResult) -> bool:

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from crowd.config.replays import build_replay_consumer
-from crowd.delivery.client_response import TOO_LARGE
-from crowd.delivery.response_waiters import ACKNOWLEDGED_MAX, ClientsAwaitingDelivery
 from crowd.delivery.scheduling.outcome import ConsumerResponse
+from crowd.delivery.waiting_hooks import TOO_LARGE
 from crowd.ledger.message_status import message_status_of
 from crowd.model.command import ReplayDeadLetters
 from crowd.model.definition import BatchLimits
+from crowd.waiting.table import ACKNOWLEDGED_MAX, WaiterTable
 from tests.unit.delivery.front import API, BUFFERED, Front, response
 from tests.unit.delivery.rig import DOWN, consumer
 
@@ -201,7 +201,7 @@ def test_outcomes_that_end_during_a_commit_share_one_entry():
 
 
 def test_acknowledgements_are_remembered_exactly_and_then_conservatively():
-    waiters, odd = ClientsAwaitingDelivery(), range(1, 4 * ACKNOWLEDGED_MAX, 2)
+    waiters, odd = WaiterTable(), range(1, 4 * ACKNOWLEDGED_MAX, 2)
     for position in odd:
         waiters.ack_waiters_without_response(API, position, 0.0)
     assert all(waiters.may_be_acknowledged(API, position) for position in odd)

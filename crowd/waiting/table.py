@@ -134,7 +134,7 @@ class _ConsumerWaiters(msgspec.Struct):
     is_poll_deferred: bool = False
 
 
-class ClientsAwaitingDelivery:
+class WaiterTable:
     def __init__(self) -> None:
         self._by_consumer: dict[ConsumerId, _ConsumerWaiters] = defaultdict(_ConsumerWaiters)
         self.waiter_count = 0  # includes expired waiters

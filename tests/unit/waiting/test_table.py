@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.client_response import client_result_from_response
-from crowd.delivery.response_waiters import (
+from crowd.delivery.scheduling.outcome import ConsumerResponse
+from crowd.ledger.dead_letter_records import DeadLetterRecords
+from crowd.model.command import MarkMessagesDelivered, RemoveConsumer, SkipMessages
+from crowd.model.definition import BatchLimits, ResponseStatusRules
+from crowd.model.message import ConsumerId, Position, make_waiting_client_header
+from crowd.waiting.results import client_result_from_response
+from crowd.waiting.table import (
     CACHE_TTL_S,
     CACHED_BYTES_MAX,
     CACHED_MAX,
@@ -14,14 +19,9 @@ from crowd.delivery.response_waiters import (
     POLL_EVERY_S,
     UNKNOWN,
     WAITERS_MAX,
-    ClientsAwaitingDelivery,
+    WaiterTable,
     WaitingClientResult,
 )
-from crowd.delivery.scheduling.outcome import ConsumerResponse
-from crowd.ledger.dead_letter_records import DeadLetterRecords
-from crowd.model.command import MarkMessagesDelivered, RemoveConsumer, SkipMessages
-from crowd.model.definition import BatchLimits, ResponseStatusRules
-from crowd.model.message import ConsumerId, Position, make_waiting_client_header
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 DONE = WaitingClientResult("delivered", 201, ((b"X-A", b"b"),), b"made")
@@ -48,7 +48,7 @@ def deliver(awaited, position=1, now_s=0.0, ending=DONE):
 
 
 def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
-    awaited = ClientsAwaitingDelivery()
+    awaited = WaiterTable()
     early = ask(awaited)
     assert (early, awaited.waiter_count) == ([], 1)
     deliver(awaited, now_s=1.0)
@@ -58,7 +58,7 @@ def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
 
 
 def test_cached_response_expires():
-    awaited = ClientsAwaitingDelivery()
+    awaited = WaiterTable()
     deliver(awaited, now_s=1.0)
     assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [
         WaitingClientResult("delivered")
@@ -68,11 +68,11 @@ def test_cached_response_expires():
 
 @pytest.mark.parametrize("end", ["delivered", "dead", "settled", "unknown"])
 def test_uncached_result_comes_from_the_ledger_immediately(end):
-    assert ask(ClientsAwaitingDelivery(), end=end) == [WaitingClientResult(end)]
+    assert ask(WaiterTable(), end=end) == [WaitingClientResult(end)]
 
 
 def test_each_node_is_notified_once_for_all_its_producers():
-    awaited = ClientsAwaitingDelivery()
+    awaited = WaiterTable()
     first, again, elsewhere = ask(awaited), ask(awaited), ask(awaited, who="b")
     assert awaited.waiter_count == 2
     deliver(awaited)
@@ -80,14 +80,14 @@ def test_each_node_is_notified_once_for_all_its_producers():
 
 
 def test_waiter_for_another_consumer_is_not_notified():
-    awaited = ClientsAwaitingDelivery()
+    awaited = WaiterTable()
     notified = ask(awaited, of=OTHER)
     deliver(awaited)
     assert notified == []
 
 
 def test_departed_waiter_is_removed():
-    awaited = ClientsAwaitingDelivery()
+    awaited = WaiterTable()
     gone, notified = ask(awaited), ask(awaited, who="b")
     awaited.remove_waiter(FIRST, Position(1), "a")
     awaited.remove_waiter(FIRST, Position(9), "a")
@@ -98,7 +98,7 @@ def test_departed_waiter_is_removed():
 
 
 def test_losing_leadership_reports_unknown_to_all_waiters():
-    awaited = ClientsAwaitingDelivery()
+    awaited = WaiterTable()
     notified = [ask(awaited, 1), ask(awaited, 2), ask(awaited, 2, who="b")]
     deliver(awaited, 9)
     awaited.clear()
@@ -107,7 +107,7 @@ def test_losing_leadership_reports_unknown_to_all_waiters():
 
 
 def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
-    awaited = ClientsAwaitingDelivery()
+    awaited = WaiterTable()
     for position in range(1, CACHED_MAX + 3):
         ask(awaited, position)
         deliver(awaited, position)
@@ -122,7 +122,7 @@ def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
 
 def test_response_is_not_evicted_before_its_client_asks():
     awaited, large = (
-        ClientsAwaitingDelivery(),
+        WaiterTable(),
         WaitingClientResult("delivered", 200, (), bytes(16 << 20)),
     )
     count = 0
@@ -138,7 +138,7 @@ def test_response_is_not_evicted_before_its_client_asks():
 
 
 def test_i7_waiters_are_limited_and_expired_ones_free_their_slots():
-    awaited = ClientsAwaitingDelivery()
+    awaited = WaiterTable()
     for position in range(1, WAITERS_MAX + 1):
         assert ask(awaited, position, until_s=float(position)) == []
     assert ask(awaited, 9999) == [UNKNOWN]

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.client_response import client_result_from_response
-from crowd.delivery.response_passthrough import RECHECK_MAX, REGISTER_WAIT_S
-from crowd.delivery.response_waiters import UNKNOWN
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.command import PauseOrResumeConsumer, SkipMessages
 from crowd.model.definition import ResponseStatusRules
 from crowd.model.message import RESPONSE_MARK, ConsumerId, Position, make_waiting_client_header
+from crowd.waiting.early_ack import RECHECK_MAX
+from crowd.waiting.results import client_result_from_response
+from crowd.waiting.table import UNKNOWN
+from crowd.waiting.window import REGISTER_WAIT_S
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 FIRST = ConsumerId(1)

@@ -1,0 +1,73 @@
+"""Withholds a write from other consumers while the API may still reject it.
+
+A write that its client saw rejected did not happen, so an audit trail or a queue must not get it.
+Other consumers therefore wait until the API's outcome is in the log or the client gets its 200,
+which takes at most the route's `wait` plus one commit.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.model.errors import MalformedMessageError
+from crowd.model.message import RESPONSE_MARK, ConsumerId, pack_headers, peek_headers_tail_and_time
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.delivery.waiting_hooks import PipelineParts
+    from crowd.model.message import Position
+    from crowd.waiting.table import WaiterTable
+    from crowd.waiting.window import RegistrationWindow
+
+_MARK: Final = pack_headers([RESPONSE_MARK])[1:]
+_HEAD_BYTES_MAX: Final = 64 << 10
+"""A stored message's headers end within this many bytes."""
+
+
+class RejectionGate:
+    def __init__(
+        self, waiters: WaiterTable, pipeline: PipelineParts, window: RegistrationWindow
+    ) -> None:
+        self._waiters = waiters
+        self._consumer = pipeline.consumer
+        self._ledger = pipeline.ledger
+        self._reader = pipeline.reader
+        self._window = window
+
+    def count_loadable(self, pending: Sequence[Position], now_s: float) -> int:
+        """Return how many messages at the start of `pending` may be delivered to this consumer.
+
+        A message is withheld while its client waits for another consumer, which may still reject
+        it, and while its rejection is being committed.
+        """
+        waiters, closed_through = self._waiters, self._window.closed_through
+        being_rejected = waiters.positions_being_rejected(now_s)
+        for count, position in enumerate(pending):
+            if position in being_rejected:
+                return count
+            is_recent = position > closed_through
+            may_wait = is_recent or (waiters.waiter_count and waiters.has_waiter_for(position))
+            if may_wait and self._may_api_reject(position, now_s, is_recent=is_recent):
+                return count
+        return len(pending)
+
+    def _may_api_reject(self, position: Position, now_s: float, *, is_recent: bool) -> bool:
+        api = self._api_of(position)
+        if api is None or api == self._consumer or api not in self._ledger.consumers:
+            return False
+        if self._ledger.is_settled(api, position):
+            return False
+        may_register = is_recent and not self._waiters.has_final_result_for_client(api, position)
+        return may_register or self._waiters.is_waiting(api, position, now_s)
+
+    def _api_of(self, position: Position) -> ConsumerId | None:
+        """Return the consumer whose HTTP response is relayed to this message's client, if any."""
+        stored = self._reader.read_encoded_unless_corrupt(position)
+        if stored is None or stored.find(_MARK, 0, _HEAD_BYTES_MAX) < 0:
+            return None  # nearly always, and without decoding
+        try:
+            marks, _ = peek_headers_tail_and_time(stored)
+        except MalformedMessageError:
+            return None
+        return ConsumerId(int(marks[1][1])) if marks[:1] == (RESPONSE_MARK,) and marks[1:] else None

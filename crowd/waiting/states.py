@@ -1,0 +1,47 @@
+"""How a client waits for an attempt, and the verdict on the attempt's result. Pure."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from crowd.delivery.scheduling.outcome import ClientErrorAction
+
+
+class WaitMode(Enum):
+    """What the leader knows about a message's client when an attempt starts."""
+
+    UNMARKED = auto()
+    """The request did not ask to wait for this consumer. A duplicate of it still may."""
+    PREFER = auto()
+    """It had ``Prefer: wait`` or was conditional, and its client is presumed to be waiting."""
+    PREFER_ENDED = auto()
+    """The same, but this is a retry and the message has no waiter."""
+    UPSTREAM = auto()
+    """Its route has ``response_from = "upstream"``."""
+
+
+class Verdict(Enum):
+    """What an attempt's result means for the message's client, the scheduler and the log.
+
+    `action` applies if the result is a client error. `logs_rejection` applies if the attempt
+    settles the message: `RecordConsumerRejections` then frees the write's idempotency key.
+    """
+
+    NO_CLIENT = (1, ClientErrorAction.RETRY, False)
+    """Nobody waits."""
+    UNCLAIMED_REJECTION = (2, ClientErrorAction.RETRY, True)
+    """A rejection that nobody waits for, of a message so recent that its client may yet register."""
+    CANNOT_RELAY = (3, ClientErrorAction.RETRY, False)
+    """A client of an upstream route may wait, but there is no response or no time to relay it."""
+    REPORT = (4, ClientErrorAction.DEAD_LETTER, False)
+    """The client learns the result and may act on it, so a client error is not retried."""
+    KEEP_REJECTED = (5, ClientErrorAction.DEAD_LETTER, True)
+    """The client gets a rejection, but the write may have got a 200 or reached another consumer."""
+    RELAY = (6, ClientErrorAction.SETTLE, False)
+    """The client of an upstream route gets a response that is not a rejection."""
+    DROP_REJECTED = (7, ClientErrorAction.SETTLE, True)
+    """The client of an upstream route gets a rejection, and the write has no effect anywhere."""
+
+    def __init__(self, _: int, action: ClientErrorAction, logs_rejection: bool) -> None:  # noqa: FBT001  Enum passes positional arguments
+        self.action = action
+        self.logs_rejection = logs_rejection

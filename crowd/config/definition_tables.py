@@ -28,6 +28,7 @@ RESERVED_PATH_PREFIX: Final = "/.crowd"
 
 _UPSTREAM_KEYS: Final = (
     "upstream", "timeout", "egress", "keep_host", "upstream_auth", "upstream_headers",
+    "response_buffering",
 )  # fmt: skip
 
 _LOOPBACK_HOST: Final = re.compile(r"localhost|127(\.[0-9]+){3}|::1")
@@ -55,6 +56,8 @@ def read_route(table: TableReader) -> ParsedRoute:
     elif not table.has("upstream"):
         cause = 'reads = "proxy"' if stores else "store = false"
         table.add_problem("upstream", f"{value_types.URL.expected}, because {cause}")
+    if stores:
+        table.warn_no_effect("request_buffering", "a stored request is always read in full")
     if not stores and not is_proxy and ANY_METHOD in route.methods:
         table.add_problem("methods", 'the methods to pass through, because reads = "refuse"')
     if not stores and "GET" in route.methods:

@@ -239,6 +239,9 @@ PASS_THROUGH: Final = LIMITS.add_option("max_proxy_requests", integer_type(1, 5_
 STREAMS: Final = LIMITS.add_option("max_streams", integer_type(1, 10_000), 1_024, """
     Maximum number of open WebSockets and event streams on this node's
     [pass-through routes](../how-to/reverse-proxy.md#limits). Further requests get 503.""")
+PROXY_BUFFER_DISK: Final = LIMITS.add_option("proxy_buffer_disk", SIZE, "2 GiB", """
+    Maximum total size of the temporary files in which this node [buffers proxied bodies](../how-to/reverse-proxy.md#buffering).
+    It is divided among the workers, and one body can use half of a share. Beyond that, bodies are streamed.""")
 
 IDEMPOTENCY_LIMITS: Final = TableSchema()
 """The keys of ``[limits]`` that are replicated."""
@@ -283,6 +286,12 @@ ROUTE.add_field("upstream", value_types.URL, None, """
 ROUTE.add_field("timeout", value_types.TIMEOUT, "60 s", """
     How long to wait for the upstream's response headers, and for each chunk of the body. Idle WebSockets also close
     after this time.""", "timeout_us")
+REQUEST_BUFFERING: Final = ROUTE.add_option("request_buffering", FLAG, None, """
+    Whether a pass-through request's body is [received in full](../how-to/reverse-proxy.md#buffering) before the request is
+    forwarded. If not set, it is, except for slow chunked bodies and with `Expect: 100-continue`.""", since_format=4)
+RESPONSE_BUFFERING: Final = ROUTE.add_option("response_buffering", FLAG, True, """
+    Whether a proxied response is [read as fast as the upstream sends it](../how-to/reverse-proxy.md#buffering). On a
+    route that stores requests, `false` needs log format 4.""", since_format=4)
 _KEEP_HOST: Final = """
     Whether to send the request's original `Host` header instead of the URL's, for example to a multi-tenant API. The
     URL's host is still used for DNS and certificate verification. Cannot be combined with `batch`."""

@@ -152,6 +152,10 @@ METRICS: Final = (
     Metric("crowd_peer_certificate_end_seconds", _GAUGE,
         "Expiry time of this node's peer certificate, as a Unix timestamp. Once the certificate expires, new peer connections fail."),
     Metric("crowd_producers_waiting", _GAUGE, "Messages received but not yet accepted or rejected."),
+    Metric("crowd_proxy_buffer_disk_bytes", _GAUGE,
+        "Size of the temporary files that hold proxied bodies. The limit is limits.proxy_buffer_disk."),
+    Metric("crowd_proxy_buffer_overflows_total", _COUNTER,
+        "Proxied bodies that were streamed because they could not be buffered in full. The log gives the reason."),
     Metric("crowd_raft_applied_index", _GAUGE, "Last log index that this node has applied."),
     Metric("crowd_raft_commit_index", _GAUGE, "Last log index that this node knows to be committed."),
     Metric("crowd_raft_leader", _GAUGE, "1 on the leader, 0 elsewhere."),
@@ -162,7 +166,7 @@ METRICS: Final = (
         "Response body bytes sent to clients for proxied reads and pass-through requests."),
     Metric("crowd_read_failures_total", _COUNTER,
         "Failed proxied reads and pass-through requests, by cause. Upstream failures: unreachable, slow, broken, malformed, "
-        "large (oversized header) or stopped. Others: busy (limits.max_reads, limits.max_proxy_requests or limits.max_streams reached), gone "
+        "large (oversized header) or stopped. Others: busy (limits.max_reads, limits.max_proxy_requests or limits.max_streams reached, or a buffered body discarded), gone "
         "(client disconnected) or loop (proxy loop).", ("why",)),
     Metric("crowd_read_seconds_total", _COUNTER, "Time spent on proxied reads, until the client had the complete response."),
     Metric("crowd_reads_in_flight", _GAUGE,

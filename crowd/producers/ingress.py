@@ -33,6 +33,7 @@ from crowd.producers.proxy.pass_through_slots import (
     ConnectionLimitKind,
     PassThroughConnectionLimiter,
 )
+from crowd.producers.proxy.spool_storage import SpoolStorage
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.replies import replies_by_route
 from crowd.producers.route_admission import AdmissionChecksByRoute, RejectionCounters
@@ -40,6 +41,7 @@ from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI
 from crowd.producers.validation_queue import ValidationQueue
 from crowd.sockets.child_process import spawn_helper_process
+from crowd.storage.journal.io_thread import IoThread
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -264,7 +266,14 @@ class InProcessIngress(Service):
             max(1, options.PASS_THROUGH.value_or_default(limits) // process_count),
             max(1, options.STREAMS.value_or_default(limits) // process_count),
         )
-        self._upstreams = UpstreamRegistry(reactor, max(1, limits.reads // process_count), node_id)
+        self._spool_storage = SpoolStorage(
+            reactor, IoThread(reactor, "crowd-spool"), configuration.node.directory,
+            options.PROXY_BUFFER_DISK.value_or_default(limits) // process_count,
+        )  # fmt: skip
+        self._upstreams = UpstreamRegistry(
+            reactor, max(1, limits.reads // process_count), node_id,
+            spool_storage=self._spool_storage,
+        )  # fmt: skip
         self._routes = RouterBuilder(backend, self._upstreams, self._limiter)
         router = self._routes.build_router(configuration)
         self._producers = HTTPChannelFactory(
@@ -302,6 +311,7 @@ class InProcessIngress(Service):
             'crowd_pass_through_in_flight{kind="request"}': in_use(ConnectionLimitKind.REQUEST),
             'crowd_pass_through_in_flight{kind="stream"}': in_use(ConnectionLimitKind.STREAM),
             **self._upstreams.counters.metric_samples(),
+            **self._spool_storage.metric_samples(),
             **rejected,
         }
 

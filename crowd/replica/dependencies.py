@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.peers.wire import SNAPSHOT_CHUNK_BYTES_MAX
@@ -23,6 +24,11 @@ FORMAT_UPGRADE_LOG_BYTES: Final = 1 << 30
 class DiskSpace(NamedTuple):
     free_bytes: int
     total_bytes: int
+
+    @classmethod
+    def of_directory(cls, directory: str) -> DiskSpace:
+        usage = os.statvfs(directory)
+        return cls(usage.f_bavail * usage.f_frsize, usage.f_blocks * usage.f_frsize)
 
 
 class EngineLimits(NamedTuple):

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from crowd.config import options
 from crowd.config.policy import ANY_METHOD
 from crowd.http.client.duplex import (
     FullDuplexExchange,
@@ -36,6 +37,7 @@ from crowd.http.server.problems import problem_reply
 from crowd.http.server.stream import ResponseStream, StreamPhase
 from crowd.model.errors import AttemptFailedError
 from crowd.producers.admission.verdict import RequestRejection
+from crowd.producers.proxy.buffered_upload import BufferedUpload, should_buffer
 from crowd.producers.proxy.pass_through_slots import ConnectionLimitKind
 from crowd.producers.proxy.reverse_proxy import READ_METHODS, ProxiedRequest, ReverseProxyRoute
 from crowd.producers.replies import allowed_methods_reply
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
+    from crowd.http.client.duplex import RequestBodySource
     from crowd.http.client.proxy_headers import ProxiedResponseHead
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
@@ -71,6 +74,11 @@ _NEVER_FORWARDED: Final = frozenset({b"CONNECT", b"TRACE"})
 
 _VALUE: Final = itemgetter(1)
 _NOT_ALLOWED: Final = problem_reply(problems.NOT_ALLOWED, allow=USUAL_METHODS)
+_UPLOAD_LOST: Final = problem_reply(
+    problems.PASS_THROUGH_FULL,
+    "The node could not keep the request body on its disk",
+    retry_after_s=1,
+)
 
 
 def pass_through_methods(route: RouteDefinition) -> Sequence[str] | None:
@@ -117,6 +125,8 @@ class PassThroughRoute(ReverseProxyRoute):
         self.route_config = route_config
         self.clock: Clock = upstreams.reactor
         self.limiter = limiter
+        self.request_storage = upstreams.spool_storage
+        self.request_buffering = options.REQUEST_BUFFERING.value_or_default(route_config[0])
         self._options_reply = allowed_methods_reply(USUAL_METHODS)
 
     def handle_request(self, request: Request) -> None:
@@ -156,10 +166,12 @@ class PassThroughRequest(ProxiedRequest):
     _frames: WebSocketFrameScanner | None = None
     _events: EventStreamBoundaryScanner | None = None  # only if the client will reconnect
     _close_timer: Timer | None = None
+    _buffered: BufferedUpload | None = None
 
     def __init__(self, route: PassThroughRoute, request: Request, cors: tuple[Header, ...]) -> None:
         """Take over the request's streamed body. Call it from the request's handler."""
-        super().__init__(route.upstream, cors)
+        super().__init__(route, cors)
+        self._route = route
         self.route_config = route.route_config
         self._clock = route.clock
         self._limiter = route.limiter
@@ -194,10 +206,41 @@ class PassThroughRequest(ProxiedRequest):
                 message, visited_node_ids, client_connection, b"", UnstoredRequestExchange,
                 adds_via=False,
             )  # fmt: skip
+        send = partial(self._send_with_body, message, visited_node_ids, client_connection)
+        storage, setting = self._route.request_storage, self._route.request_buffering
+        if (
+            self._upgrades
+            or storage is None
+            or not should_buffer(self._upload, storage, setting=setting)
+        ):
+            return send(self._upload)
+        buffered = self._buffered = BufferedUpload(self._upload, storage, self._on_upload_lost)
+        self._upstream.hold_open()  # a reload may replace the route during the upload
+        received = buffered.receive(waits_for_chunked_end=bool(setting))
+        return received.addCallback(lambda _: send(buffered)).addBoth(self._release_upstream)
+
+    def _release_upstream(self, result: object) -> object:
+        self._upstream.release_hold()
+        return result
+
+    def _on_upload_lost(self, reason: str) -> None:
+        self._failure_reported = True
+        self._upstream.report_failure(
+            AttemptFailedError(FailureKind.BUSY, reason), self._log_subject
+        )
+        if self._stream is not None:
+            if self._stream.is_awaiting_head:
+                self._upstream.counters.count_response(_UPLOAD_LOST.status)
+            self._stream.send_error_or_abort(_UPLOAD_LOST)
+
+    def _send_with_body(
+        self, message: Message, visited_node_ids: Sequence[bytes], client_connection: object,
+        source: RequestBodySource,
+    ) -> Deferred[Any]:  # fmt: skip
         headers = tuple(each for each in message.headers if each[0].lower() != b"content-length")
         message = msgspec.structs.replace(message, headers=headers)
-        hop = build_hop_by_hop_header_lines(self._upload, is_websocket=self._upgrades)
-        exchange = partial(FullDuplexExchange, source=self._upload, is_websocket=self._upgrades)
+        hop = build_hop_by_hop_header_lines(source, is_websocket=self._upgrades)
+        exchange = partial(FullDuplexExchange, source=source, is_websocket=self._upgrades)
         return self._upstream.send_request(
             message, visited_node_ids, client_connection, hop, exchange, adds_via=False
         )
@@ -251,7 +294,8 @@ class PassThroughRequest(ProxiedRequest):
         if self._close_timer is not None and self._close_timer.active():
             self._close_timer.cancel()
         if self._upload is not None:
-            self._upload.stop_forwarding()
+            (self._buffered or self._upload).stop_forwarding()
+            self._buffered = None
         # Long-lived streams usually end with a client disconnect, which is not a failure.
         self._failure_reported |= self._is_long_lived
         super().on_stream_closed(complete=complete)

@@ -4,7 +4,8 @@ Ordinary requests and long-lived streams (WebSockets, event streams) have separa
 idle streams do not block logins. Routes that store messages count against neither.
 
 Invariant: pass-through connections never use more than half of the process's file descriptors. Each
-takes two, so each of the two limits is capped at an eighth of them.
+takes two, so each of the two limits is capped at an eighth of them. Temporary files get another
+eighth (`crowd.producers.proxy.spool_storage`).
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.client import ResponseDone
 
+from crowd.config import options
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.proxy_headers import (
     decrement_max_forwards,
@@ -27,6 +28,7 @@ from crowd.http.server.target import NO_PATH_DETAIL, is_origin_form
 from crowd.model.errors import AttemptFailedError
 from crowd.model.message import Message
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
+from crowd.producers.proxy.buffered_response import BufferedResponse, is_live_stream
 from crowd.producers.replies import allowed_methods_reply
 
 if TYPE_CHECKING:
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
     from crowd.model.definition import RouteDefinition
+    from crowd.producers.proxy.spool_storage import SpoolStorage
     from crowd.producers.proxy.upstream import Upstream, UpstreamRegistry
     from crowd.producers.route_admission import AdmissionChecksByRoute
 
@@ -81,6 +84,8 @@ class ReverseProxyRoute:
         admissions: AdmissionChecksByRoute,
     ) -> None:
         self.upstream = upstreams.get_or_create(route)
+        buffers_responses = options.RESPONSE_BUFFERING.value_or_default(route)
+        self.response_storage = upstreams.spool_storage if buffers_responses else None
         self._node_id = upstreams.node_id
         self._admissions = admissions
         self._admission = admissions.by_route.get(route.path)
@@ -91,7 +96,7 @@ class ReverseProxyRoute:
     def handle_request(self, request: Request) -> None:
         forwarded = request.fields.forwarded
         cors_headers = () if self._admission is None else self._admission.cors_headers(forwarded)
-        proxied = ProxiedRequest(self.upstream, cors_headers)
+        proxied = ProxiedRequest(self, cors_headers)
         headers = self._header_filter.filter_headers(request, forwarded)
         self._forward(request, headers, proxied, ResponseStream(request, proxied))
 
@@ -142,11 +147,12 @@ class ProxiedRequest:
     _started_s: float | None = None
     _stream: ResponseStream | None = None
     _pending: Deferred[Any] | None = None
-    _response: Any = None  # a StreamedResponse, once its head has arrived
+    _response: Any = None  # a StreamedResponse or BufferedResponse, once its head has arrived
     _failure_reported = False
 
-    def __init__(self, upstream: Upstream, cors_headers: tuple[Header, ...] = ()) -> None:
-        self._upstream = upstream
+    def __init__(self, route: ReverseProxyRoute, cors_headers: tuple[Header, ...] = ()) -> None:
+        self._upstream: Upstream = route.upstream
+        self._response_storage: SpoolStorage | None = route.response_storage
         self._cors = cors_headers
 
     def acquire_slot_or_reject(self, stream: ResponseStream) -> bool:
@@ -213,6 +219,8 @@ class ProxiedRequest:
             stream.send_head(head, response.body)
         else:
             self._response = response
+            if self._response_storage is not None and not is_live_stream(head):
+                self._response = BufferedResponse(self._response, self._response_storage)
             self._start_streaming(stream, head)
 
     def _start_streaming(self, stream: ResponseStream, head: ProxiedResponseHead) -> None:

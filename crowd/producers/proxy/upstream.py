@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
     from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message
+    from crowd.producers.proxy.spool_storage import SpoolStorage
 
 LOG_EVERY_S: Final = 10.0
 """Minimum interval between failure log lines, because an upstream that is down fails every read."""
@@ -109,6 +110,23 @@ class Upstream:
         self._credentials = HTTPAuthCredentials(options.UPSTREAM_LOGIN, route, clock.seconds)
         self._unlogged = 0
         self._next_log_s = 0.0
+        self._holds = 0
+        self._is_obsolete = False
+
+    def hold_open(self) -> None:
+        """Delay `close` until `release_hold`, for a request that is admitted but not yet sent."""
+        self._holds += 1
+
+    def release_hold(self) -> None:
+        self._holds -= 1
+        if self._is_obsolete:
+            self.close()
+
+    def close(self) -> None:
+        """Close the pool once the admitted requests have been sent. They still finish."""
+        self._is_obsolete = True
+        if not self._holds:
+            self.pool.close()
 
     @property
     def is_at_concurrency_limit(self) -> bool:
@@ -171,12 +189,14 @@ class UpstreamRegistry:
 
     `reads_max` limits each upstream's concurrent GET, HEAD and OPTIONS requests. `node_id`
     identifies this node in the Crowd-Through header of proxied requests, for loop detection.
+    Without `spool_storage`, no body is buffered.
     """
 
     reactor: Any
     reads_max: int
     node_id: bytes
     endpoint_for: Callable[[Any, HTTPAddress, RouteDefinition], ClientEndpoint] = make_endpoint
+    spool_storage: SpoolStorage | None = None
 
     def __post_init__(self) -> None:
         self.counters = ProxyMetrics()
@@ -192,7 +212,7 @@ class UpstreamRegistry:
     def close_unused_upstreams(self, routes: Iterable[RouteDefinition]) -> None:
         kept = {_upstream_cache_key(route) for route in routes if route.upstream is not None}
         for key in [key for key in self._by_key if key not in kept]:
-            self._by_key.pop(key).pool.close()
+            self._by_key.pop(key).close()
 
     def abort(self) -> None:
         for upstream in self._by_key.values():

@@ -20,7 +20,7 @@ class IoThread:
 
     The start is deferred because ``twistd`` forks between creating and starting a service, and
     threads do not survive a fork. The queue needs no limit: the journal has at most one append, one
-    metadata update and one deletion in flight.
+    metadata update and one deletion in flight, and each proxied body one operation.
     """
 
     def __init__(self, reactor: Any, name: str = "crowd-journal") -> None:

@@ -103,13 +103,22 @@ class Proxy:
         behind = RequestHandlerDependencies(
             self.log, FakeStatuses(), partial(ConsumerResponseRelay, FakeWaits())
         )
-        upstreams = UpstreamRegistry(self.clock, 1, b"node", lambda *_: self.endpoint)
-        routes = RouterBuilder(behind, upstreams, self.slots)
+        self.upstreams = UpstreamRegistry(
+            self.clock,
+            1,
+            b"node",
+            lambda *_: self.endpoint,
+            spool_storage=self.make_spool_storage(),
+        )
+        routes = RouterBuilder(behind, self.upstreams, self.slots)
         configuration = from_text(CONFIGURATION.format(passed=passed, stored=stored), "test")
         self.server = HTTPChannelFactory(
             self.clock, routes.build_router(configuration), HTTPServerLimits(**limits), lambda: 0.0
         )
         self.server.start()
+
+    def make_spool_storage(self):
+        """Return None, so that every body is streamed. `test_buffering` overrides this."""
 
     def send(self, data):
         client = Producer(self.server.buildProtocol(None))

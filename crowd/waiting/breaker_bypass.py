@@ -25,6 +25,7 @@ from crowd.delivery.scheduling.outcome import (
     is_consumer_wide_failure,
     is_sender_side_failure,
 )
+from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
 
 if TYPE_CHECKING:
     from crowd.delivery.scheduling.outcome import AttemptResult
@@ -43,24 +44,12 @@ CLIENTS_MAX: Final = 1_024
 _UNAVAILABLE: Final = frozenset({502, 503, 504})
 
 
-class _TokenBucket:
-    def __init__(self, burst: int, per_s: float, now_s: float) -> None:
-        self._burst, self._per_s = burst, per_s
-        self._tokens, self._at_s = float(burst), now_s
-
-    def available_tokens(self, now_s: float) -> float:
-        return min(self._burst, self._tokens + (now_s - self._at_s) * self._per_s)
-
-    def take(self, now_s: float) -> None:
-        self._tokens, self._at_s = max(0.0, self.available_tokens(now_s) - 1), now_s
-
-
 class _ConsumerFailureStreak:
     def __init__(self, now_s: float) -> None:
         self.is_unreachable = False
         self.unavailable_for: set[bytes] = set()
-        self.shared = _TokenBucket(SHARED_BURST, SHARED_PER_S, now_s)
-        self.buckets: dict[bytes, _TokenBucket] = {}
+        self.shared = AttemptRateLimiter.full(SHARED_PER_S, SHARED_BURST, now_s)
+        self.buckets: dict[bytes, AttemptRateLimiter] = {}
 
     def is_consumer_down_for_client(self, client_id: bytes) -> bool:
         is_general = self.is_unreachable or len(self.unavailable_for) >= CLIENTS_FOR_OUTAGE
@@ -96,9 +85,9 @@ class CircuitBreakerBypassPolicy:
         if client_id not in streak.buckets:
             if len(streak.buckets) >= CLIENTS_MAX:
                 del streak.buckets[next(iter(streak.buckets))]
-            streak.buckets[client_id] = _TokenBucket(CLIENT_BURST, CLIENT_PER_S, now_s)
-        streak.buckets[client_id].take(now_s)
-        streak.shared.take(now_s)
+            streak.buckets[client_id] = AttemptRateLimiter.full(CLIENT_PER_S, CLIENT_BURST, now_s)
+        streak.buckets[client_id].consume_without_debt(now_s)
+        streak.shared.consume_without_debt(now_s)
 
     def record_success(self, *, was_breaker_open: bool) -> None:
         """Record a delivery, which resets the failure counts of all clients."""
@@ -116,5 +105,5 @@ class CircuitBreakerBypassPolicy:
         if streak is None or streak.is_consumer_down_for_client(client_id):
             return False
         bucket = streak.buckets.get(client_id)
-        has_token = bucket is None or bucket.available_tokens(now_s) >= 1
-        return not is_breaker_open or (has_token and streak.shared.available_tokens(now_s) >= 1)
+        has_token = bucket is None or bucket.is_available(now_s)
+        return not is_breaker_open or (has_token and streak.shared.is_available(now_s))

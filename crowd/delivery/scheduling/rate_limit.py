@@ -1,7 +1,7 @@
-"""Rate limit on one consumer's delivery attempts.
+"""Rate limit on delivery attempts: those of a consumer, or those that bypass its breaker.
 
 Uses GCRA, the generic cell rate algorithm (ITU-T I.371, annex A, virtual scheduling), which stores
-one timestamp and needs no refills.
+one timestamp and needs no refills. It is equivalent to a token bucket of size ``burst``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ RATE_BURST_S: Final = 0.1
 
 
 class AttemptRateLimiter:
-    """GCRA rate limiter for one consumer's attempts.
+    """GCRA rate limiter for delivery attempts.
 
     Invariant: any window of w seconds has at most ``per_s`` * w + ``burst`` attempts, plus the
     remainder of one batch. Times are integer nanoseconds and the interval is rounded up, so that
@@ -40,6 +40,13 @@ class AttemptRateLimiter:
         per_s = parse_rate_per_s(text)
         return cls(per_s, max(1, int(per_s * RATE_BURST_S)), start_s)
 
+    @classmethod
+    def full(cls, per_s: float, burst: int, start_s: float) -> AttemptRateLimiter:
+        """Start with the whole burst available."""
+        limiter = cls(per_s, burst, start_s)
+        limiter._arrival_ns = math.floor(start_s * 1e9)
+        return limiter
+
     def next_allowed_s(self) -> float:
         return (self._arrival_ns - self._tolerance_ns) / 1e9
 
@@ -52,3 +59,9 @@ class AttemptRateLimiter:
             "is_available() must be true before an attempt is counted against the rate limit"
         )
         self._arrival_ns = max(self._arrival_ns, math.ceil(now_s * 1e9)) + self._interval_ns * count
+
+    def consume_without_debt(self, now_s: float) -> None:
+        """Count a past attempt, allowed or not. The next is allowed within one interval."""
+        now_ns = math.floor(now_s * 1e9)  # rounded down, so that a whole burst fits in one instant
+        arrival_ns = min(max(self._arrival_ns, now_ns), now_ns + self._tolerance_ns)
+        self._arrival_ns = arrival_ns + self._interval_ns

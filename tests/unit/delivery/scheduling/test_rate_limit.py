@@ -110,3 +110,15 @@ def test_rate_limit_starts_with_one_token_and_accumulates_a_burst():
 )
 def test_a_burst_is_a_tenth_of_a_second(text, burst):
     assert AttemptRateLimiter.from_text(text, 0.0).burst == burst
+
+
+@given(st.integers(1, 5), st.lists(st.integers(0, 12), max_size=50))
+def test_consuming_without_debt_behaves_like_a_token_bucket(burst, pauses):
+    """Pauses are in eighths of a second, which floats represent exactly."""
+    now_s, tokens = 100.0, burst
+    rate = AttemptRateLimiter.full(2.0, burst, now_s)
+    for pause in pauses:
+        now_s, tokens = now_s + pause / 8, min(burst, tokens + 2 * pause / 8)
+        assert rate.is_available(now_s) == (tokens >= 1)
+        rate.consume_without_debt(now_s)
+        tokens = max(0, tokens - 1)

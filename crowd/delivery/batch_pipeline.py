@@ -159,8 +159,8 @@ class BatchPipeline(DeliveryPipeline):
             stats.record_ages_at_delivery(delivered_us, now_s)
         stats.count_batch(results, outcomes, len(dead), now_s)
         if dead or delivered_us:
-            self._reporter.schedule_proposal_of_results(now_s)
+            self._reporter.schedule_proposal(now_s)
         if not scheduler.settings.idempotent:
-            self._reporter.propose_outcomes_soon(now_s)
+            self._reporter.propose_soon(now_s)
         self.waiting.on_batch_results(positions, results, outcomes, dead, now_s)
         self._request_poll()

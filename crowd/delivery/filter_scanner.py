@@ -1,7 +1,7 @@
 """Applies one consumer's message filter (``filter``, ``exclude``) before its messages are queued.
 
 The scanner has its own cursor, so it also advances while the consumer is paused or its circuit
-breaker is open. Messages that do not pass leave the backlog through a `MarkMessagesFilteredOut`
+breaker is open. Messages that do not pass are settled by a `MarkMessagesFilteredOut`
 entry. No other state is replicated: a new leader, or a changed filter, starts again at the oldest
 pending message.
 
@@ -10,7 +10,7 @@ never takes an attempt, a share of the rate limit or an ordering key.
 
 Invariant: a message is dropped only if both the current filter and the one in force at its
 acceptance exclude it. If only the current one does, or a filter cannot be evaluated, the scanner
-passes the message, and `raise_if_filter_blocks_delivery` turns it into a dead letter when it is due.
+passes the message, and `raise_if_blocked` turns it into a dead letter when it is due.
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
 """
 
@@ -71,7 +71,7 @@ class FilterScanner:
     def drop_filtered_out_messages(self, now_s: float) -> list[Position]:
         """Apply the consumer's filter to more of its backlog; return the messages that fail it.
 
-        Their removal from the backlog is proposed to Raft in batches, by this call or a later one.
+        This call or a later one proposes to settle them, in batches.
         """
         while self._proposed and self._are_settled(self._proposed[0]):
             self._uncommitted.difference_update(self._proposed.popleft())
@@ -92,7 +92,7 @@ class FilterScanner:
         filtered = self._ledger.consumers[self._consumer].filtered
         return position in self._uncommitted or position in filtered
 
-    def next_filter_run_s(self) -> float | None:
+    def next_run_s(self) -> float | None:
         """Return when there is filtering work to do again; None until a log entry is applied."""
         dues = [self._scan_from_s] if self._can_scan else []
         return min([*dues, self._propose_at_s] if self._can_propose else dues, default=None)
@@ -163,7 +163,7 @@ class FilterScanner:
             self._earlier_filters[earlier] = earlier.parse()
         return self._earlier_filters[earlier].excluding_conditions(view) is not None
 
-    def next_positions_passing_filter(self, after: Position, limit: int) -> list[Position]:
+    def next_passing(self, after: Position, limit: int) -> list[Position]:
         """Return up to `limit` pending positions above `after` that have passed the filter."""
         after = self._queued_through = max(after, self._queued_through)
         while after < self._cursor:
@@ -174,7 +174,7 @@ class FilterScanner:
             after = self._queued_through = min([self._cursor, *found[-1:]])
         return []
 
-    def raise_if_filter_blocks_delivery(
+    def raise_if_blocked(
         self, position: Position, message: Message, *, is_dead_letter: bool
     ) -> None:
         """Raise UndeliverableByFilterError unless a message passes the consumer's filter.

@@ -146,7 +146,7 @@ class DeliveryPipeline:
             log_us = leadership.current_log_timestamp_us()
             saved = restore_retry_state(ledger.saved_retry_states(consumer), now_s, log_us)
         if saved is not None:
-            # The state of a finished message would never be dequeued.
+            # The state of a settled message would never be dequeued.
             saved = replace(saved, retries=tuple(filter(self._still_needs_delivery, saved.retries)))
         scheduler = self._scheduler_type(
             settings, ledger.delivery_watermark(consumer), None, now_s, saved
@@ -316,7 +316,7 @@ class DeliveryPipeline:
 
     def _pending_positions(self, after: Position, limit: int) -> list[Position]:
         if self._scanner is not None:
-            return self._scanner.next_positions_passing_filter(after, limit)
+            return self._scanner.next_passing(after, limit)
         return self._deps.ledger.pending_positions(self.consumer, after, limit)
 
     def _loadable(self, pending: Sequence[Position], now_s: float) -> Sequence[Position]:
@@ -342,7 +342,7 @@ class DeliveryPipeline:
         self._load_from_s = now_s + delay_s
         self._queue_messages_in_scheduler(scanned, now_s, unmatched)
         if unmatched:
-            self._reporter.schedule_proposal_of_results(now_s)
+            self._reporter.schedule_proposal(now_s)
         self._has_more = bool(pending)
 
     def _queue_messages_in_scheduler(
@@ -364,7 +364,7 @@ class DeliveryPipeline:
         """Propose delivery outcomes and retry state to Raft if due, or if `force`."""
         if self._closed:
             return  # it may have failed, and then its outcomes cannot be trusted
-        self._reporter.propose_delivery_results_if_due(now_s, force=force)
+        self._reporter.propose_if_due(now_s, force=force)
         self.stats.burst.reset_if_window_has_passed(now_s)
         self.stats.activity.sample_throughput(now_s, self.stats.counts.delivered)
         self.health.log_changes(now_s)
@@ -384,7 +384,7 @@ class DeliveryPipeline:
             self.waiting.next_poll_s(),
         ]
         if self._scanner is not None:
-            dues.append(self._scanner.next_filter_run_s())
+            dues.append(self._scanner.next_run_s())
         may_load = self._has_more and not scheduler.paused and scheduler.can_accept_more_work
         if (may_load and scheduler.message_count_to_load()) or self.dead_letters.has_unread_keys:
             dues.append(self._load_from_s)
@@ -420,7 +420,7 @@ class DeliveryPipeline:
             self._send_attempt(attempt, sender, stored, letter.position, is_replay=replay)
 
     def _no_longer_needs_delivery(self, position: Position, *, is_retry: bool) -> bool:
-        """Return whether a queued message was since skipped, rejected or otherwise finished."""
+        """Return whether a queued message was since skipped, rejected or otherwise settled."""
         scheduler, ledger = self.scheduler, self._deps.ledger
         has_waited = is_retry or scheduler.settings.order.is_ordered
         may_be = (
@@ -454,9 +454,7 @@ class DeliveryPipeline:
         step = "filter"
         try:
             if self._scanner is not None:
-                self._scanner.raise_if_filter_blocks_delivery(
-                    position, message, is_dead_letter=is_dead_letter
-                )
+                self._scanner.raise_if_blocked(position, message, is_dead_letter=is_dead_letter)
             if self._replay_filter is not None and not is_dead_letter:
                 self._replay_filter.raise_if_unsearchable(position, stored)
             if self._conversion == "original":
@@ -559,9 +557,9 @@ class DeliveryPipeline:
         )
         self.stats.count_result(result, outcome, now_s, is_dead_lettered=is_dead)
         if outcome is Outcome.DELIVERED or is_dead:
-            self._reporter.schedule_proposal_of_results(now_s)
+            self._reporter.schedule_proposal(now_s)
         if not sent.safe_to_resend:
-            self._reporter.propose_outcomes_soon(now_s)  # until then a new leader would repeat it
+            self._reporter.propose_soon(now_s)  # until then a new leader would repeat it
         return outcome, is_dead
 
     def _schedule_run_after_result(self, now_s: float, *, is_delivered: bool) -> None:

@@ -113,16 +113,16 @@ class ProgressReporter:
         self._proposals: list[_DeadLetterProposal] = []
         self.dead_bytes_max = 0
 
-    def schedule_proposal_of_results(self, now_s: float) -> None:
+    def schedule_proposal(self, now_s: float) -> None:
         self._due_s = min(self._due_s, now_s + SETTLE_EVERY_S)
 
-    def propose_outcomes_soon(self, now_s: float) -> None:
+    def propose_soon(self, now_s: float) -> None:
         """Skip the batching delay: propose as soon as the earlier proposals have committed.
 
         Under load this is group commit: one entry has the outcomes from during the previous commit.
         """
         self._is_urgent = True
-        self.schedule_proposal_of_results(now_s)
+        self.schedule_proposal(now_s)
 
     @property
     def _is_due_now(self) -> bool:
@@ -143,7 +143,7 @@ class ProgressReporter:
             due_s = min(due_s, self._save_s)
         return None if due_s == math.inf else due_s
 
-    def propose_delivery_results_if_due(self, now_s: float, *, force: bool = False) -> None:
+    def propose_if_due(self, now_s: float, *, force: bool = False) -> None:
         """Propose deliveries, dead letters and retry state to Raft if due, or if `force`."""
         scheduler = self._scheduler
         scheduler.move_old_retries_out_of_log(now_s, PARKED_MAX)
@@ -153,7 +153,7 @@ class ProgressReporter:
             self._overflow_retry_s = now_s + OVERFLOW_RETRY_S
             scheduler.overflow.requeue_as_dead_letters()
         if self._uncommitted.dead:
-            self.schedule_proposal_of_results(now_s)
+            self.schedule_proposal(now_s)
         if self._due_s < math.inf:
             due = force or self._due_s <= now_s or self._is_due_now
             if due or len(self._uncommitted.delivered) + len(self._uncommitted.dead) >= SETTLE_AT:

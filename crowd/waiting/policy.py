@@ -307,7 +307,7 @@ class WaitPolicy:
         report = self._client_result(state, result)
         if state == "dead" or mode is WaitMode.UPSTREAM:
             self._waiters.notify_waiters_after_commit(self._consumer, position, report, now_s)
-            self._pipeline.reporter.propose_outcomes_soon(now_s)
+            self._pipeline.reporter.propose_soon(now_s)
         else:
             self._waiters.notify_waiters_without_commit(self._consumer, position, report, now_s)
 

@@ -96,7 +96,7 @@ class DeliveryScheduler:
         now_s: float = 0.0,
         saved: SavedSchedulerState | None = None,
     ) -> None:
-        """Schedule the messages after position `watermark`; all earlier ones are finished.
+        """Schedule the messages after position `watermark`; all earlier ones are settled.
 
         `saved` is the retry state that the previous leader replicated.
         """

@@ -35,7 +35,8 @@ def with_replicated_key_quoting(
     if it is set for a consumer that has no such keys.
     """
     stored = [option for option in consumer.options if option[0] != KEY_FORMAT.name]
-    if destination_of(consumer.url) in (None, VOID) or not consumer.order.startswith("json:"):
+    has_json_keys = consumer.order.startswith(("json:", "form-json:"))
+    if destination_of(consumer.url) in (None, VOID) or not has_json_keys:
         table.warn_no_effect(
             KEY_FORMAT.name, 'it applies only to a queue or table with order = "json:..."'
         )

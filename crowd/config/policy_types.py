@@ -63,7 +63,8 @@ def _parse_api_key_source(value: Any) -> str:
         return str(value)
     selector = MessageFieldSelector.parse(value)
     is_reserved = selector.name in _RESERVED_HEADERS or selector.name.startswith("crowd")
-    if selector.source in {"path", "producer"} or (selector.source == "header" and is_reserved):
+    is_supported = selector.source in {"header", "query", "json", "form"}
+    if not is_supported or (selector.source == "header" and is_reserved):
         raise ValueError
     return str(selector)
 
@@ -138,8 +139,8 @@ API_KEY_SOURCES: Final[ValueType[tuple[str, ...]]] = ValueType(
     json_schema=STRINGS_SCHEMA,
 )
 IDEMPOTENCY_SOURCE: Final[ValueType[str | tuple[str, ...]]] = ValueType(
-    '"header", "event", or a selector ("json:/pointer", "header:NAME", "form:NAME", "query:NAME" or '
-    '"path:NAME") or an array of 1 to 8 selectors; Crowd-* headers cannot be selected',
+    '"header", "event", or a selector ("json:/pointer", "header:NAME", "form:NAME", '
+    '"form-json:NAME/pointer", "query:NAME" or "path:NAME") or an array of 1 to 8 selectors; Crowd-* headers cannot be selected',
     "header",
     _parse_idempotency_source,
     interpolation=Interpolation.NOWHERE,

@@ -46,7 +46,7 @@ REPAIR_WAIT_S: Final = 0.1
 _MESSAGE_OVERHEAD: Final = 64
 """Approximate interpreter overhead in bytes per message, so that small messages count too."""
 
-_SELECTOR: Final = re.compile(r'(?:^|")(?:json|form|query|path):')
+_SELECTOR: Final = re.compile(r'(?:^|")(?:json|form|form-json|query|path):')
 
 
 def inspects_message_content(definition: ConsumerDefinition) -> bool:

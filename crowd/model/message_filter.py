@@ -4,8 +4,8 @@ A *condition* holds if any value of its selector matches any of its patterns. A 
 all its conditions hold. A message passes if it matches a table of ``filter``, or there is none, and
 matches no table of ``exclude``.
 
-An unreadable body makes a condition unknown, as in three-valued logic. It is an error only if the
-other conditions leave the result open.
+A selector that cannot be applied makes its condition unknown, as in three-valued logic. That is an
+error only if the other conditions leave the result open.
 """
 
 from __future__ import annotations
@@ -139,10 +139,17 @@ class MessageFilter(msgspec.Struct, frozen=True):
     def describe_exclusion(self, view: MessageView) -> str:
         """Return a sentence on why the filter excludes a message, or "" if the message passes."""
         option, conditions = self.excluding_conditions(view) or ("", ())
-        texts = [condition.text for condition in conditions]
         if option == "only":
-            return f"it does not match `filter`: {' or '.join(texts)}"
+            failures = " or ".join(_describe_failure(each, view) for each in conditions)
+            return f"it does not match `filter`: {failures}"
+        texts = [condition.text for condition in conditions]
         return option and f"it matches `exclude`: {' and '.join(texts)}"
+
+
+def _describe_failure(condition: FilterCondition, view: MessageView) -> str:
+    """Describe a failed condition without quoting the message, because the text is public."""
+    is_present = view.select_values_as_text(condition.selector)
+    return f"{condition.text} (the value is {'different' if is_present else 'absent'})"
 
 
 def _first_failed_condition(

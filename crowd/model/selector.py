@@ -5,6 +5,13 @@ is split one level at a time along the pointer (RFC 6901), and values stay in th
 numbers are exact. A value that does not exist is *absent*. A body that is corrupt, too large or of
 another format is *unreadable*, which raises `UnreadableBodyError`. An empty body has no values.
 A value with bytes that are invalid in its character set is unreadable; the other values are not.
+
+A pointer that does not fit the body's structure is an error too, never absent: a named key on an
+array, any key on a string that contains JSON, or ``*`` on anything but an array. Otherwise a filter
+would drop every message of a provider that starts to group its events.
+
+A ``*`` step continues in every item of an array. In ``{"a": [{"b": 1}, {}, {"b": 2}]}``, ``/a/*/b``
+gives 1 and 2 to a filter, ``[1,null,2]`` to a template, and an error where one value is needed.
 """
 
 from __future__ import annotations
@@ -32,8 +39,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SYNTAX: Final = (
-    '"header:NAME", "json:/pointer", "query:NAME", "form:NAME", "path:NAME" or "producer"'
+    '"header:NAME", "json:/pointer", "query:NAME", "form:NAME", "form-json:NAME/pointer", '
+    '"path:NAME" or "producer"'
 )
+
+NESTED_SELECTORS_SINCE: Final = 4
+"""The first log format with ``*`` steps and ``form-json:``. To an older leader, a ``*`` step is a
+key that no message has, so its filter would drop them all.
+"""
 
 JSON_VALUES_MAX: Final = 1 << 19
 """Maximum members of one JSON object or array on a pointer's path, which then takes about 80 MiB.
@@ -48,8 +61,12 @@ _NAME_SYNTAX: Final = {
     "json": re.compile(r"(?!.{241})(?:/(?:[^~/]|~[01])*)+"),
     "query": re.compile(r".{1,240}"),
     "form": re.compile(r".{1,240}"),
+    "form-json": re.compile(r"(?!.{241})[^/\n]+(?:/(?:[^~/]|~[01])*)*"),
     "path": re.compile(r"[a-zA-Z_]\w{0,239}"),
 }
+_JSON_SOURCES: Final = frozenset({"json", "form-json"})
+_ANY_ITEM: Final = "*"
+_JSON_IN_STRING: Final = re.compile(rb'\s*"\[?\{')
 _AUTHORITY: Final = re.compile(rb"[^/?]*://[^/?]*")
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _PLACEHOLDER: Final = re.compile(r"<(?:(\w+)(?:\(([^()<>]*)\))?:)?(\w+)>")
@@ -64,7 +81,7 @@ _split_json: Final = msgspec.json.Decoder(
 
 
 class UnreadableBodyError(Exception):
-    """A body cannot be decoded to evaluate a selector. The text says why, and quotes no content."""
+    """A selector cannot be applied to a message. The text says why, and quotes no content."""
 
 
 class MessageFieldSelector(msgspec.Struct, frozen=True):
@@ -90,7 +107,15 @@ class MessageFieldSelector(msgspec.Struct, frozen=True):
 
     @property
     def reads_body(self) -> bool:
-        return self.source in {"json", "form"}
+        return self.reads_json or self.source == "form"
+
+    @property
+    def reads_json(self) -> bool:
+        return self.source in _JSON_SOURCES
+
+    @property
+    def has_wildcard(self) -> bool:
+        return self.reads_json and _ANY_ITEM in self.name.split("/")[1:]
 
 
 class MessageView:
@@ -146,9 +171,11 @@ class MessageView:
 
         A JSON string loses its quotes; other JSON values are returned as written. Repeated headers
         are joined with commas (RFC 9110, 5.2). Of a repeated field, the first value is returned.
+        The items of a ``*`` step must all have the same value.
         """
-        if selector.source == "json":
-            return _json_to_text(self._resolve_pointer(selector.name))
+        if selector.source in _JSON_SOURCES:
+            found = self._resolve_pointer(selector)
+            return _json_to_text(_common_value(found) if type(found) is list else found)
         values = self.select_values_as_text(selector)
         if selector.source == "header" and values:
             return ", ".join(values)
@@ -157,8 +184,8 @@ class MessageView:
     def select_values_as_text(self, selector: MessageFieldSelector) -> Sequence[str]:
         """Return all values that `selector` names: array items, or repeated headers or fields."""
         source, name = selector.source, selector.name
-        if source == "json":
-            return self._json_values(name)
+        if source in _JSON_SOURCES:
+            return self._json_values(selector)
         if source == "header":
             return self._header_texts(name)
         if source == "query":
@@ -174,10 +201,16 @@ class MessageView:
             return (match[name],) if match and name in match.re.groupindex else ()
         return (self.producer,) if self.producer else ()
 
-    def select_json(self, selector: MessageFieldSelector) -> bytes | None:
-        """Return the selected value as JSON, or None if absent. Non-JSON sources give strings."""
-        if selector.source == "json":
-            raw = self._resolve_pointer(selector.name)
+    def select_json(self, selector: MessageFieldSelector, *, single: bool = False) -> bytes | None:
+        """Return the selected value as JSON, or None if absent. Non-JSON sources give strings.
+
+        A ``*`` step gives an array, with null for each item that lacks the value. With `single`, it
+        gives the value that all items must have in common.
+        """
+        if selector.source in _JSON_SOURCES:
+            raw = self._resolve_pointer(selector)
+            if type(raw) is list:
+                raw = _common_value(raw) if single else _json_array(raw)
             return None if raw is None else _decode_json_source(raw).encode()
         text = self.select_text(selector)
         return None if text is None else msgspec.json.encode(text)
@@ -264,13 +297,21 @@ class MessageView:
                 return value
         return b""
 
-    def _json_values(self, pointer: str) -> Sequence[str]:
-        raw = self._resolve_pointer(pointer)
+    def _json_values(self, selector: MessageFieldSelector) -> Sequence[str]:
+        found, cache_key = self._resolve_pointer(selector), _pointer_cache_key(selector)
+        if type(found) is not list:
+            return self._json_value_or_items(cache_key, found)
+        texts: list[str] = []
+        for number, raw in enumerate(found):
+            texts += self._json_value_or_items(f"{cache_key}~value{number}", raw)
+            _check_item_count(len(texts))
+        return texts
+
+    def _json_value_or_items(self, cache_key: str, raw: Any) -> Sequence[str]:
         if raw is None or memoryview(raw)[0] != ord("["):
             return () if (text := _json_to_text(raw)) is None else (text,)
-        items = self._cached_json_children(pointer, raw)
-        if len(items) > FIELDS_MAX:
-            raise UnreadableBodyError(f"the array has more than {FIELDS_MAX:,} items")
+        items = self._cached_json_children(cache_key, raw)
+        _check_item_count(len(items))
         return [text for text in map(_json_to_text, items) if text is not None]
 
     def _header_texts(self, name: str) -> Sequence[str]:
@@ -358,18 +399,63 @@ class MessageView:
         self._add_fields_to_cache_size(form.text_fields, body)
         return form
 
-    def _resolve_pointer(self, pointer: str) -> Any:
-        """Return the source text of the JSON value at `pointer`, or None."""
-        raw: Any = self._transcoded_body() or None
-        for parent, key, index in _json_pointer_steps(pointer):
-            if raw is None or (parent and memoryview(raw)[0] not in b"[{"):
+    def _resolve_pointer(self, selector: MessageFieldSelector) -> Any:
+        """Return the source text of the selected JSON value, or None; after a ``*``, a list of those."""
+        if selector.source == "json":
+            return self._follow(self._transcoded_body() or None, _json_pointer_steps(selector.name))
+        document = self._json_in_form_field(selector.name.partition("/")[0])
+        return self._follow(document, _json_pointer_steps(_pointer_cache_key(selector)))
+
+    def _json_in_form_field(self, name: str) -> bytes | None:
+        values = self._form_values(name)
+        if len(values) > 1:
+            raise UnreadableBodyError("the form field is repeated")
+        if not values or not (document := values[0].strip().encode()):
+            return None
+        try:
+            self._cached_json_children(f"#{name}", document)
+        except UnreadableBodyError:
+            raise UnreadableBodyError("the form field cannot be read as JSON") from None
+        return document
+
+    def _follow(self, raw: Any, steps: Sequence[_PointerStep], item_path: str = "") -> Any:
+        """Apply `steps` to a JSON value. `item_path` names the items that earlier ``*`` steps chose."""
+        for depth, (parent, key, index) in enumerate(steps):
+            if raw is None:
                 return None
-            members = self._cached_json_children(parent, raw)
-            if type(members) is dict:
+            is_container = memoryview(raw)[0] in b"[{"
+            # The body is always split, because that also validates it.
+            must_split = is_container or not parent
+            members = self._cached_json_children(parent + item_path, raw) if must_split else ()
+            if type(members) is dict and (key != _ANY_ITEM or key in members or not members):
                 raw = members.get(key)
+            elif not is_container and _JSON_IN_STRING.match(raw):
+                raise UnreadableBodyError(f"{_describe(parent)} is a string that contains JSON")
+            elif key == _ANY_ITEM:
+                return self._follow_each_item(raw, members, steps[depth:], item_path)
+            elif index is None and members:
+                raise UnreadableBodyError(
+                    f"{_describe(parent)} is an array; add a * step to select from its items"
+                )
             else:
-                raw = members[index] if index < len(members) else None
+                raw = members[index] if index is not None and index < len(members) else None
         return raw
+
+    def _follow_each_item(
+        self, raw: Any, items: Any, steps: Sequence[_PointerStep], item_path: str
+    ) -> list[Any] | None:
+        """Apply `steps`, of which the first is ``*``, to `raw`, whose members are `items`."""
+        first_byte = bytes(raw).lstrip()[:1]
+        if first_byte == b"n":  # null
+            return None
+        if first_byte != b"[":
+            raise UnreadableBodyError(f"{_describe(steps[0].parent_pointer)} is not an array")
+        found: list[Any] = []
+        for number, item in enumerate(items):
+            value = self._follow(item, steps[1:], f"{item_path}~item{number}")
+            found += value if type(value) is list else [value]
+            _check_item_count(len(found))
+        return found
 
     def _cached_json_children(self, pointer: str, raw: Any) -> Any:
         """Return the cached members of the JSON object or array at `pointer`; none for a scalar."""
@@ -392,6 +478,32 @@ class MessageWithParseCache(Message, frozen=True, gc=False):
     """
 
     view: MessageView
+
+
+def _pointer_cache_key(selector: MessageFieldSelector) -> str:
+    """Return a selector's pointer, rooted at "" for the body and at "#NAME" for a form field."""
+    return selector.name if selector.source == "json" else f"#{selector.name}"
+
+
+def _describe(pointer: str) -> str:
+    return pointer.removeprefix("#") or "the body"
+
+
+def _check_item_count(count: int) -> None:
+    if count > FIELDS_MAX:
+        raise UnreadableBodyError(f"the array has more than {FIELDS_MAX:,} items")
+
+
+def _common_value(found: list[Any]) -> Any:
+    if len(set(map(_json_to_text, found))) > 1:
+        raise UnreadableBodyError("the items have different values, but one value is needed")
+    return found[0] if found else None
+
+
+def _json_array(found: list[Any]) -> bytes | None:
+    if all(raw is None for raw in found):
+        return None
+    return b"[%b]" % b",".join(b"null" if raw is None else raw for raw in found)
 
 
 def _json_children_or_error_text(raw: Any) -> dict[str, msgspec.Raw] | list[msgspec.Raw] | str:
@@ -446,7 +558,7 @@ def _json_to_text(raw: Any) -> str | None:
 class _PointerStep(NamedTuple):
     parent_pointer: str
     object_key: str
-    array_index: int
+    array_index: int | None
 
 
 @lru_cache(maxsize=4_096)  # Pointers come from the configuration.
@@ -456,7 +568,7 @@ def _json_pointer_steps(pointer: str) -> tuple[_PointerStep, ...]:
         _PointerStep(
             "/".join(tokens[:depth]),
             token.replace("~1", "/").replace("~0", "~"),
-            int(token) if _INDEX.fullmatch(token) else JSON_VALUES_MAX + 1,
+            int(token) if _INDEX.fullmatch(token) else None,
         )
         for depth, token in enumerate(tokens[1:], 1)
     )

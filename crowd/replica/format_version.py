@@ -18,6 +18,7 @@ from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.config.destinations import feature_needing_log_format_3
+from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.value_types import UNDERSCORE_SINCE
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.model.command import (
@@ -36,12 +37,14 @@ from crowd.model.command import (
 )
 from crowd.model.definition import CONSUMERS_MAX, FORMAT_1_LIMITS, ROUTES_MAX, STORED_GET_SINCE
 from crowd.model.idempotency import PRODUCER_TAGS_SINCE
+from crowd.model.selector import NESTED_SELECTORS_SINCE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from crowd.ledger import Consumer, Ledger
     from crowd.model.command import Command
+    from crowd.model.selector import MessageFieldSelector
 
 _KEY_FORMAT_NOTE: Final = ' = "text" (the default; set "json" to keep the keys of 0.2.0)'
 
@@ -75,6 +78,7 @@ def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[Forma
             yield STORED_GET_SINCE, f"method GET of route {route.path}"
         for name, since in options.ROUTE.min_log_format_per_config_key(route).items():
             yield since, f"option {name} of route {route.path}"
+        yield from _nested_selectors(route_selectors(route), f"route {route.path}")
     for consumer in command.consumers:
         if not consumer.url.startswith(("http://", "https://")):
             yield 2, f"the URL scheme of consumer {consumer.name}"
@@ -87,11 +91,21 @@ def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[Forma
             yield 3, f"{feature} of consumer {consumer.name}"
         if consumer.order.startswith(("query:", "form:", "path:", "producer")):
             yield FILTER_SINCE, f'order = "{consumer.order}" of consumer {consumer.name}'
+        selectors = (selector for _, selector in consumer_selectors(consumer))
+        yield from _nested_selectors(selectors, f"consumer {consumer.name}")
         for name, since in options.CONSUMER.min_log_format_per_config_key(consumer).items():
             # The operator may never have written this option.
             note = _KEY_FORMAT_NOTE if name == options.KEY_FORMAT.key else ""
             key = options.FORWARD_HEADERS.key if name == options.PASS_HEADERS.key else name
             yield since, f"option {key}{note} of consumer {consumer.name}"
+
+
+def _nested_selectors(
+    selectors: Iterable[MessageFieldSelector], owner: str
+) -> Iterator[FormatRequirement]:
+    for selector in selectors:
+        if selector.has_wildcard or selector.source == "form-json":
+            yield NESTED_SELECTORS_SINCE, f"the selector {selector} of {owner}"
 
 
 class LogFormatNegotiator:

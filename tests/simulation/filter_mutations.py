@@ -81,4 +81,14 @@ FILTERS = (
         "crowd/ledger/filter_history.py", "earlier[:2] = [(earlier[1][0], NO_FILTER)]", "del earlier[0]",
         test=OF_FILTERS + "test_many_changes_of_a_filter_use_limited_state_and_drop_nothing",
     ),
+    Mutation(
+        "filter: a key on an array is absent", "a selector that cannot be applied drops nothing",
+        "crowd/model/selector.py", "elif index is None and members:", "elif False:",
+        test=OF_FILTERS + "test_grouped_events_are_kept_until_the_filter_has_a_star_step",
+    ),
+    Mutation(
+        "filter: an older leader gets a star step", "a selector needs a format that can evaluate it",
+        "crowd/replica/format_version.py", "if selector.has_wildcard or selector", "if selector",
+        test="tests/unit/replica/test_selector_formats.py::test_star_step_and_json_in_a_form_field_need_format_4",
+    ),
 )  # fmt: skip

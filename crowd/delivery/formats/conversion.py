@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from crowd.config.selector_uses import selectors_in_template
 from crowd.delivery.formats.json_body import compact_json, is_json_type, media_type
 from crowd.model.body_search import DECODED_BYTES_MAX
 from crowd.model.errors import MalformedMessageError
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 _JSON: Final = b"application/json"
 _UTF8_BOM: Final = b"\xef\xbb\xbf"
+_EMPTY_BODY: Final = re.compile(rb"\s*+(?:\{\s*+\}|\[\s*+\])?\s*+")
 _STALE_HEADER: Final = re.compile(
     rb"content-(?:type|length|encoding|range|md5)\Z|signature|hmac|digest\Z|-(?:sig|sha256)\Z",
     re.IGNORECASE,
@@ -40,6 +42,7 @@ def convert_body(message: Message, template: str | BodyTemplate) -> Message:
         if isinstance(template, str):
             return _form_or_json_body_as_json(message, view)
         body = _require_json(_fill_template(template, view))
+        _require_selection_from_body(template, view)
     except UnreadableBodyError as error:
         raise MalformedMessageError(f"cannot convert the body to JSON: {error}") from None
     return _replace_body(message, _JSON, body)
@@ -101,6 +104,19 @@ def _fill_template(template: BodyTemplate, view: MessageView) -> bytes:
             _check_json_size_limit(size_bytes)
             members.append(b"%b:%b" % (_encode(key), value))
     return b"{%b}" % b",".join(members)
+
+
+def _require_selection_from_body(template: BodyTemplate, view: MessageView) -> None:
+    """Raise UnreadableBodyError if the body has content, but `template` finds none of its values.
+
+    A template that deliberately reads only other parts of the request must find one of those.
+    """
+    selectors = list(selectors_in_template(template))
+    expected = [each for each in selectors if each.reads_body] or selectors
+    if any(view.select_json(each) is not None for each in expected):
+        return
+    if not _EMPTY_BODY.fullmatch(view.body()):
+        raise UnreadableBodyError(f"`transform` selects nothing from it, not even {expected[0]}")
 
 
 def _check_json_size_limit(size_bytes: int) -> None:

@@ -7,11 +7,13 @@ dead-lettered. Messages with different keys, or without a key, are unordered.
 from __future__ import annotations
 
 from collections import deque
+from functools import lru_cache
 from hashlib import blake2b
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from twisted.logger import Logger
 
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
@@ -34,6 +36,8 @@ LETTERS_QUEUED_MAX: Final = 1_000
 """Dead letters queued behind their keys at which no more keys are read. Each payload is read twice:
 for its key, and for the attempt.
 """
+
+_log = Logger()
 
 
 class OrderingKeyExtractor(msgspec.Struct, frozen=True):
@@ -79,9 +83,17 @@ class OrderingKeyExtractor(msgspec.Struct, frozen=True):
     def unhashed_ordering_key(self, message: Message) -> bytes | None:
         """Return the part of a message that is its ordering key, such as a header's value.
 
-        None if it is absent, or if `order` is ``none`` or ``all``. Message brokers partition by
-        this value, so its bytes must not change between versions.
+        None if it is absent or unreadable, or if `order` is ``none`` or ``all``. Message brokers
+        partition by this value, so its bytes must not change between versions.
         """
+        try:
+            return self.read_key(message)
+        except UnreadableBodyError as error:
+            _warn_of_unreadable_key(f"{self.by}:{self.argument}", str(error))
+            return None
+
+    def read_key(self, message: Message) -> bytes | None:
+        """Like `unhashed_ordering_key`, but raises UnreadableBodyError."""
         if not self.key_depends_on_content:
             return None
         view, selector = (
@@ -93,17 +105,38 @@ class OrderingKeyExtractor(msgspec.Struct, frozen=True):
         if self.by == "header":
             values = view.header_values(self.argument.encode())
             return b", ".join(values) if values else None
+        if not selector.reads_json:
+            text = view.select_text(selector)
+            return None if text is None else text.encode()
         try:
-            if self.by != "json":
-                text = view.select_text(selector)
-                return None if text is None else text.encode()
-            try:
-                raw = view.select_json(selector)
-            except UnreadableBodyError:  # plain JSON with a wrong Content-Encoding has a key too
-                raw = MessageView(b"", (), message.body).select_json(selector)
+            raw = view.select_json(selector, single=True)
+        except UnreadableBodyError:
+            if self.by != "json" or not view.header_values(b"content-encoding"):
+                raise
+            raw = _select_from_undecoded_body(message, selector)
+            if raw is None:
+                raise
+        try:
             return raw and msgspec.json.encode(msgspec.json.decode(raw), order="deterministic")
-        except (UnreadableBodyError, ValueError, RecursionError):  # a number may be out of range
-            return None
+        except (ValueError, RecursionError):
+            raise UnreadableBodyError("the value is out of range, or nested too deeply") from None
+
+
+def _select_from_undecoded_body(message: Message, selector: MessageFieldSelector) -> bytes | None:
+    """Plain JSON with a wrong Content-Encoding has a key too."""
+    try:
+        return MessageView(b"", (), message.body).select_json(selector, single=True)
+    except UnreadableBodyError:
+        return None
+
+
+@lru_cache(maxsize=1_024)  # Logs each reason once, so that producers cannot flood the log.
+def _warn_of_unreadable_key(selector: str, reason: str) -> None:
+    _log.warn(
+        'cannot evaluate order = "{selector}": {reason}; such messages are delivered without an '
+        "ordering key (logged once)",
+        selector=selector, reason=reason,
+    )  # fmt: skip
 
 
 class OrderingKeyQueues:

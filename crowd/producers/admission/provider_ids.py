@@ -93,7 +93,7 @@ def _read_selector_values(
 
 def _read_selector_value(view: MessageView, selector: MessageFieldSelector) -> str | None:
     """Return the request's value for `selector`; a repeated field's values as a JSON array."""
-    if selector.source == "json":
+    if selector.reads_json:
         return view.select_text(selector)
     values = view.select_values_as_text(selector)
     if len(values) == 1:

@@ -198,7 +198,7 @@ def test_only_the_filter_in_force_at_acceptance_drops_a_message(log_format, rest
     assert (stage.positions(), stage.outcomes()) == ([], ["dead", "filtered", "filtered"])
     assert stage.ledger.dead_letters[1].detail.endswith(
         "the filter changed after the message was accepted, and excludes it: "
-        'it does not match `filter`: "json:/type" = "invoices.*"'
+        'it does not match `filter`: "json:/type" = "invoices.*" (the value is different)'
     )
     stage.cluster.define(crm(batch=batch))
     stage.cluster.append(ReplayDeadLetters(1, (1,)))
@@ -334,3 +334,15 @@ def test_one_poll_decompresses_only_one_large_body(size):
     body = gzip.compress(CHARGE.ljust(size), 1)
     stage.cluster.accept(*[stored(body, headers=((b"Content-Encoding", b"gzip"),))] * 3)
     assert stage.node.dispatcher.pipeline(1)._scanner._cursor == 1
+
+
+def test_grouped_events_are_kept_until_the_filter_has_a_star_step():
+    stage = Stage(crm())
+    stage.accept(b"[%b, %b]" % (CHARGE, INVOICE))
+    assert stage.outcomes() == ["dead"]
+    assert "the body is an array" in stage.ledger.dead_letters[1].detail
+    stage.cluster.define(crm({"json:/*/type": "invoice.*"}))
+    stage.cluster.append(ReplayDeadLetters(1, (1,)))
+    stage.accept(b"[%b]" % CHARGE, b"[%b]" % INVOICE)
+    assert sorted(stage.positions()) == [1, 3]
+    assert stage.outcomes()[1] == "filtered"

@@ -45,7 +45,10 @@ def test_only_passes_and_unless_excludes_what_matches(tables, matches):
 
 
 def test_exclusion_names_the_deciding_conditions():
-    assert exclusion(only=VOID | SHOP) == 'it does not match `filter`: "json:/type" = "*.void"'
+    assert exclusion(only=VOID | SHOP) == (
+        'it does not match `filter`: "json:/type" = "*.void" (the value is different)'
+    )
+    assert exclusion(only={"json:/kind": "*"}).endswith('"json:/kind" = "*" (the value is absent)')
     assert exclusion(PAID, PAID | SHOP) == (
         'it matches `exclude`: "header:X-Shop" = "7" and "json:/type" = "*.paid"'
     )

@@ -54,7 +54,6 @@ def test_invalid_selector_is_rejected(text):
         ("json:/", "0", ["0"]),
         ("json:/a~1b/~0", '[true, "x\\n", null]', ["true", "x\n"]),
         ("json:/a~1b/~0/1", "x\n", ["x\n"]),
-        ("json:/a~1b/~0/01", None, []),
         ("json:/a~1b/~0/3", None, []),
         ("json:/type/0", None, []),
     ],
@@ -154,3 +153,91 @@ def test_fuzz_agrees_with_other_encoders_and_survives_corruption():
             except UnreadableBodyError:
                 continue
             assert all(text.encode() is not None for text in texts)
+
+
+def select(selector, body, content_type=b"application/json"):
+    """Return what a filter and a template get."""
+    view, parsed = view_of(body, content_type), MessageFieldSelector.parse(selector)
+    return list(view.select_values_as_text(parsed)), view.select_json(parsed)
+
+
+@pytest.mark.parametrize(
+    ("selector", "body", "texts", "as_json"),
+    [
+        ("json:/a/*/b", b'{"a": [{"b": 1}, {}, 7, {"b": "x"}]}', ["1", "x"], b'[1,null,null,"x"]'),
+        ("json:/*/b", b' [{"b": [1, 2]}, {"b": [3]}]', ["1", "2", "3"], b"[[1, 2],[3]]"),
+        ("json:/*/a/*/b", b'[{"a": [{"b": 1}]}, {"a": [{"b": 2}, {"b": 3}]}]', ["1", "2", "3"], b"[1,2,3]"),
+        ("json:/a/*/b", b'{"a": [{}]}', [], None),
+        ("json:/a/*", b'{"a": []}', [], None),
+        ("json:/a/*", b'{"a": {}}', [], None),
+        ("json:/a/*", b'{"a": null}', [], None),
+        ("json:/a/*", b'{"a": {"*": 1, "b": 2}}', ["1"], b"1"),
+        ("json:/a/b", b'{"a": []}', [], None),
+        ("json:/a/b", b'{"a": "[bot] text"}', [], None),
+    ],
+)  # fmt: skip
+def test_star_step_selects_from_every_item(selector, body, texts, as_json):
+    assert select(selector, body) == (texts, as_json)
+
+
+@pytest.mark.parametrize(
+    ("selector", "body", "reason"),
+    [
+        ("json:/event", b'[{"event": "bounce"}]', "the body is an array; add a \\* step"),
+        ("json:/a/01", b'{"a": [1, 2]}', "/a is an array"),
+        ("json:/a/*/b", b'{"a": {"b": 1}}', "/a is not an array"),
+        ("json:/a/*", b'{"a": "x"}', "/a is not an array"),
+        ("json:/a/b", b'{"a": "{\\"b\\": 1}"}', "/a is a string that contains JSON"),
+        ("json:/b", b'"{\\"b\\": 1}"', "the body is a string that contains JSON"),
+        ("json:/*/*", json.dumps([[0] * 101] * 100).encode(), "more than 10,000 items"),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_pointer_that_does_not_fit_the_body_is_an_error_and_not_absent(selector, body, reason):
+    with pytest.raises(UnreadableBodyError, match=reason):
+        select(selector, body)
+
+
+def test_star_step_gives_one_value_only_if_all_items_agree():
+    shop = MessageFieldSelector.parse("json:/*/shop")
+    assert view_of(b'[{"shop": "a"}, {"shop": "a"}]').select_text(shop) == "a"
+    assert view_of(b"[]").select_text(shop) is None
+    for body in (b'[{"shop": "a"}, {"shop": "b"}]', b'[{"shop": "a"}, {}]'):
+        with pytest.raises(UnreadableBodyError, match="different values"):
+            view_of(body).select_text(shop)
+
+
+def test_selector_reaches_into_json_in_a_form_field():
+    payload = '{"user": {"name": "Zoë"}, "actions": [{"id": 1}, {"id": 2}]}'
+    fields = {"payload": payload, "form": '{"user": 1}', "text": "hello"}
+    for form in ((urlencode(fields).encode(), FORM), (encode_multipart(fields, "x")[1], MULTIPART)):
+        assert select("form-json:payload/user/name", *form) == (["Zoë"], '"Zoë"'.encode())
+        assert select("form-json:payload/actions/*/id", *form) == (["1", "2"], b"[1,2]")
+        assert select("form-json:payload", *form)[1] == payload.encode()
+        assert select("form-json:form/user", *form) == (["1"], b"1")
+        assert select("form-json:other/user", *form) == ([], None)
+        with pytest.raises(UnreadableBodyError, match="cannot be read as JSON"):
+            select("form-json:text", *form)
+    with pytest.raises(UnreadableBodyError, match="repeated"):
+        select("form-json:a/b", b"a=1&a=2", FORM)
+
+
+def test_fuzz_star_steps_agree_with_a_walk_of_the_decoded_document():
+    rng = random.Random(1)
+
+    def document(depth):
+        if not depth:
+            return rng.choice([rng.randrange(9), [rng.randrange(9)]])
+        return [{key: document(depth - 1) for key in "ab"} for _ in range(rng.randrange(3))]
+
+    def walk(value, keys):
+        if not keys:
+            return value if type(value) is list else [value]
+        return [leaf for item in value for leaf in walk(item[keys[0]], keys[1:])]
+
+    for _ in range(100):
+        value = document(3)
+        view = view_of(json.dumps(value).encode())  # shared, so that the selectors share its cache
+        for keys in (rng.choices("ab", k=3) for _ in range(4)):
+            selector = MessageFieldSelector.parse("json:" + "".join(f"/*/{key}" for key in keys))
+            assert list(view.select_values_as_text(selector)) == list(map(str, walk(value, keys)))

@@ -245,3 +245,15 @@ def test_digest_is_stable(send):
         send(BY_ID, [b'{"id": 7}']).message_log.digests[0][:14].hex()
         == "4c906b77bc85e78e2e12022c747e"
     )
+
+
+def test_group_of_events_has_an_id_only_if_all_items_share_it(send):
+    bodies = (
+        b'[{"id": 1}]',
+        b'[{"id": 1}, {"id": 1}]',
+        b'[{"id": 1}, {"id": 2}]',
+        b'[{"id": 1}, {}]',
+    )
+    server = send("idempotency = 'json:/*/id'\n", *((body,) for body in bodies))
+    single, shared, different, partial = server.message_log.digests
+    assert single == shared != NO_KEY == different == partial

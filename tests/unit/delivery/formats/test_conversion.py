@@ -128,3 +128,22 @@ def test_fuzzed_forms_round_trip_and_fuzzed_bytes_give_json_or_an_error():
         except MalformedMessageError:
             continue
         json.loads(converted.body.decode())
+
+
+@pytest.mark.parametrize(
+    ("template", "body", "reason"),
+    [
+        ({"Item": "json:/item"}, b'{"product": "pen"}', "selects nothing"),
+        ({"Item": "json:/item", "Via": {"Type": "header:Content-Type"}}, b'{"a": 1}', "selects nothing"),
+        ({"Shop": "query:shop"}, b'{"shop": "berlin"}', "selects nothing"),
+        ({"Item": "json:/item"}, b'[{"item": "pen"}]', "the body is an array"),
+    ],
+)  # fmt: skip
+def test_template_that_loses_the_whole_body_is_an_error(template, body, reason):
+    with pytest.raises(MalformedMessageError, match=reason):
+        convert(template, body, JSON)
+
+
+@pytest.mark.parametrize("body", [b"", b"{}", b" [ ]\n"])
+def test_template_may_select_nothing_from_a_body_without_content(body):
+    assert convert({"Item": "json:/item"}, body, JSON).body == b"{}"

@@ -8,6 +8,7 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from twisted.logger import capturedLogs, formatEvent
 
 from crowd.delivery.scheduling.order import ALL, KEY_BYTES, OrderingKeyExtractor, OrderingKeyQueues
 from crowd.model.message import Message, Position
@@ -132,3 +133,20 @@ def test_each_key_releases_one_message_at_a_time_in_order(steps):
         assert len(named) == len(set(named)), "one of a key at a time"
         assert set(named) == {k for k, line in queued.items() if line and k is not None}
     assert all(order == sorted(order) for order in seen.values())
+
+
+def test_star_step_and_form_field_give_the_same_key_as_a_plain_pointer():
+    for order, each in (
+        ("json:/shop", message(body=b'{"shop": "a"}')),
+        ("json:/*/shop", message(body=b'[{"shop": "a"}, {"shop": "a"}]')),
+        ("form-json:payload/shop", message(headers=FORM, body=b"payload=%7B%22shop%22:%22a%22%7D")),
+    ):
+        assert OrderingKeyExtractor.from_text(order).unhashed_ordering_key(each) == b'"a"'
+
+
+def test_key_that_cannot_be_evaluated_is_logged_once():
+    order = OrderingKeyExtractor.from_text("json:/*/logged-once")
+    mixed = message(body=b'[{"logged-once": 1}, {"logged-once": 2}]')
+    with capturedLogs() as events:
+        assert [order.ordering_key_of(mixed), order.ordering_key_of(mixed)] == [None, None]
+    assert ["the items have different values" in formatEvent(each) for each in events] == [True]
